@@ -30,11 +30,11 @@ from spegel_gossip.diagnostics.admin.shapes import (
 from spegel_gossip.diagnostics.doctor.image import summarize
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
-from spegel_gossip.diagnostics.pull_log import STALL_TIMEOUT, Attempt, PullLog
 from spegel_gossip.diagnostics.snapshots import map_concurrently
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
 from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
+from spegel_gossip.ledger.pulls import Pull
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
@@ -55,8 +55,6 @@ MAX_PARTS: Final = 256
 
 MAX_PLATFORMS: Final = 4
 """Maximum number of platforms listed for a multi-platform image that does not support this machine."""
-
-_BLOB_ROLES: Final = ("config", "layer")
 
 
 def from_registry(why: str, remedy: str = "") -> DecisionShape:
@@ -79,9 +77,9 @@ class _ImagePart:
 
 
 class Explainer:
-    def __init__(self, parts: InspectedParts, pulls: PullLog, use: MirrorUse | None) -> None:
+    def __init__(self, parts: InspectedParts, use: MirrorUse | None) -> None:
         self._parts = parts
-        self._pulls = pulls
+        self._ledger = parts.ledger
         self._use = use
         self._tags = Tags(store=parts.store, router=parts.lookup)
 
@@ -93,26 +91,24 @@ class Explainer:
         key = parse_key(text)
         name = _name_of(text, key)
         bypass = await self._bypass(name)
-        attempt = None if name is None else self._pulls.attempt(name)
         root = key if isinstance(key, Digest) else None
         if isinstance(key, TagName):
             shape["tag"], root = await self._tag(key, bypass)
         elif name is not None and self._has_resolver(name):
             shape["resolution"] = bypass or (await self._resolve(name))[0]
-        if attempt is not None and self._pulls.is_unfinished(attempt):
+        if (attempt := self._unfinished(name, root)) is not None:
             shape["unfinished"] = round(trio.current_time() - attempt.started_at, 3)
             # The tag may have moved since the cluster last saw it.
-            root = attempt.digest or root
-            if "tag" in shape and attempt.digest is None:
+            root = attempt.root or root
+            if "tag" in shape and attempt.root is None:
                 shape["tag"]["decision"]["unanswered"] = shape["unfinished"]
         if root is not None:
-            shape["stored"] = root in self._pulls.images.values()
+            shape["stored"] = root in self._ledger.images.values()
             parts = await self._parts_of(root)
             shape["parts"] = await self._explain_all(parts, name, bypass)
-            # `explain` itself requests manifests, so only the other blobs are evidence of a pull.
-            blobs = [part.digest for part in parts if part.role in _BLOB_ROLES]
-            if (pull := self._last_pull(root, blobs, attempt, is_stored=shape["stored"])) is not None:
-                shape["pull"] = pull
+            pull = attempt or (self._ledger.finished(root) if shape["stored"] else None)
+            if pull is not None and pull.blobs:
+                shape["pull"] = self._describe(pull)
         shape["summary"] = summarize(shape)
         return shape
 
@@ -124,69 +120,29 @@ class Explainer:
         bypass_cause = await self._use.bypass_cause(name.registry)
         return None if bypass_cause is None else from_registry(bypass_cause.summary, bypass_cause.remedy)
 
-    def _last_pull(
-        self, root: Digest, blobs: Sequence[Digest], attempt: Attempt | None, *, is_stored: bool
-    ) -> PullShape | None:
-        now, arrivals, stored = trio.current_time(), self._parts.reports.arrivals, self._parts.store.blobs()
-        if is_stored and self._use is not None and not self._use.keeps_layers:
-            return None  # the byte counts were discarded with the layers
-        pull = arrivals.last_pull((digest for digest in blobs if digest in stored or not is_stored), now)
-        if pull is None:
-            return None
-        # Only the requested blobs count: containerd skips a layer that it has already unpacked.
-        if all(digest in stored for digest in pull.digests):
-            ended_at, unpacked_at = pull.ended_at, arrivals.unpacked_at(root, now)
-            state = "unpacking" if unpacked_at == now else "whole"
+    def _unfinished(self, name: Reference | None, root: Digest | None) -> Pull | None:
+        pulls = self._ledger.unfinished(trio.current_time())
+        return next((pull for pull in pulls if (pull.name == name if name else pull.root == root)), None)
+
+    def _describe(self, pull: Pull) -> PullShape:
+        now = trio.current_time()
+        if pull.pending:
+            state = "arriving" if pull.is_active(now) and self._ledger.is_writing(pull) else "stopped"
+            ended_at = unpacked_at = now
         else:
-            ended_at, unpacked_at = now, 0.0
-            state = "arriving" if self._is_downloading(pull.digests) else "stopped"
-        # Include the time that the registry took to resolve the name.
-        started_at = pull.started_at if attempt is None else min(pull.started_at, attempt.started_at)
-        upstream, peers, senders = self._received(pull.digests)
+            state = "unpacking" if pull.stored_at is None else "whole"
+            ended_at, unpacked_at = pull.downloaded_at, pull.stored_at or now
         return {
             "state": state,
-            "seconds": round(ended_at - started_at, 3),
+            "seconds": round(ended_at - pull.started_at, 3),
             "unpacking": round(max(0.0, unpacked_at - ended_at), 3),
             "age": round(now - ended_at, 3),
-            "upstream": upstream,
-            "peers": peers,
-            "senders": senders,
-            "registry_bound": self._pulls.was_registry_bound(pull.digests),
+            "upstream": pull.from_registry,
+            "peers": pull.from_peers,
+            "senders": pull.senders,
+            "registry_bound": pull.is_registry_bound,
+            "failed_peers": pull.failures,
         }
-
-    def _is_downloading(self, digests: Sequence[Digest]) -> bool:
-        parts, now = self._parts, trio.current_time()
-        downloads = parts.lookup.fetches.node.downloads.arriving()
-        active = {download.digest for download in downloads if now - download.touched_at < STALL_TIMEOUT}
-        # Progress is tracked only with the swarm.
-        return any(
-            digest in parts.store.partials()
-            for digest in digests
-            if digest in active or not parts.config.swarm
-        )
-
-    def _received(self, digests: Sequence[Digest]) -> tuple[int, int, list[str]]:
-        """Return how much of these blobs this node has downloaded, and from where.
-
-        The result is (byte count from the registry, byte count from peers, names of those peers).
-        """
-        parts, arrivals = self._parts, self._parts.reports.arrivals
-        upstream, peers = arrivals.upstream_and_peers(digests)
-        senders = [name for digest in digests for name in parts.fetcher.senders(digest)]
-        parents = {
-            download.digest: download.parent for download in parts.lookup.fetches.node.downloads.arriving()
-        }
-        for digest in digests:
-            if (status := parts.store.partials().get(digest)) is None:
-                continue
-            # Bytes are counted when a stream ends. Attribute the rest to the current source.
-            uncounted = max(0, status.offset - arrivals.upstream_and_peers([digest])[1])
-            if arrivals.is_streaming(digest):
-                peers += uncounted
-                senders.append(parents.get(digest, ""))
-            else:
-                upstream += uncounted
-        return upstream, peers, [name for name in dict.fromkeys(senders) if name]
 
     async def _tag(
         self, name: TagName, bypass: DecisionShape | None

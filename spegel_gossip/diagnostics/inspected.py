@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
 from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.splice.pump import Pump
@@ -12,7 +13,6 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.server import TransferServer
 from spegel_gossip.util.findings import Diagnosis
@@ -32,7 +32,7 @@ class InspectedParts:
     resolver: Resolver
     readiness: Readiness
     fetcher: PeerBlobFetcher
-    reports: Reports
+    ledger: Ledger
     transfer_server: TransferServer
     reach: Reach
     diagnosis: Diagnosis

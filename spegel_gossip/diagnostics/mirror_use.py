@@ -18,9 +18,9 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.doctor import docker
-from spegel_gossip.diagnostics.pull_log import Bypass, PullLog
 from spegel_gossip.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
 from spegel_gossip.hosts.document import mirror_url
+from spegel_gossip.ledger.pulls import Bypass, Ledger
 from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
@@ -38,7 +38,7 @@ CONNECT_TIMEOUT: Final = 1.2
 
 
 class MirrorUse:
-    def __init__(self, config: NodeConfig, configuration: ConfigurationFollower, pulls: PullLog) -> None:
+    def __init__(self, config: NodeConfig, configuration: ConfigurationFollower, pulls: Ledger) -> None:
         self._config = config
         self._configuration = configuration
         self._pulls = pulls
@@ -61,7 +61,7 @@ class MirrorUse:
             await trio.sleep(RECHECK_INTERVAL if self._problems else CHECK_INTERVAL)
 
     async def refresh(self) -> None:
-        bypasses = self._pulls.bypasses()
+        bypasses = self._pulls.bypasses(trio.current_time())
         self._explained.intersection_update(bypasses)
         self._problems = await trio.to_thread.run_sync(
             self._inspect, [bypass.name.registry for bypass in bypasses], limiter=self._limiter
@@ -78,23 +78,13 @@ class MirrorUse:
         if self._pulls.has_requests:
             yield Check.HOSTS_READ.ok(f"{self._runtime} pulls through the mirror")
         # A Docker build resolves its base images without storing them.
-        stalled = [
-            attempt
-            for attempt in self._pulls.stalled()
-            if not self._is_docker or self._pulls.pending(attempt)
-        ]
-        if names := [str(attempt.name) for attempt in stalled]:
+        stalled = self._pulls.stalled(trio.current_time())
+        if names := [str(pull.name) for pull in stalled if not self._is_docker or pull.pending]:
             yield Check.IMAGE.warn(
                 f"the pull of {format_names(names)} failed or stalled",
                 f"run `spegel-gossip doctor {names[0]}` to find out why the pull did not finish",
                 cause="an image pull failed or stalled",
             )
-
-    @property
-    def keeps_layers(self) -> bool:
-        return not any(
-            finding.check is Check.LAYERS_KEPT and finding.level is Level.FAIL for finding in self.findings()
-        )
 
     async def bypass_cause(self, registry: str) -> Finding | None:
         """Return the problem that makes the runtime bypass the mirror for a registry.
@@ -121,7 +111,9 @@ class MirrorUse:
     def _unexplained(self) -> list[Bypass]:
         if self._problems or self._configuration_problem():
             return []
-        return [bypass for bypass in self._pulls.bypasses() if bypass not in self._explained]
+        return [
+            bypass for bypass in self._pulls.bypasses(trio.current_time()) if bypass not in self._explained
+        ]
 
     def _bypass_finding(self, bypasses: Sequence[Bypass]) -> Finding:
         if self._is_docker:

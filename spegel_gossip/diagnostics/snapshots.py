@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import fields
@@ -30,11 +31,13 @@ from spegel_gossip.diagnostics.admin.shapes import (
     TransferShape,
     finding_shape,
 )
+from spegel_gossip.diagnostics.cluster.traffic import Traffic
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.content import TagChanged, walk_local
 from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.interfaces.routing import parse_key
+from spegel_gossip.ledger.downloads import REGISTRY, Origin
 from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -44,8 +47,6 @@ from spegel_gossip.ring.points import virtual_nodes
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberState
-from spegel_gossip.transfer.arrivals import Origin
-from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.version import __version__
 
 MAX_SHOWN: Final = 50
@@ -56,9 +57,6 @@ IMAGES_INTERVAL: Final = 10.0
 
 MAX_CONCURRENT_LOOKUPS: Final = 16
 
-MAX_SIZES: Final = 1_024
-"""Maximum number of cached image sizes. Manifests are immutable, so entries never expire."""
-
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -67,10 +65,10 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 class Snapshots:
     """Builds the JSON responses defined in `admin.shapes` from the node's running components."""
 
-    def __init__(self, parts: InspectedParts, *, started_at: float) -> None:
+    def __init__(self, parts: InspectedParts, traffic: Traffic, *, started_at: float) -> None:
         self._parts = parts
+        self._traffic = traffic
         self._started_at = started_at
-        self._sizes: BoundedTable[Digest, int] = BoundedTable(MAX_SIZES)
         self._images: ImagesShape = {"images": [], "more": 0}
         self._images_until = 0.0
         self._images_lock = trio.Lock()
@@ -189,13 +187,12 @@ class Snapshots:
         }
 
     def _received_bytes(self) -> ArrivedShape:
-        arrivals = self._parts.reports.arrivals
-        totals = arrivals.totals
+        totals = self._parts.ledger.downloads.totals
         return {
             "upstream": totals[Origin.UPSTREAM],
             "complete": totals[Origin.COMPLETE],
             "partial": totals[Origin.PARTIAL],
-            "saved": arrivals.upstream_and_peers()[1],
+            "saved": totals[Origin.COMPLETE] + totals[Origin.PARTIAL],
         }
 
     async def status(self, _query: Mapping[str, str]) -> StatusShape:
@@ -261,12 +258,12 @@ class Snapshots:
         """Return this node's traffic totals and active transfers, plus the fetches that it coordinates."""
         by_target = {(transfer["digest"], transfer["target"]): transfer for transfer in self._transfers()}
         transfers = sorted(by_target.values(), key=lambda transfer: transfer["digest"])
-        upstream, peers = self._parts.reports.arrivals.upstream_and_peers()
-        uptime = round(trio.current_time() - self._started_at, 1)
+        own = self._traffic.own
+        seconds = round(max(0.0, time.time() - own.since_ms / 1000), 1)
         return {
             "moving": transfers[:MAX_SHOWN],
             "more": max(0, len(transfers) - MAX_SHOWN),
-            "saved": {"seconds": uptime, "upstream": upstream, "peers": peers},
+            "saved": {"seconds": seconds, "upstream": own.upstream, "peers": own.peers},
             "answers": requests_by_outcome(),
         }
 
@@ -298,14 +295,14 @@ class Snapshots:
             total = parts.store.blobs().get(served, 0) if partial is None else partial.total
             for reader in readers:
                 yield _transfer(text, "node", own, reader, None, total)
-        sources = {download.digest: download for download in fetches.node.downloads.arriving()}
         for blob, status in parts.store.partials().items():
-            known = sources.get(blob)
-            parent = "" if known is None else known.parent
-            origin = "registry" if known is not None and known.has_active_lease else "waiting"
-            if parent or parts.reports.arrivals.is_streaming(blob):
-                origin = "node"
-            yield _transfer(str(blob), origin, parent, own, status.offset, status.total)
+            download = parts.ledger.downloads.get(blob)
+            source = None if download is None else download.latest_source
+            is_relayed = download is not None and download.is_relayed
+            origin = "node" if is_relayed else "registry" if source == REGISTRY else "waiting"
+            yield _transfer(
+                str(blob), origin, source if is_relayed and source else "", own, status.offset, status.total
+            )
 
     async def _describe_images(self, tags: Sequence[TagChanged]) -> list[ImageShape]:
         async def describe(tag: TagChanged) -> ImageShape:
@@ -324,12 +321,9 @@ class Snapshots:
 
     async def _size(self, root: Digest) -> int:
         """Return an image's size in bytes. For an index, sum the platforms stored on this node."""
-        if size := self._sizes.get(root):
-            return size
         stored = {visit.digest: visit.manifest for visit in await walk_local(self._parts.store, root)}
         images = [one for one in stored.values() if one is not None and not all_entries(one)]
-        size = self._sizes[root] = sum(part.size for image in images for part in set(image.children))
-        return size
+        return sum(part.size for image in images for part in set(image.children))
 
 
 def _format_key(key: PackedKey) -> str:

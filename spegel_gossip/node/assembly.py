@@ -17,6 +17,7 @@ from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
+from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import (
     ContentNotFoundError,
@@ -43,6 +44,7 @@ from spegel_gossip.node.listeners import listen, listen_for_status
 from spegel_gossip.node.resolution import is_legacy, make_prober, make_resolver
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
@@ -57,7 +59,6 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
-from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.server import TransferServer
@@ -129,6 +130,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope
     store = await make_store(config, on_wrong_blob=lambda digest: fetcher.reject(digest))
+    ledger = make_ledger(store)
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
     lookup = Lookup(
         record,
@@ -205,7 +207,6 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         find_peer=lambda name: None if is_legacy(gossip, name) else lookup.peer(name),
         max_rate=lambda: min(config.upload_limit or math.inf, lookup.fetches.ingest_limit()),
     )
-    reports = Reports(partial(local_manifest, store), store.blobs().__contains__)
     swarm = SwarmSessions(
         lookup,
         lookup.fetches,
@@ -216,7 +217,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         ),
     )
     sessions = swarm if config.swarm else HolderSessions(lookup)
-    fetcher = PeerBlobFetcher(sessions, peer_client, transfer, zone=config.zone, reports=reports)
+    fetcher = PeerBlobFetcher(sessions, peer_client, transfer, zone=config.zone, downloads=ledger.downloads)
     readiness = Readiness(
         store=store,
         needs_seed=partial(_needs_seed, config, gossip, selector),
@@ -238,6 +239,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         resolver=resolver,
         pump=pump,
         reach=reach if needs_reach else None,
+        ledger=ledger,
+        store_client=Client.RUNTIME if config.store is Store.CONTAINERD else Client.OTHER,
         is_paused=declarations.is_paused,
     )
     diagnosis = Diagnosis()
@@ -264,7 +267,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         resolver=resolver,
         readiness=readiness,
         fetcher=fetcher,
-        reports=reports,
+        ledger=ledger,
         transfer_server=transfer_server,
         seeds=seeds,
         puller=make_puller(config, store),

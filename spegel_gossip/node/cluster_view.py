@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import time
+
 import trio
 
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
-from spegel_gossip.diagnostics.cluster.progress import PullTracker
-from spegel_gossip.diagnostics.cluster.reports import REGISTRY, ReportedFinding, StatusReport
+from spegel_gossip.diagnostics.cluster.progress import pull_progress
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
+from spegel_gossip.diagnostics.cluster.traffic import TRAFFIC_PATH, Traffic
 from spegel_gossip.diagnostics.cluster.view import ClusterView
-from spegel_gossip.interfaces.content import ContentEvent
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.node.assembly import Parts
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2
@@ -28,22 +29,20 @@ class Reporter:
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self.inventory = ImageInventory(parts.store, parts.config.content_filter)
-        self._pulls = PullTracker(parts.store, self._source_of)
-        parts.registry.observers.append(self._pulls.on_request)
-
-    async def on_content(self, event: ContentEvent) -> None:
-        await self.inventory.on_content(event)
-        await self._pulls.on_content(event)
+        self.traffic = Traffic(
+            parts.config.node_name, parts.ledger, parts.config.state_dir, now_ms=int(time.time() * 1000)
+        )
+        parts.peer_server.route(TRAFFIC_PATH, self.traffic.serve)
 
     async def status(self) -> bytes:
         parts = self._parts
-        upstream, peers = parts.reports.arrivals.upstream_and_peers()
         report = StatusReport(
             findings=tuple(map(_reported, parts.diagnosis.findings())),
-            registry_bytes=upstream,
-            peer_bytes=peers,
+            registry_bytes=self.traffic.own.upstream,
+            peer_bytes=self.traffic.own.peers,
             registries_down=tuple(parts.resolver.upstreams.considered_down()),
-            pulls=await self._pulls.pulls(),
+            pulls=pull_progress(parts.ledger, parts.config.content_filter, trio.current_time()),
+            traffic=self.traffic.copies(),
         )
         return encode(report)
 
@@ -55,9 +54,6 @@ class Reporter:
     async def images(self) -> bytes | None:
         images = await self.inventory.images()
         return None if images is None else encode(images)
-
-    def _source_of(self, digest: Digest, offset: int) -> str:
-        return self._parts.reports.arrivals.sender_at(digest, offset) or REGISTRY
 
 
 def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:

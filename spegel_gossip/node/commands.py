@@ -15,7 +15,6 @@ import trio
 
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
 from spegel_gossip.diagnostics.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape, PurgeShape
-from spegel_gossip.interfaces.content import local_manifest
 from spegel_gossip.interfaces.routing import Peer, parse_key
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
@@ -97,13 +96,7 @@ class PrefetchControl:
         def may_pull(image: Reference) -> bool:
             return parts.config.content_filter.allows(image.registry, image.repository, image.tag)
 
-        self.jobs = Jobs(
-            parts.puller,
-            parts.store,
-            read=partial(local_manifest, parts.store),
-            count_origins=parts.reports.arrivals.upstream_and_peers,
-            may_pull=may_pull,
-        )
+        self.jobs = Jobs(parts.puller, parts.ledger, may_pull=may_pull)
         self._campaigns = Campaigns(
             self.jobs, parts.peer_client, own_name=parts.config.node_name, peer=parts.lookup.peer
         )

@@ -15,10 +15,6 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 
 
 def make_pull_log(parts: InspectedParts) -> PullLog:
-    """Create the log of recent pulls and subscribe it to the mirror's requests.
-
-    The caller must also pass it the content store's events.
-    """
     registries = {url.host for url in parts.config.mirror_registries}
 
     async def is_pulled(image: ImageChanged) -> bool:
@@ -29,14 +25,13 @@ def make_pull_log(parts: InspectedParts) -> PullLog:
     async def has_complete_copy(digest: Digest) -> bool:
         return any(holder.is_complete for holder in (await parts.lookup.survey(digest)).holders)
 
-    pulls = PullLog(
-        blobs=parts.store.blobs(),
+    return PullLog(
+        ledger=parts.ledger,
+        store=parts.store,
         is_pulled=is_pulled,
         has_complete_copy=has_complete_copy,
         wall_clock=time.time,
     )
-    parts.registry.on_runtime_request = pulls.on_request
-    return pulls
 
 
 def follow_configuration(config: NodeConfig, store: ContentStore) -> ConfigurationFollower | None:

@@ -90,10 +90,10 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     parts.diagnosis.add(checks.findings)
     pulls = make_pull_log(parts)
     configuration = follow_configuration(config, parts.store)
-    use = None if configuration is None else MirrorUse(config, configuration, pulls)
-    views = Snapshots(parts, started_at=trio.current_time())
-    snapshots = views.by_name() | {"explain": Explainer(parts, pulls, use).explain}
+    use = None if configuration is None else MirrorUse(config, configuration, parts.ledger)
     reporter = Reporter(parts)
+    views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
+    snapshots = views.by_name() | {"explain": Explainer(parts, use).explain}
     cluster = make_cluster_view(parts, reporter)
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     keyring = KeyringControl(config.cluster_key_file, parts.credentials)
@@ -129,10 +129,9 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     listeners: list[Emit] = [
         parts.resolver.on_content,
         parts.lookup.on_content,
-        parts.reports.on_content,
         prefetching.jobs.on_content,
         pulls.on_content,
-        reporter.on_content,
+        reporter.inventory.on_content,
     ]
     if configuration is not None and use is not None:
         nursery.start_soon(pulls.run)
@@ -147,7 +146,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         parts.diagnosis.add(retention.findings)
         listeners += start_spares(parts, retention, reporter.inventory, nursery)
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
-    nursery.start_soon(parts.reports.run)
+    nursery.start_soon(reporter.traffic.run, parts.peer_client, cluster.other_members)
     nursery.start_soon(parts.resolver.run)
     nursery.start_soon(prefetching.run)
     nursery.start_soon(cluster.run)

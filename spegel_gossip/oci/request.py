@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import UnknownEndpointError
-from spegel_gossip.oci.reference import TagName, check_repository, normalize_registry
+from spegel_gossip.oci.reference import Reference, TagName, check_repository, normalize_registry
 
 # Greedy: a repository may itself have components called `manifests` or `blobs`.
 _CONTENT = re.compile(r"/v2/(?P<repository>.+)/(?P<kind>manifests|blobs)/(?P<reference>[^/]+)", re.DOTALL)
@@ -31,6 +31,12 @@ class ManifestRequest:
     repository: str
     reference: Digest | TagName
 
+    @property
+    def name(self) -> Reference:
+        if isinstance(self.reference, Digest):
+            return Reference(self.registry, self.repository, None, self.reference)
+        return Reference(self.registry, self.repository, self.reference.tag, None)
+
 
 @dataclass(frozen=True, slots=True)
 class BlobRequest:
@@ -39,6 +45,10 @@ class BlobRequest:
     registry: str
     repository: str
     digest: Digest
+
+    @property
+    def name(self) -> Reference:
+        return Reference(self.registry, self.repository, None, self.digest)
 
 
 DistributionRequest = ApiRequest | ManifestRequest | BlobRequest

@@ -17,7 +17,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.registry import metrics
@@ -82,8 +82,6 @@ class Mirror:
         self._reach = reach
         self._resolver = resolver
         self._wall_clock = wall_clock
-        self.observers: list[Callable[[ManifestRequest | BlobRequest, bool], None]] = []
-        """Callbacks that receive `(request, is_head)` for each request that passes the image filters."""
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._sticky = StickyPulls(self._manifests, self._blobs)
@@ -133,8 +131,6 @@ class Mirror:
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
         check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
-        for observer in self.observers:
-            observer(request, is_head)
         if isinstance(reference, Digest):
             # Record the digest even on a miss: this node can share it once containerd has fetched it from the
             # registry.
@@ -166,7 +162,7 @@ class Mirror:
         A runtime resolves an image name with a `HEAD` request or a request by tag. `resolver` may refuse
         these requests, which makes the runtime ask the upstream registry instead.
         """
-        name = _name_of(request, request.reference)
+        name = request.name
         if name.digest is not None and not is_head:
             manifest = await resolver.fetch_manifest(name, name.digest, self._manifests)
             return manifest, _BY_DIGEST[manifest.outcome]
@@ -184,7 +180,7 @@ class Mirror:
     async def _manifest_for_sticky_client(
         self, request: ManifestRequest, resolver: Resolver, client: Client
     ) -> tuple[VerifiedManifest, str]:
-        name = _name_of(request, request.reference)
+        name = request.name
         # The request names no platform. Assume this node's only if a retry can correct the guess.
         platform = None if client is Client.STICKY_NO_RETRY else resolver.catalog.platform
 
@@ -214,7 +210,7 @@ class Mirror:
     async def _blob(
         self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
     ) -> RegistryResponse:
-        name, digest = _name_of(request, request.digest), request.digest
+        name, digest = request.name, request.digest
         resolver, requested = self._resolver, parse_range_header(range_header)
         if resolver is not None and client is Client.RUNTIME and resolver.handles(name):
             await resolver.admit_blob(name, digest, is_head=is_head)
@@ -282,12 +278,6 @@ class Mirror:
         missing = ((child, size) for child, size in manifest.children.items() if child not in held)
         if parts := dict(islice(missing, MAX_MISSING)):
             self._router.pull_started(parts)
-
-
-def _name_of(request: ManifestRequest | BlobRequest, reference: Digest | TagName) -> Reference:
-    if isinstance(reference, Digest):
-        return Reference(request.registry, request.repository, None, reference)
-    return Reference(request.registry, request.repository, reference.tag, None)
 
 
 def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:

@@ -17,6 +17,8 @@ from quart_trio import QuartTrio
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.routing import Router
 from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.ledger.downloads import Relay
+from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.quart import QuartHandler, add_probes
@@ -25,6 +27,7 @@ from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.range import ByteRange, parse_range_header
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.oci.request import (
@@ -75,6 +78,8 @@ class RegistryServer:
         reach: Reach | None = None,
         resolver: Resolver | None = None,
         tags_of: TagsOf | None = None,
+        ledger: Ledger | None = None,
+        store_client: Client = Client.RUNTIME,
         is_paused: Callable[[], bool] = lambda: False,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
@@ -85,6 +90,8 @@ class RegistryServer:
 
         Pass `resolver` to run as a mirror. To run as a standalone registry, pass `tags_of`, which lists a
         repository's tags. `wall_clock` returns the Unix time.
+
+        `ledger` records the requests of `store_client`, the kind of client that writes to `store`.
         """
         self._mirror = Mirror(
             store=store,
@@ -96,8 +103,7 @@ class RegistryServer:
             resolver=resolver,
             wall_clock=wall_clock,
         )
-        self.on_runtime_request: Callable[[DistributionRequest, str], None] = lambda _request, _method: None
-        self.observers = self._mirror.observers
+        self._ledgers = {} if ledger is None else {store_client: ledger}
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
         """A hook that is awaited with the digest of each blob that the container runtime requests.
 
@@ -148,19 +154,28 @@ class RegistryServer:
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
         exchange.is_chunked = client is Client.RUNTIME and response.status == 206
         # From here on, the pump detects a disconnect and reports the bytes sent.
+        ledger = self._ledgers.get(client) if method == "GET" else None
+        relay = None if ledger is None else _open_relay(ledger, response)
+        sent = 0
+        try:
+            sent = await self._send(response, exchange)
+        finally:
+            if ledger is not None:
+                ledger.close_relay(relay, sent, trio.current_time())
+        counts.sent_bytes.inc(sent)
+
+    async def _send(self, response: RegistryResponse, exchange: Exchange) -> int:
+        """Send a response, and return the number of content bytes sent, which excludes error bodies."""
         if isinstance(response.body, BlobBody):
-            counts.sent_bytes.inc(await self._send_blob(response, response.body, exchange))
-            return
+            return await self._send_blob(response, response.body, exchange)
         if response.outcome is ResponseOutcome.YIELDED:
             # The promised body never follows, so containerd repeats the request.
             await exchange.start(response.status, response.headers, content_length=1)
-            return
+            return 0
         await exchange.respond(response.status, response.headers, response.body, reason=response.reason)
-        if response.status == 200 and method != "HEAD":  # error bodies do not count as content
-            counts.sent_bytes.inc(len(response.body))
+        return len(response.body) if response.status == 200 and exchange.request.method != "HEAD" else 0
 
     async def _send_blob(self, response: RegistryResponse, body: BlobBody, exchange: Exchange) -> int:
-        """Send a blob response, and return the number of body bytes sent."""
         delivery = await self._pump.respond(
             exchange, response.status, response.headers, body.source, body.part, permit=exchange.permit
         )
@@ -193,8 +208,8 @@ class RegistryServer:
             kind = _KINDS[type(parsed)]
             if self._is_mirror and kind is Kind.BLOB:
                 _refuse_lazy_probe(request)
-            if client is Client.RUNTIME:
-                self.on_runtime_request(parsed, request.method)
+            if client in self._ledgers and not isinstance(parsed, ApiRequest):
+                _record(self._ledgers[client], parsed, request)
             self._gate.admit(parsed, client, is_head=request.method == "HEAD")
             until_sent.enter_context(self._gate.serving(parsed))
             if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
@@ -223,6 +238,20 @@ class RegistryServer:
             path, registry = split_location(path)
             client = client.without_ns(has_location=registry is not None)
         return parse_request_untrusted(path, registry, default_registry=self._default_registry), client
+
+
+def _record(ledger: Ledger, parsed: ManifestRequest | BlobRequest, request: Request) -> None:
+    wanted = parse_range_header(request.headers.get("range"))
+    start = 0 if wanted is None else wanted.start or 0
+    ledger.requested(parsed, trio.current_time(), is_head=request.method == "HEAD", start=start)
+
+
+def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:
+    digest, body = response.headers.get("Docker-Content-Digest"), response.body
+    if digest is None or not body:
+        return None
+    part = body.part if isinstance(body, BlobBody) else ByteRange(0, len(body))
+    return ledger.open_relay(Digest.parse(digest), part.start, part.stop)
 
 
 def _refuse_lazy_probe(request: Request) -> None:

@@ -13,7 +13,6 @@ The modules, in the order that an image pull uses them:
     priority    delays background uploads while pulls are served
     speed_test  tests the bandwidth between two nodes
     history     remembers banned peers and transfer rates across requests
-    arrivals    records where each image's bytes came from
     config      timeouts and upload limits
     metrics     Prometheus metrics
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
@@ -10,11 +10,11 @@ import structlog
 import trio
 
 from spegel_gossip.interfaces.routing import AllHoldersFailedError, Purpose
+from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import BlobQuery, SourceRouter
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
 from spegel_gossip.transfer.holder import BLOBS_PATH, BlobRange, send_request
@@ -36,12 +36,12 @@ class PeerBlobFetcher:
         config: TransferConfig,
         *,
         zone: str = "",
-        reports: Reports | None = None,
+        downloads: Downloads | None = None,
     ) -> None:
         self._router = router
         self._client = client
         self._config = config
-        self._history = TransferHistory(zone, (reports or Reports()).arrivals)
+        self._history = TransferHistory(zone, downloads or Downloads())
         self._manifests = SingleFlight(self._fetch_manifest)
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerBlobStream:
@@ -53,7 +53,6 @@ class PeerBlobFetcher:
             SlotYieldedError: containerd should download a more urgent blob first, and then retry.
         """
         history, started_at = self._history, trio.current_time()
-        history.arrivals.requested(digest, started_at)
         if history.empty_responses.is_limit_reached(digest, started_at):
             raise AllHoldersFailedError(
                 digest, ["peers sent no data in earlier attempts to download this blob"]
@@ -105,10 +104,6 @@ class PeerBlobFetcher:
                 seconds=BAN_TIMEOUT,
             )
 
-    def senders(self, digest: Digest) -> Iterable[str]:
-        """Return the nodes that sent part of a recently received blob."""
-        return self._history.bans.senders(digest)
-
     def findings(self) -> Iterator[Finding]:
         """Report the peers that recently sent corrupt data."""
         banned = self._history.bans.banned()
@@ -152,10 +147,7 @@ class PeerBlobFetcher:
         Raises:
             RoutingError: no peer was found, or none sent a manifest with the right digest.
         """
-        self._history.arrivals.requested(digest, trio.current_time(), is_manifest=True)
-        content = await self._manifests.get(digest, may_lease=may_lease)
-        self._history.arrivals.attribute_to_peers(digest, len(content))
-        return content
+        return await self._manifests.get(digest, may_lease=may_lease)
 
     async def _sources(self, digest: Digest, purpose: Purpose) -> Sources:
         query = BlobQuery(

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from statistics import median
 from typing import Final
 
 import trio
 
+from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.slots import EmptyResponses
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.arrivals import Arrivals, Origin
 from spegel_gossip.transfer.sources import Candidate
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -39,7 +39,7 @@ MIN_SAMPLE_BYTES: Final = 1 << 20
 class TransferHistory:
     """Records past transfers from peers (rates, byte counts and bans) for all of this node's requests."""
 
-    def __init__(self, zone: str, arrivals: Arrivals) -> None:
+    def __init__(self, zone: str, downloads: Downloads) -> None:
         self.rates = Rates()
         self.bans = SenderBans(trio.current_time)
         self.empty_responses = EmptyResponses()
@@ -47,14 +47,15 @@ class TransferHistory:
         """The time at which each peer last sent bytes to this node."""
         self.bytes_from: BoundedTable[str, int] = BoundedTable(MAX_REMEMBERED)
         """The total number of bytes received from each peer, over all requests."""
-        self.arrivals = arrivals
+        self.downloads = downloads
         self._zones = ZoneCounter(zone)
 
     def received(self, digest: Digest, holder: Candidate, count: int) -> None:
         """Add `count` bytes received from a peer to the metrics and to the blob's download statistics."""
         metrics.BYTES.labels("received", "peer").inc(count)
         self._zones.received(count, zone=holder.peer.zone)
-        self.arrivals.received(digest, count, Origin.PARTIAL if holder.partial else Origin.COMPLETE)
+        is_partial = holder.partial is not None
+        self.downloads.received(digest, holder.peer.name, count, trio.current_time(), is_partial=is_partial)
 
 
 class SenderBans:
@@ -71,10 +72,6 @@ class SenderBans:
     def record_sender(self, digest: Digest, holder: str) -> None:
         """Record that the peer `holder` sent part of a blob."""
         self._sources[digest] = {**self._sources.get(digest, {}), holder: None}
-
-    def senders(self, digest: Digest) -> Iterable[str]:
-        """Return the names of the peers that sent parts of a recently downloaded blob."""
-        return self._sources.get(digest, {})
 
     def ban_senders(self, digest: Digest) -> tuple[str, ...]:
         """Ban all senders of a blob, and return their names."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import select
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -95,7 +96,6 @@ class PeerBlobStream:
         stop = size if self._wanted.stop is None else min(size, self._wanted.stop)
         self._wanted = replace(self._wanted, stop=stop, size=size)
         metrics.IN_FLIGHT.labels("received").inc()
-        self._history.arrivals.opened(self.digest)
 
     async def next_segment(self, offset: int) -> PeerSegment:
         """Return a peer's response from which to read the blob, starting at `offset`.
@@ -141,7 +141,6 @@ class PeerBlobStream:
         has_begun = self._wanted.size is not None
         if has_begun:
             metrics.IN_FLIGHT.labels("received").dec()
-            self._history.arrivals.closed(self.digest)
         is_whole = has_begun and offset >= self.stop
         self._sources.session.close(is_abandoned=not is_whole)
 
@@ -161,10 +160,16 @@ class PeerBlobStream:
         watchdog.may_switch = holder.partial is None  # a relay can send only as fast as it downloads
         now = trio.current_time()
         self._segment = PeerSegment(
-            holder, opened, watchdog, now, opened.start, self._sources, checked_at=now
+            holder,
+            opened,
+            watchdog,
+            now,
+            opened.start,
+            self._sources,
+            checked_at=now,
+            on_received=partial(self._history.received, self.digest, holder),
         )
         self._sources.session.on_interrupt(self._interrupt)
-        self._history.arrivals.reading_from(self.digest, self._segment.source)
         return self._segment
 
     async def _request(self, wanted: BlobRange, holder: Candidate) -> BlobResponse:
@@ -198,7 +203,9 @@ class PeerBlobStream:
         segment.opened.response.close(drained=offset == segment.opened.stop and not segment.is_interrupted)
         moved = max(0, offset - segment.opened.start)
         seconds = trio.current_time() - segment.started_at
-        self._history.received(self.digest, segment.holder, moved)
+        segment.on_received(max(0, moved - segment.reported))
+        if failure is not None and failure.reason is not Reason.REROUTED:
+            self._history.downloads.failed(self.digest, segment.source, str(failure))
         if moved:
             self._history.bans.record_sender(self.digest, segment.source)
             self._history.rates.add(moved_bytes=moved, seconds=seconds)
@@ -218,6 +225,8 @@ class PeerSegment:
 
     sources: Sources
     checked_at: float
+    on_received: Callable[[int], None]
+    reported: int = 0
     action: Action = Action.CONTINUE
     is_interrupted: bool = False
 
@@ -260,6 +269,8 @@ class PeerSegment:
         self.sources.session.report_waiting(for_client=bool(moved) and 2 * waited < self.checked_at - since)
         if moved:
             self.sources.received_from(self.holder)
+            self.on_received(moved)
+            self.reported += moved
         self.action = self.watchdog.update(moved, waited=waited)
         trickle = self.holder.trickle_detector
         if trickle is not None and trickle.update(moved, waited=waited, timeout=self.stall_timeout):

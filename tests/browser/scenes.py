@@ -13,7 +13,6 @@ import trio
 
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.cluster.reports import (
-    REGISTRY,
     Link,
     PullProgress,
     ReportedFinding,
@@ -21,6 +20,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
 )
 from spegel_gossip.diagnostics.status.app import create_status_app
 from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.ledger.downloads import REGISTRY
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen

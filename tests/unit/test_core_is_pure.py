@@ -12,6 +12,7 @@ CORE = [
     "oci",
     "swim",
     "ring",
+    "ledger",
     "routing/directory",
     "routing/swarm",
     "membership/declarations/table.py",

@@ -341,13 +341,13 @@ class TransferShape(TypedDict):
 
 
 class SavedShape(TypedDict):
-    """The bytes that this node has downloaded since it started, from upstream registries and from peers.
+    """The bytes that this node has downloaded, across restarts, from upstream registries and from peers.
 
     Bytes from peers are the registry traffic that the mirror saved.
     """
 
     seconds: float
-    """The node's uptime in seconds, which is the period that the byte counts cover."""
+    """The period that the byte counts cover."""
 
     upstream: int
     """Bytes from registries."""
@@ -626,6 +626,9 @@ class PullShape(TypedDict):
 
     senders: list[str]
     """The peers that sent data for this pull."""
+
+    failed_peers: NotRequired[dict[str, str]]
+    """Why a transfer from a peer ended early, by the peer's name."""
 
 
 class ExplainShape(TypedDict):

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec.structs import force_setattr
 
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted
-
-REGISTRY: Final = ""
-"""The value of `Link.source` that stands for the upstream registry. Node names are never empty."""
 
 
 class ReportedFinding(WireStruct, frozen=True):
@@ -35,6 +30,8 @@ class Link(WireStruct, frozen=True):
     """The bytes and transfer rate that a pull has received from one peer or from the registry."""
 
     source: str
+    """The peer's name, or `ledger.downloads.REGISTRY`."""
+
     received: Unsigned
     rate: Unsigned
     """Bytes per second over the last few seconds in which the link was in use."""
@@ -53,12 +50,29 @@ class PullProgress(WireStruct, frozen=True):
     links: tuple[Link, ...]
 
 
+class NodeTraffic(WireStruct, frozen=True):
+    """The bytes that one node has pulled from registries and from peers."""
+
+    node: str
+    since_ms: Unsigned
+    """The Unix time at which the count began. A node that loses its state directory begins a new count."""
+
+    upstream: Unsigned
+    peers: Unsigned
+
+    @property
+    def total(self) -> int:
+        return self.upstream + self.peers
+
+
 class StatusReport(WireStruct, frozen=True):
     findings: tuple[ReportedFinding, ...] = ()
     registry_bytes: Unsigned = 0
     peer_bytes: Unsigned = 0
     registries_down: tuple[str, ...] = ()
     pulls: tuple[PullProgress, ...] = ()
+    traffic: tuple[NodeTraffic, ...] = ()
+    """See `traffic.py`. Releases before 0.4.0 send only `registry_bytes` and `peer_bytes`."""
 
 
 class ReportedImage(WireStruct, frozen=True):

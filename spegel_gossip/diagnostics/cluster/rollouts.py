@@ -12,8 +12,9 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from spegel_gossip.diagnostics.cluster.health import natural_order
-from spegel_gossip.diagnostics.cluster.reports import REGISTRY, Link, PullProgress
+from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
 from spegel_gossip.diagnostics.cluster.shapes import RolloutShape, TreeNodeShape
+from spegel_gossip.ledger.downloads import REGISTRY
 
 MAX_ROWS: Final = 40
 """Maximum number of nodes shown per roll-out tree. The path to the slowest transfer is always added."""

@@ -21,6 +21,7 @@ from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
 from spegel_gossip.diagnostics.cluster.reports import (
+    NodeTraffic,
     PullProgress,
     StatusReport,
     decode_images_untrusted,
@@ -28,6 +29,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
 )
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
+from spegel_gossip.diagnostics.cluster.traffic import cluster_totals
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.swim.address import Address
@@ -140,6 +142,9 @@ class ClusterView:
         )
         return catalog
 
+    def other_members(self) -> list[Peer]:
+        return [_peer(detail) for detail in self._live() if detail.member.name != self._config.node_name]
+
     def _live(self) -> list[MemberDetail]:
         return [detail for detail in self._members() if detail.member.is_live]
 
@@ -189,10 +194,15 @@ class ClusterView:
             await trio.lowlevel.checkpoint()
             rollouts.append(rollout(image, pulls[image]))
         down = Counter(registry for report in reports.values() for registry in report.registries_down)
+        upstream, peers = cluster_totals(
+            copy
+            for node, report in reports.items()
+            for copy in report.traffic or [NodeTraffic(node, 0, report.registry_bytes, report.peer_bytes)]
+        )
         return {
             "health": health,
-            "upstream": sum(report.registry_bytes for report in reports.values()),
-            "peers": sum(report.peer_bytes for report in reports.values()),
+            "upstream": upstream,
+            "peers": peers,
             "registries_down": dict(sorted(down.items())),
             "rollouts": rollouts,
             "more": len(pulls) - len(rollouts),

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from itertools import islice
 from typing import Final
 
 from spegel_gossip.diagnostics.admin.shapes import (
@@ -231,7 +232,10 @@ def _describe(image: str, pull: PullShape) -> str:
         state = f"{image} is here, pulled in {seconds:.1f} s"
         if unpacking >= 1:
             state += f" and unpacked {unpacking:.1f} s later"
-    return f"{state}: {received or 'no data received'}"
+    failed = "".join(
+        f"; {peer} failed: {why}" for peer, why in islice(pull.get("failed_peers", {}).items(), 2)
+    )
+    return f"{state}: {received or 'no data received'}{failed}"
 
 
 def _format_size(size: int) -> str:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import KW_ONLY, dataclass, field
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Final
 
 import structlog
 import trio
 from prometheus_client import Counter
 
-from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ContentStore
+from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
+from spegel_gossip.ledger.pulls import Ledger, Pull
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, ManifestKind
+from spegel_gossip.oci.manifest import MAX_SIZE
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.messages import (
     PrefetchRequest,
@@ -39,8 +39,10 @@ MAX_JOBS: Final = 32
 POLL_TIMEOUT: Final = 30.0
 """Seconds without a progress request from the coordinating node before a pull is cancelled."""
 
-MAX_BLOBS: Final = 4_096
-"""Maximum number of blobs per image that count towards the reported progress."""
+SETTLE_TIMEOUT: Final = 2.0
+"""Seconds to wait after a pull for the store's last events, which complete the byte counts."""
+
+SETTLE_INTERVAL: Final = 0.02
 
 
 @dataclass(slots=True)
@@ -51,8 +53,9 @@ class _Job:
     ended_at: float = math.inf
     problem: PullProblem = PullProblem.NONE
     detail: str = ""
-    parts: dict[Digest, int] = field(default_factory=dict)
-    """The size in bytes of each blob that the pull must download, according to the manifests seen so far."""
+    pull: Pull | None = None
+    stored_bytes: int = 0
+    """The size of the blobs stored meanwhile: the only progress of a pull that bypasses the mirror."""
 
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancels the pull if the coordinating node sends no progress request for `POLL_TIMEOUT` seconds."""
@@ -63,14 +66,8 @@ class Jobs:
     """The queue of prefetch pulls that this node has been asked to run."""
 
     puller: ImagePuller
-    store: ContentStore
+    ledger: Ledger
     _: KW_ONLY
-    read: Callable[[Digest], Awaitable[Manifest | None]]
-    """Returns a manifest from the local store, or None if the blob is missing or is not a manifest."""
-
-    count_origins: Callable[[Iterable[Digest]], tuple[int, int]]
-    """Returns the number of bytes downloaded for the given blobs, as (from the registry, from peers)."""
-
     may_pull: Callable[[Reference], bool]
     """Returns whether this node's registry filters allow an image to be mirrored."""
 
@@ -78,7 +75,6 @@ class Jobs:
         self._jobs: OrderedDict[bytes, _Job] = OrderedDict()
         self._has_work = trio.Event()
         self._current: _Job | None = None
-        self._stored_before: frozenset[Digest] = frozenset()
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Respond to a peer's prefetch request with the pull's progress, queuing the pull if it is new."""
@@ -117,23 +113,8 @@ class Jobs:
         return self._status(job, now)
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Update the running pull's total download size when an image manifest arrives in the store.
-
-        The manifest lists the image's blobs. Blobs that the node had before the pull are not counted.
-        """
-        job = self._current
-        if job is None or not isinstance(event, BlobAdded) or event.size > MAX_MANIFEST_BYTES:
-            return
-        stored_before = self._stored_before
-        manifest = await self.read(event.digest)
-        if manifest is None or manifest.kind is ManifestKind.INDEX:
-            return
-        # A small blob may arrive before its manifest is read, so compare with the initial inventory.
-        missing = {
-            child.digest: child.size for child in manifest.children if child.digest not in stored_before
-        }
-        if len(job.parts) + len(missing) < MAX_BLOBS:
-            job.parts |= missing | {event.digest: event.size}
+        if self._current is not None and isinstance(event, BlobAdded):
+            self._current.stored_bytes += event.size
 
     async def run(self) -> None:
         """Run the queued image pulls one at a time, until cancelled."""
@@ -147,7 +128,7 @@ class Jobs:
 
     async def _pull(self, job: _Job) -> None:
         image = job.request.image
-        self._current, self._stored_before = job, frozenset(self.store.blobs())
+        self._current = job
         job.state, job.started_at = PullState.PULLING, trio.current_time()
         log.info("prefetch started", image=str(image))
         problem, detail = (
@@ -162,8 +143,11 @@ class Jobs:
                 problem, detail = PullProblem.NONE, ""
         except PullFailedError as exc:
             problem, detail = exc.problem, exc.detail
-        self._current, self._stored_before = None, frozenset()
-        job.ended_at, job.problem, job.detail = trio.current_time(), problem, detail
+        job.ended_at, job.pull = trio.current_time(), self._pull_of(job)
+        with trio.move_on_after(0 if problem else SETTLE_TIMEOUT):
+            while job.pull and self.ledger.is_unfinished(job.pull):  # noqa: ASYNC110
+                await trio.sleep(SETTLE_INTERVAL)
+        self._current, job.problem, job.detail = None, problem, detail
         job.state = PullState.FAILED if problem else PullState.DONE
         PULLS.labels(problem.name.lower() if problem else "done").inc()
         if problem:
@@ -171,18 +155,20 @@ class Jobs:
         else:
             log.info("prefetch done", image=str(image))
 
+    def _pull_of(self, job: _Job) -> Pull | None:
+        image = job.request.image
+        pull = self.ledger.latest(image if image.digest is None else replace(image, tag=None))
+        return pull if pull is not None and pull.requested_at >= job.started_at else None
+
     def _status(self, job: _Job, now: float) -> PullStatus:
-        stored, partials = self.store.blobs(), self.store.partials()
-        here = sum(
-            size if digest in stored else min(size, partials[digest].offset if digest in partials else 0)
-            for digest, size in job.parts.items()
-        )
-        upstream, peers = self.count_origins(job.parts)
+        pull = self._pull_of(job) if job is self._current else job.pull
+        upstream, peers = (0, 0) if pull is None else (pull.from_registry, pull.from_peers)
+        here = job.stored_bytes if pull is None else upstream + peers
         seconds = 0.0 if job.state is PullState.WAITING else min(now, job.ended_at) - job.started_at
         return PullStatus(
             state=job.state,
             here=here,
-            total=sum(job.parts.values()),
+            total=min(here + (0 if pull is None else self.ledger.remaining_bytes(pull)), MAX_SIZE),
             upstream=upstream,
             peers=peers,
             milliseconds=max(0, int(seconds * 1000)),

@@ -10,8 +10,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
-from spegel_gossip.diagnostics.pull_log import Bypass
 from spegel_gossip.hosts.values import ConfigPath
+from spegel_gossip.ledger.pulls import Bypass
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.config_toml import RegistrySettings, default_table
 from spegel_gossip.stores.containerd.hosts_check import Configuration, ConfigurationFollower
@@ -22,7 +22,9 @@ class Node:
     def __init__(self, directory, port, nursery):
         self.directory, self.port, self.nursery = directory, port, nursery
         self.bypasses = []
-        self.pulls = SimpleNamespace(bypasses=self.bypasses.copy, stalled=list, has_requests=False)
+        self.pulls = SimpleNamespace(
+            bypasses=lambda _now: self.bypasses.copy(), stalled=lambda _now: [], has_requests=False
+        )
 
     async def start(self, written, *, write_hosts, **settings):
         async def call(_question):

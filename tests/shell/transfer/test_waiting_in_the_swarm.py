@@ -20,9 +20,9 @@ from spegel_gossip.routing.lookup.sessions import SwarmSessions, finishes_first
 from spegel_gossip.routing.swarm.messages import FetchNeed
 from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, MAX_EMPTY_RESPONSES
 from spegel_gossip.swim.names import name_hash
-from spegel_gossip.transfer.arrivals import Arrivals, Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.stream import PeerBlobStream
 from unit.transfer.stand_ins import ScriptedOwner
 
 SIZE = 300_000
@@ -61,13 +61,12 @@ def fetcher_of(
     digest: Digest,
     *,
     search_timeout: float = LONG,
-    reports: Reports | None = None,
 ) -> PeerBlobFetcher:
     """A fetcher whose containerd has an ingest open for a blob."""
     store: ContentStore = (memory := MemoryStore())
     memory.begin_ingest(digest, total=SIZE)
     config = TransferConfig(search_timeout=search_timeout, stall_timeout=LONG)
-    return PeerBlobFetcher(SwarmSessions(TableRouter(), owners, store), client, config, reports=reports)
+    return PeerBlobFetcher(SwarmSessions(TableRouter(), owners, store), client, config)
 
 
 async def test_a_slot_is_yielded_when_a_local_lease_awaits_its_first_byte(client: PeerClient) -> None:
@@ -173,32 +172,25 @@ async def test_a_started_response_wins_a_tie_with_a_slot_yield() -> None:
     assert not await finishes_first(trio.sleep_forever, trio.lowlevel.checkpoint)
 
 
-class LeavingWhen(Arrivals):
-    """The client goes at the moment in which its answer has begun."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.client = trio.CancelScope()
-
-    def opened(self, digest: Digest) -> None:
-        super().opened(digest)
-        self.client.cancel()
-
-
 async def test_an_answer_whose_client_leaves_as_it_begins_is_closed(
-    client: PeerClient, serve_store: ServeStore
+    client: PeerClient, serve_store: ServeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest = Digest.of(bytes(SIZE))
     owners = Owners([await serve_store("whole", holding(bytes(SIZE)))])
-    reports = Reports()
-    reports.arrivals = arrivals = LeavingWhen()
-    fetcher = fetcher_of(owners, client, digest, reports=reports)
+    leaving, fetch_first_byte = trio.CancelScope(), PeerBlobStream.fetch_first_byte
+
+    async def begin_and_leave(stream: PeerBlobStream) -> None:
+        await fetch_first_byte(stream)
+        leaving.cancel()
+
+    monkeypatch.setattr(PeerBlobStream, "fetch_first_byte", begin_and_leave)
+    fetcher = fetcher_of(owners, client, digest)
     in_flight = received_now()
 
-    with arrivals.client:
+    with leaving:
         await fetcher.open(digest)
 
-    assert arrivals.client.cancelled_caught
+    assert leaving.cancelled_caught
     assert received_now() == in_flight
 
 

@@ -30,7 +30,7 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     store = SimpleNamespace(tags=lambda: {NAME: IMAGE}, blobs=empty.blobs, open=empty.open)
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
-    snapshots = Snapshots(parts, started_at=0.0)
+    snapshots = Snapshots(parts, None, started_at=0.0)
 
     [image] = (await snapshots.images({}))["images"]
 

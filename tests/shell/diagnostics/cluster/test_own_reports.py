@@ -4,23 +4,21 @@ import pytest
 import trio
 
 from fakes.memory_store import MemoryStore
+from fakes.runtime import APP, Runtime
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import CONCURRENT_READS, ImageInventory
-from spegel_gossip.diagnostics.cluster.progress import RETENTION, STALL_TIMEOUT, PullTracker
-from spegel_gossip.diagnostics.cluster.reports import REGISTRY, Link, PullProgress
+from spegel_gossip.diagnostics.cluster.progress import pull_progress
+from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
 from spegel_gossip.interfaces.content import (
-    BlobAdded,
     ImageChanged,
     ImageRemoved,
-    PartialChanged,
-    PartialStatus,
 )
+from spegel_gossip.ledger.downloads import REGISTRY
+from spegel_gossip.ledger.pulls import PULL_TTL, STALL_TIMEOUT
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.oci.reference import Reference
 
-APP = "registry.example/app"
 IMAGE = images.image(1, [100_000, 100_000])
 
 
@@ -88,67 +86,58 @@ async def test_a_slow_store_is_read_over_several_calls(autojump_clock):
     assert len(await inventory.images()) == len(held)
 
 
-class Runtime:
-    """Makes containerd's requests and store events for the first layer of `IMAGE`."""
-
-    def __init__(self):
-        self.source = REGISTRY
-        self.layer, self.size = Digest.parse(IMAGE.blobs[1].digest), IMAGE.blobs[1].size
-        self.store = MemoryStore()
-        self.tracker = PullTracker(self.store, lambda *_: self.source)
-
-    def resolve(self, reference):
-        self.tracker.on_request(ManifestRequest("registry.example", "app", reference), is_head=True)
-
-    def fetch(self):
-        root = self.store.add_blob(IMAGE.root.head)
-        self.tracker.on_request(ManifestRequest("registry.example", "app", root), is_head=False)
-        self.tracker.on_request(BlobRequest("registry.example", "app", self.layer), is_head=False)
-
-    async def advance(self, offset):
-        await trio.sleep(1)
-        await self.tracker.on_content(PartialChanged(self.layer, PartialStatus(offset, self.size)))
+def progress(runtime, filters=ContentFilter()):  # noqa: B008
+    return pull_progress(runtime.ledger, filters, trio.current_time())
 
 
-@pytest.mark.parametrize(
-    ("reference", "suffix"),
-    [(TagName.parse(f"{APP}:v1"), ":v1"), (Digest.parse(IMAGE.root.digest), f"@{IMAGE.root.digest}")],
-)
-async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, reference, suffix):
-    runtime = Runtime()
-    runtime.resolve(TagName.parse(f"{APP}:earlier"))
-    await trio.sleep(5)
-    runtime.resolve(reference)
-    assert await runtime.tracker.pulls() == ()
+@pytest.mark.parametrize("suffix", [":v1", f"@{IMAGE.root.digest}"])
+async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, suffix):
+    runtime, layer = Runtime(), IMAGE.blobs[1]
+    runtime.request("HEAD", "manifests/earlier")
+    await trio.sleep(15)
+    await runtime.begin(suffix[1:], IMAGE)
+    assert progress(runtime) == ()
 
-    runtime.fetch()
-    await runtime.advance(1000)
-    runtime.source = "b"
-    await runtime.advance(6000)
+    runtime.open(layer)
+    await trio.sleep(1)
+    await runtime.write(layer, 1000)
+    await trio.sleep(4)
+    runtime.relay(layer, "b", start=1000)
+    await runtime.write(layer, 6000)
 
-    links = Link(REGISTRY, 1000, 1000, False), Link("b", 5000, 5000, True)
+    links = Link(REGISTRY, 1000, 1000, is_active=False), Link("b", 5000, 1000, is_active=True)
     total = sum(blob.size for blob in IMAGE.blobs)
-    assert await runtime.tracker.pulls() == (PullProgress(APP + suffix, "pulling", total, links),)
+    assert progress(runtime) == (PullProgress(APP + suffix, "pulling", total, links),)
+    assert progress(runtime, ContentFilter.make(["app"])) == ()
 
     # containerd skips the layers that it has already unpacked.
-    await runtime.tracker.on_content(BlobAdded(runtime.layer, runtime.size))
-    await runtime.tracker.on_content(named(suffix))
-    assert [(pull.state, pull.total) for pull in await runtime.tracker.pulls()] == [("done", runtime.size)]
+    await runtime.add(layer)
+    await runtime.record(suffix, IMAGE)
+    assert [(pull.state, pull.total) for pull in progress(runtime)] == [("done", layer.size)]
+
+
+async def test_concurrent_pulls_of_one_repository_are_reported_once():
+    runtime = Runtime()
+    runtime.request("HEAD", "manifests/v2")
+    await runtime.begin("v1", IMAGE)
+    runtime.open(IMAGE.blobs[1])
+
+    assert [pull.image for pull in progress(runtime)] == [f"{APP}:v1, :v2"]
 
 
 async def test_a_download_that_never_reaches_the_store_is_not_reported():
     runtime = Runtime()
-    runtime.fetch()
+    runtime.request("GET", f"blobs/{IMAGE.blobs[1].digest}")
 
-    assert await runtime.tracker.pulls() == ()
+    assert progress(runtime) == ()
 
 
 async def test_an_abandoned_pull_stalls_and_is_forgotten(autojump_clock):
     runtime = Runtime()
-    runtime.fetch()
-    await runtime.advance(1000)
+    runtime.open(IMAGE.blobs[1])
+    await runtime.write(IMAGE.blobs[1], 1000)
 
     await trio.sleep(STALL_TIMEOUT + 1)
-    assert [(pull.state, pull.links[0].rate) for pull in await runtime.tracker.pulls()] == [("stalled", 0)]
-    await trio.sleep(RETENTION)
-    assert await runtime.tracker.pulls() == ()
+    assert [(pull.state, pull.links[0].rate) for pull in progress(runtime)] == [("stalled", 0)]
+    await trio.sleep(PULL_TTL)
+    assert progress(runtime) == ()

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 import trio
 
-from fakes.memory_store import MemoryStore
+from fakes.runtime import Runtime
 from shell.net.wire.endpoints import make_keyring
 from spegel_gossip.interfaces.pulling import PullFailedError
 from spegel_gossip.interfaces.routing import Peer
@@ -17,24 +16,11 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import Campaigns
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import PULL_PATH
 from spegel_gossip.swim.address import Address
-
-
-@dataclass
-class OriginCounts:
-    """The bytes received from the registry and from peers, as set by the test."""
-
-    upstream: int = 0
-    peers: int = 0
-
-    def totals(self, digests: Iterable[Digest]) -> tuple[int, int]:
-        return self.upstream, self.peers
 
 
 @dataclass
@@ -60,10 +46,8 @@ class ScriptedPuller:
 @dataclass
 class PrefetchNode:
     name: str
-    store: MemoryStore
-    manifests: dict[Digest, Manifest]
+    runtime: Runtime
     puller: ScriptedPuller
-    origins: OriginCounts
     jobs: Jobs
     peer: Peer
     client: PeerClient
@@ -79,17 +63,10 @@ class Nodes:
         self.peers: dict[str, Peer] = {}
 
     async def start(self, name: str, *, supports_prefetch: bool = True) -> PrefetchNode:
-        store, puller, origins = MemoryStore(), ScriptedPuller(), OriginCounts()
-        manifests: dict[Digest, Manifest] = {}
-
-        async def read(digest: Digest) -> Manifest | None:
-            return manifests.get(digest)
-
+        runtime, puller = Runtime(), ScriptedPuller()
         jobs = Jobs(
             puller,
-            store,
-            read=read,
-            count_origins=origins.totals,
+            runtime.ledger,
             may_pull=lambda image: image.registry != "private.example.com",
         )
         credentials = Credentials(name=name, boot=1, cluster="test", keyring=self._keyring)
@@ -103,7 +80,7 @@ class Nodes:
         client = PeerClient(credentials, clock=time.time)
         self._stack.callback(client.close)
         peer = self.peers[name] = Peer(name, "", (Address("127.0.0.1", sockets.port),))
-        return PrefetchNode(name, store, manifests, puller, origins, jobs, peer, client)
+        return PrefetchNode(name, runtime, puller, jobs, peer, client)
 
     def campaigns(self, coordinator: PrefetchNode) -> Campaigns:
         campaigns = Campaigns(

@@ -1,16 +1,14 @@
-import json
 import os
 
 import trio
 import trio.testing
 
+from lab import images
 from shell.replication.prefetch.nodes import Nodes, PrefetchNode
 from shell.routing.lookup.nodes import until_true
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
-from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.jobs import MAX_JOBS, POLL_TIMEOUT
 from spegel_gossip.replication.prefetch.messages import ID_BYTES, PrefetchRequest, PullState, PullStatus
@@ -76,31 +74,32 @@ async def test_a_filtered_image_is_not_prefetched(nodes: Nodes) -> None:
 
 
 async def test_progress_counts_only_blobs_that_were_missing(nodes: Nodes) -> None:
-    node, ask = await nodes.start("a"), new_ask()
-    held = node.store.add_blob(b"x" * 1000)
-    layer, config = Digest.of(b"layer"), Digest.of(b"config")
-    sizes = {held: 1000, layer: 400, config: 5}
-    manifest = json.dumps(
-        {
-            "mediaType": types.OCI_MANIFEST,
-            "config": {"digest": str(config), "size": 5, "mediaType": types.OCI_CONFIG},
-            "layers": [{"digest": str(one), "size": sizes[one], "mediaType": "l"} for one in (held, layer)],
-        }
-    ).encode()
+    node, ask = await nodes.start("a"), new_ask(Reference.parse("r.lab/app:v1"))
+    image = images.image(1, [20_000] * 3)
+    config, held, first, second = image.blobs
+    await node.runtime.add(held)
     node.jobs.poll(ask)
     await trio.testing.wait_all_tasks_blocked()
     assert node.jobs.poll(ask).total == 0
 
-    root = node.store.add_blob(manifest)
-    node.manifests[root] = parse_manifest_untrusted(manifest)
-    # The config arrives before the manifest is read.
-    node.store.add_blob(b"config")
-    await node.jobs.on_content(BlobAdded(root, len(manifest)))
-    node.origins.peers = 55
+    await node.runtime.begin("v1", image)
+    await node.runtime.download(config, first, peer="b")
 
     status = node.jobs.poll(ask)
-    assert (status.here, status.total) == (len(manifest) + 5, len(manifest) + 405)
-    assert (status.upstream, status.peers) == (0, 55)
+    assert (status.upstream, status.peers) == (image.root.size, config.size + first.size)
+    assert (status.here, status.total) == (status.upstream + status.peers, status.here + second.size)
+
+
+async def test_a_prefetch_that_bypasses_the_mirror_has_a_size_but_no_sources(nodes: Nodes) -> None:
+    node, ask = await nodes.start("a"), new_ask()
+    node.jobs.poll(ask)
+    await trio.testing.wait_all_tasks_blocked()
+    await node.jobs.on_content(BlobAdded(Digest.of(b"layer"), 400))
+    node.puller.may_end.set()
+
+    status = await ended(node, ask)
+
+    assert (status.total, status.upstream, status.peers) == (400, 0, 0)
 
 
 async def test_an_unpolled_pull_is_cancelled(nodes: Nodes, autojump_clock: trio.testing.MockClock) -> None:

@@ -1,25 +1,22 @@
 from __future__ import annotations
 
-import json
 from types import SimpleNamespace
 
 import pytest
-import trio
 
 from fakes.memory_store import MemoryStore
+from fakes.runtime import Runtime, digest_of
+from lab import images
 from shell.routing.lookup.nodes import Node, Nodes, until_true
 from shell.routing.lookup.test_fetches import BLOB, MIB, cluster, find
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import DecisionShape, ExplainShape, PullShape
 from spegel_gossip.diagnostics.explain import Explainer
-from spegel_gossip.diagnostics.pull_log import PullLog
-from spegel_gossip.interfaces.content import BlobAdded, TagChanged
+from spegel_gossip.diagnostics.pull_log import make_ledger
+from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.routing import OPEN_PORTS, NoHolderError
-from spegel_gossip.oci import media_type as types
-from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.transfer.arrivals import Reports
 
 
 async def fetch_manifest(digest: Digest, *, may_lease: bool) -> bytes:
@@ -27,18 +24,18 @@ async def fetch_manifest(digest: Digest, *, may_lease: bool) -> bytes:
 
 
 async def explain(
-    node: Node, key: Digest, *, store: MemoryStore, reports: Reports | None = None, swarm: bool = True
+    node: Node, key: Digest, *, store: MemoryStore, ledger: Ledger | None = None, swarm: bool = True
 ) -> ExplainShape:
     parts = SimpleNamespace(
         config=NodeConfig(node_name=node.name, plaintext=True, swarm=swarm),
         store=store,
         lookup=node.lookup,
         gossip=SimpleNamespace(get=lambda _name: None, members=lambda: (), tcp_failure=lambda _name: None),
-        reports=reports or Reports(),
-        fetcher=SimpleNamespace(fetch_manifest=fetch_manifest, senders=lambda _digest: ()),
+        ledger=ledger or make_ledger(store),
+        declarations=SimpleNamespace(is_paused=lambda: False),
+        fetcher=SimpleNamespace(fetch_manifest=fetch_manifest),
     )
-    pulls = PullLog(blobs=store.blobs(), is_pulled=None, has_complete_copy=None, wall_clock=trio.current_time)
-    return await Explainer(parts, pulls, None).explain({"image": str(key)})
+    return await Explainer(parts, None).explain({"image": str(key)})
 
 
 async def explained(node: Node, *, store: MemoryStore | None = None, swarm: bool = True) -> DecisionShape:
@@ -100,34 +97,29 @@ async def test_an_unreachable_holder_prompts_advice_to_open_ports(nodes: Nodes) 
 
 async def test_a_pull_arrives_however_slowly_and_is_unpacked_before_it_is_done(nodes: Nodes) -> None:
     [alone] = await cluster(nodes, "a")
-    store, reports, layer = MemoryStore(), Reports(), b"layer"
-    digest = Digest.of(layer)
-    part = {"digest": str(digest), "size": len(layer), "mediaType": types.OCI_CONFIG}
-    image = json.dumps({"mediaType": types.OCI_MANIFEST, "config": part, "layers": [part]}).encode()
+    runtime, image = Runtime(), images.image(1, [20_000])
+    config, layer = image.blobs
 
     async def pull() -> PullShape:
-        return (await explain(alone, root, store=store, reports=reports))["pull"]
+        return (await explain(alone, digest_of(image.root), store=runtime.store, ledger=runtime.ledger))[
+            "pull"
+        ]
 
-    root = Digest.of(image)
-    reports.arrivals.requested(root, trio.current_time(), is_manifest=True)
-    store.add_blob(image)
-    await reports.on_content(BlobAdded(root, len(image)))
-    reports.arrivals.requested(digest, trio.current_time())
-    ingest = store.begin_ingest(digest, total=len(layer))
-    # containerd writes a MiB at a time, which takes so long on a slow line.
-    grown_at = trio.current_time() - 20.0
-    alone.lookup.fetches.node.downloads.requested(digest, offset=0, total=5, now=grown_at)
+    await runtime.begin("v1", image)
+    await runtime.download(config)
+    runtime.open(layer)
     assert (await pull())["state"] == "arriving"
 
-    # How much another node has sent is counted when its answer ends.
-    reports.arrivals.opened(digest)
-    ingest.write(layer)
-    assert [(await pull())[origin] for origin in ("upstream", "peers")] == [0, len(layer)]
+    runtime.relay(layer, "b")
+    await runtime.write(layer, 500)
+    assert [(await pull())[key] for key in ("upstream", "peers", "senders")] == [
+        image.root.size + config.size,
+        500,
+        ["b"],
+    ]
 
-    ingest.commit()
-    await reports.on_content(BlobAdded(digest, len(layer)))
+    await runtime.add(layer)
     assert (await pull())["state"] == "unpacking"
 
-    target = Descriptor(root, len(image), types.OCI_MANIFEST)
-    await reports.on_content(TagChanged(TagName.parse("r.lab/app:v1"), target, 0.0))
+    await runtime.record(":v1", image)
     assert (await pull())["state"] == "whole"

@@ -16,6 +16,7 @@ STATUS = reports.StatusReport(
     peer_bytes=2,
     registries_down=("down",),
     pulls=(reports.PullProgress(image="app", state="done", total=3, links=(LINK,)),),
+    traffic=(reports.NodeTraffic(node="a", since_ms=6, upstream=7, peers=8),),
 )
 IMAGES = [
     reports.ReportedImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))
@@ -24,7 +25,15 @@ IMAGES = [
 
 def wire_forms(*extra):
     pull = ["app", "done", 3, [["b", 4, 5, True, *extra]], *extra]
-    status = [[["clock", "warn", "c", "s", "r", *extra]], 1, 2, ["down"], [pull], *extra]
+    status = [
+        [["clock", "warn", "c", "s", "r", *extra]],
+        1,
+        2,
+        ["down"],
+        [pull],
+        [["a", 6, 7, 8, *extra]],
+        *extra,
+    ]
     return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], *extra]])
 
 

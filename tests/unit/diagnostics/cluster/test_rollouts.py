@@ -1,8 +1,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spegel_gossip.diagnostics.cluster.reports import REGISTRY, Link, PullProgress
+from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
 from spegel_gossip.diagnostics.cluster.rollouts import MAX_ROWS, rollout
+from spegel_gossip.ledger.downloads import REGISTRY
 
 
 def link(source, received=500, rate=100, *, is_active=True):

@@ -1,0 +1,5 @@
+"""The record of this node's image pulls, computed from requests, store events and transferred bytes.
+
+downloads   which source sent which bytes of each blob
+pulls       which downloads belong to which image, and how far each pull is
+"""

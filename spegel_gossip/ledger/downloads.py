@@ -1,0 +1,222 @@
+"""Attributes each byte that the store writes to a peer or to the registry.
+
+containerd reads from the registry directly, so the mirror cannot measure that traffic. It knows how far the
+store has written each blob, and which byte ranges it relayed to containerd itself. Written bytes inside such
+a range came from peers, and all others from the registry. The transfer code only names the peers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.util.bounded import BoundedTable
+
+REGISTRY: Final = ""
+"""The source name of the upstream registry. Node names are never empty."""
+
+UNNAMED_PEER: Final = "a peer"
+"""The source name of relayed bytes that no transfer reported, such as a manifest from the mirror's cache."""
+
+MAX_DOWNLOADS: Final = 4_096
+MAX_SOURCES: Final = 4_096
+MAX_RELAYS: Final = 16
+"""Maximum number of relayed ranges remembered per blob."""
+
+MAX_FAILURES: Final = 8
+"""Maximum number of failed peers remembered per blob."""
+
+RATE_WINDOW: Final = 3.0
+"""The time constant, in seconds, of the moving average of a source's rate."""
+
+
+class Origin(StrEnum):
+    UPSTREAM = "upstream"
+    COMPLETE = "complete"
+    """A peer that had the whole blob."""
+
+    PARTIAL = "partial"
+    """A peer that was still downloading the blob."""
+
+
+@dataclass(slots=True, eq=False)
+class Relay:
+    """The byte range of one response of the mirror. While it is open, `stop` is the promised end."""
+
+    download: Download
+    start: int
+    stop: int
+    is_open: bool = True
+
+
+@dataclass(slots=True, eq=False)
+class Download:
+    digest: Digest
+    requested_at: float | None = None
+    """The time of the latest request. Bytes are counted only for requested blobs, which excludes imports."""
+
+    updated_at: float = -math.inf
+    is_manifest: bool = False
+    offset: int = 0
+    size: int = 0
+    """The blob's size, or 0 if unknown."""
+
+    is_stored: bool = False
+    is_claimed: bool = False
+    """Whether a finished pull includes this download. A blob that images share is counted for the first."""
+
+    sources: Counter[str] = field(default_factory=Counter)
+    origins: Counter[Origin] = field(default_factory=Counter)
+    latest_source: str | None = None
+    failures: dict[str, str] = field(default_factory=dict)
+    """Why each peer failed, by name."""
+
+    relays: list[Relay] = field(default_factory=list)
+    unnamed: int = 0
+    """Relayed bytes that are written, but that no transfer has reported yet."""
+
+    unwritten: Counter[tuple[str, Origin]] = field(default_factory=Counter)
+    """Bytes that transfers have reported, but that are not written yet."""
+
+    @property
+    def is_relayed(self) -> bool:
+        """Whether the mirror is sending the blob now."""
+        return any(relay.is_open for relay in self.relays)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the byte counts are final."""
+        return self.is_stored and not self.unnamed
+
+    def relayed_bytes(self, start: int, stop: int) -> int:
+        count = 0
+        for relay in sorted(self.relays, key=lambda relay: relay.start):
+            first, last = max(start, relay.start), min(stop, relay.stop)
+            if first < last:
+                count, start = count + last - first, last
+        return count
+
+
+@dataclass(slots=True)
+class Meter:
+    """Measures the rate of one source, excluding the idle time between downloads."""
+
+    recent_bytes: float = 0.0
+    recent_seconds: float = 0.0
+    updated_at: float = -math.inf
+
+    def add(self, count: int, *, since: float, now: float) -> None:
+        elapsed = now - max(since, self.updated_at)
+        weight = math.exp(-elapsed / RATE_WINDOW)
+        self.recent_bytes = self.recent_bytes * weight + count
+        self.recent_seconds = self.recent_seconds * weight + elapsed
+        self.updated_at = now
+
+    @property
+    def rate(self) -> int:
+        """Bytes per second over the last few seconds in which the source was in use."""
+        return int(self.recent_bytes / self.recent_seconds) if self.recent_seconds else 0
+
+    def is_recent(self, now: float) -> bool:
+        return now - self.updated_at <= RATE_WINDOW
+
+
+class Downloads:
+    def __init__(self, on_counted: Callable[[Origin, int], None] = lambda _origin, _count: None) -> None:
+        self._on_counted = on_counted
+        self._downloads: BoundedTable[Digest, Download] = BoundedTable(MAX_DOWNLOADS)
+        self._meters: BoundedTable[str, Meter] = BoundedTable(MAX_SOURCES)
+        self.totals: Counter[Origin] = Counter()
+        """The bytes counted since startup."""
+
+    def get(self, digest: Digest) -> Download | None:
+        """Return the latest download of a blob, if the blob was requested."""
+        download = self._downloads.get(digest)
+        return None if download is None or download.requested_at is None else download
+
+    def meter(self, source: str) -> Meter:
+        return self._meters.get(source) or Meter()
+
+    def received(self, digest: Digest, peer: str, count: int, now: float, *, is_partial: bool) -> None:
+        """Record bytes from a peer, before or after they are written, but before their response ends."""
+        download = self._entry(digest)
+        download.unwritten[peer, Origin.PARTIAL if is_partial else Origin.COMPLETE] += count
+        self._name_senders(download, now)
+
+    def failed(self, digest: Digest, peer: str, reason: str) -> None:
+        failures = self._entry(digest).failures
+        if len(failures) < MAX_FAILURES:
+            failures[peer] = reason
+
+    def requested(self, digest: Digest, now: float, *, start: int = 0, is_writing: bool = False) -> Download:
+        """Record a request for a blob from offset `start`. `is_writing` is whether the store has begun it."""
+        if self._entry(digest).is_stored:
+            self.removed(digest)
+        download = self._entry(digest)
+        if download.requested_at is None:
+            download.offset = start
+        elif not is_writing:
+            download.offset = min(download.offset, start)
+        if download.requested_at is not None:
+            # The client has discarded whatever it was sent beyond `start`.
+            for relay in download.relays:
+                relay.stop = relay.stop if relay.is_open else min(relay.stop, start)
+        download.requested_at = download.updated_at = now
+        return download
+
+    def open_relay(self, digest: Digest, start: int, stop: int) -> Relay:
+        download = self._entry(digest)
+        relay = Relay(download, start, stop)
+        download.relays = [*download.relays, relay][-MAX_RELAYS:]
+        return relay
+
+    def close_relay(self, relay: Relay, sent: int, now: float) -> None:
+        relay.stop, relay.is_open = relay.start + sent, False
+        self._name_senders(relay.download, now)
+
+    def written(self, download: Download, offset: int, size: int, now: float, *, is_stored: bool) -> None:
+        """Record how far the store has written a blob. A lower offset means that it has started over."""
+        if download.is_stored:
+            return
+        if offset > download.offset:
+            relayed = download.relayed_bytes(download.offset, offset)
+            download.unnamed += relayed
+            self._count(download, REGISTRY, Origin.UPSTREAM, offset - download.offset - relayed, now)
+            download.updated_at = now
+        download.offset, download.size, download.is_stored = offset, size, is_stored
+        self._name_senders(download, now)
+
+    def removed(self, digest: Digest) -> None:
+        self._downloads.pop(digest, None)
+
+    def _entry(self, digest: Digest) -> Download:
+        download = self._downloads[digest] = self._downloads.get(digest) or Download(digest)
+        return download
+
+    def _name_senders(self, download: Download, now: float) -> None:
+        if not download.unnamed:
+            return
+        if download.is_stored and not download.is_relayed:
+            download.unwritten[UNNAMED_PEER, Origin.COMPLETE] = download.unnamed
+        for (peer, origin), reported in download.unwritten.items():
+            count = min(reported, download.unnamed)
+            download.unwritten[peer, origin] -= count
+            download.unnamed -= count
+            self._count(download, peer, origin, count, now)
+
+    def _count(self, download: Download, source: str, origin: Origin, count: int, now: float) -> None:
+        if not count:
+            return
+        download.sources[source] += count
+        download.origins[origin] += count
+        download.latest_source = source
+        self.totals[origin] += count
+        self._on_counted(origin, count)
+        if not download.is_manifest and download.requested_at is not None:
+            meter = self._meters[source] = self.meter(source)
+            meter.add(count, since=download.requested_at, now=now)

@@ -1,0 +1,397 @@
+"""Reconstructs image pulls from the runtime's requests and the store's events.
+
+A pull begins with the request that resolves an image name, and ends when the store records the image. The
+requests in between name only a repository, so they count for every running pull from that repository. Once an
+image is stored, its manifests show exactly which downloads were its own.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from spegel_gossip.interfaces.content import (
+    AvailabilityChanged,
+    BlobAdded,
+    BlobRemoved,
+    ContentEvent,
+    ImageRemoved,
+    PartialChanged,
+)
+from spegel_gossip.ledger.downloads import REGISTRY, UNNAMED_PEER, Download, Downloads, Relay
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Manifest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.util.bounded import BoundedTable
+
+RESPONSE_TIMEOUT: Final = 10.0
+"""Seconds that a pull may wait for its tag or manifest before it counts as stalled."""
+
+STALL_TIMEOUT: Final = 30.0
+"""Seconds without progress before a download counts as stalled.
+
+containerd writes 1 MiB at a time, so a slow download shows progress only at long intervals.
+"""
+
+PULL_TTL: Final = 600.0
+"""Seconds for which an idle pull is reported. The kubelet retries a failed pull within five minutes."""
+
+BYPASS_TTL: Final = 3_600.0
+
+SETTLING_TIME: Final = 2.0
+"""Seconds after connecting to the store in which unrequested content may belong to a pull from before."""
+
+MAX_PULLS: Final = 512
+MAX_PULL_BLOBS: Final = 512
+MAX_MANIFESTS: Final = 256
+MAX_UNREQUESTED: Final = 4_096
+
+Manifests = Mapping[Digest, Manifest]
+"""The stored manifests of one image."""
+
+
+@dataclass(slots=True, eq=False)
+class Pull:
+    name: Reference
+    """The image's tag or digest. It has neither if the mirror saw only blob requests, as after a restart."""
+
+    started_at: float
+    requested_at: float
+    """The time of the latest request that resolved `name`. Pods that start together share one pull."""
+
+    root: Digest | None
+    """The image's digest. Until the image is stored, it is the first manifest requested after the tag."""
+
+    has_root_by_tag: bool = False
+    """Whether the client downloaded the root manifest by tag, so that no request names its digest."""
+
+    downloads: dict[Digest, Download] = field(default_factory=dict)
+    stored_at: float | None = None
+    samples: int = 0
+    is_registry_bound: bool = False
+    """Whether the pull waited for a blob that no node had in full."""
+
+    @property
+    def blobs(self) -> list[Download]:
+        """The downloads other than manifests."""
+        return [download for download in self.downloads.values() if not download.is_manifest]
+
+    @property
+    def pending(self) -> list[Download]:
+        """The downloads that are not stored yet, oldest first."""
+        return [download for download in self.downloads.values() if not download.is_stored]
+
+    @property
+    def downloaded_at(self) -> float:
+        """The time of the latest download request or written byte."""
+        return max([self.started_at, *(download.updated_at for download in self.downloads.values())])
+
+    @property
+    def active_at(self) -> float:
+        return max(self.requested_at, self.downloaded_at)
+
+    @property
+    def from_registry(self) -> int:
+        return sum(download.sources[REGISTRY] for download in self.downloads.values())
+
+    @property
+    def from_peers(self) -> int:
+        written = sum(download.sources.total() + download.unnamed for download in self.downloads.values())
+        return written - self.from_registry
+
+    @property
+    def sources(self) -> Counter[str]:
+        """The bytes of blobs other than manifests, by the name of their source."""
+        return sum((download.sources for download in self.blobs), Counter[str]())
+
+    @property
+    def senders(self) -> list[str]:
+        return [source for source in self.sources if source not in {REGISTRY, UNNAMED_PEER}]
+
+    @property
+    def failures(self) -> dict[str, str]:
+        return {peer: why for download in self.downloads.values() for peer, why in download.failures.items()}
+
+    def is_active(self, now: float) -> bool:
+        return now - self.active_at <= (STALL_TIMEOUT if self.blobs else RESPONSE_TIMEOUT)
+
+
+@dataclass(frozen=True, slots=True)
+class Bypass:
+    """An image that was pulled without any request to the mirror."""
+
+    name: Reference
+    pulled_at: float
+
+
+class Ledger:
+    """The pulls of the client that fills this node's store. Other clients' requests must not be recorded."""
+
+    def __init__(self, blobs: Container[Digest], partials: Container[Digest], downloads: Downloads) -> None:
+        """`blobs` and `partials` are live views of the store."""
+        self._blobs = blobs
+        self._partials = partials
+        self.downloads = downloads
+        self.on_pulled: list[Callable[[Reference, Pull, int], None]] = []
+        """Called with an image's name, its pull and its number of new layers, once these are final."""
+
+        self.images: dict[Reference, Digest] = {}
+        """The digest of each image in the store, even if some layers are missing."""
+
+        self.has_requests = False
+        self.observing_since = 0.0
+        self._pulls: BoundedTable[Reference, Pull] = BoundedTable(MAX_PULLS)
+        self._finished: BoundedTable[Digest, Pull] = BoundedTable(MAX_PULLS)
+        """The latest pull that downloaded blobs, by image digest."""
+
+        self._manifests: BoundedTable[Digest, Manifest] = BoundedTable(MAX_MANIFESTS)
+        self._unsettled: BoundedTable[Pull, tuple[Reference, int]] = BoundedTable(MAX_PULLS)
+        self._unrequested: BoundedTable[Digest, tuple[int, float]] = BoundedTable(MAX_UNREQUESTED)
+        """The size and arrival time of each new blob that was not requested from the mirror."""
+
+        self._bypasses: BoundedTable[str, Bypass] = BoundedTable(MAX_PULLS)
+
+    # -- requests -------------------------------------------------------------------------------
+
+    def requested(
+        self, request: ManifestRequest | BlobRequest, now: float, *, is_head: bool, start: int = 0
+    ) -> None:
+        """Record a request. `start` is the first byte of its range."""
+        name, is_manifest = request.name, isinstance(request, ManifestRequest)
+        self.has_requests = True
+        self._bypasses.pop(name.registry, None)
+        if name.digest is None or is_head:
+            if is_manifest:
+                self._resolve(name, now).has_root_by_tag |= not is_head
+            return
+        candidates = self._open(name, now) or [
+            self._resolve(name if is_manifest else Reference(name.registry, name.repository, None, None), now)
+        ]
+        latest = candidates[-1]
+        if is_manifest and latest.root is None and not latest.has_root_by_tag:
+            latest.root = name.digest
+        if name.digest in self._blobs:
+            return
+        is_writing = name.digest in self._partials
+        download = self.downloads.requested(name.digest, now, start=start, is_writing=is_writing)
+        download.is_manifest = is_manifest
+        running = [
+            pull
+            for pull in candidates
+            if self.is_unfinished(pull) and (pull is latest or pull.is_active(now))
+        ]
+        for pull in running or [latest]:
+            if len(pull.downloads) < MAX_PULL_BLOBS:
+                pull.downloads[name.digest] = download
+
+    def open_relay(self, digest: Digest, start: int, stop: int) -> Relay | None:
+        """Record that the mirror begins to send a range of a blob. Return None if the store has the blob."""
+        return None if digest in self._blobs else self.downloads.open_relay(digest, start, stop)
+
+    def close_relay(self, relay: Relay | None, sent: int, now: float) -> None:
+        if relay is not None:
+            self.downloads.close_relay(relay, sent, now)
+            self._report_settled()
+
+    def _resolve(self, name: Reference, now: float) -> Pull:
+        pull = self._pulls.get(name)
+        if pull is None or pull.stored_at is not None or not (pull.blobs and pull.is_active(now)):
+            pull = Pull(name, now, now, name.digest)
+        pull.requested_at = now
+        self._pulls[name] = pull
+        return pull
+
+    def _open(self, name: Reference, now: float) -> list[Pull]:
+        """Return the pulls to which a request to the repository of `name` may belong, oldest first."""
+        return [
+            pull
+            for pull in self._pulls.values()
+            if pull.stored_at is None and _is_same_repository(pull.name, name)
+            if pull.is_active(now) or (self.is_unfinished(pull) and now - pull.active_at < PULL_TTL)
+        ]
+
+    # -- the store ------------------------------------------------------------------------------
+
+    def on_content(self, event: ContentEvent, now: float) -> None:
+        """Handle a store event. New images go to `image_stored` instead, after their manifests are read."""
+        match event:
+            case PartialChanged(digest, status) if download := self.downloads.get(digest):
+                self.downloads.written(download, status.offset, status.total, now, is_stored=False)
+            case BlobAdded(digest, size) if download := self.downloads.get(digest):
+                self.downloads.written(download, size, size, now, is_stored=True)
+                self._report_settled()
+            case BlobAdded(digest, size):
+                self._unrequested[digest] = size, now
+            case BlobRemoved(digest):
+                self.downloads.removed(digest)
+                self._unrequested.pop(digest, None)
+            case ImageRemoved(name):
+                self.images.pop(name, None)
+                self._pulls.pop(name, None)
+            case AvailabilityChanged():
+                self.observing_since = now + SETTLING_TIME
+                self._unrequested.clear()  # the initial listing precedes this event
+                self._bypasses.clear()
+            case _:
+                pass
+
+    def may_be_manifest(self, digest: Digest, now: float) -> bool:
+        """Return whether a new blob may be the manifest of a running pull, and is therefore worth reading."""
+        download = self.downloads.get(digest)
+        return self._awaiting_root(now) is not None if download is None else download.is_manifest
+
+    def manifest_read(self, digest: Digest, manifest: Manifest, now: float) -> None:
+        self._manifests[digest] = manifest
+        pull = self._awaiting_root(now)
+        if pull is not None and self._arrived_at(digest) >= pull.started_at:
+            pull.root = digest
+            pull.downloads[digest] = self._count_unrequested(digest, now, is_manifest=True)
+
+    def is_news(self, name: Reference, digest: Digest) -> bool:
+        """Return whether a stored image may end a pull, so that its manifests are worth reading."""
+        return self._arrived_at(digest) >= self.observing_since or bool(self._pulls_of(name, digest))
+
+    def image_stored(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> bool:
+        """End the pulls of an image. Return True if the image is new, and the mirror saw no pull of it."""
+        arrived_at, was_stored = self._arrived_at(digest), self.images.get(name) == digest
+        is_unseen = arrived_at >= self.observing_since and digest not in self.images.values()
+        self.images[name] = digest
+        for pull in self._pulls_of(name, digest):
+            # The record of the tag's previous image can change while the next one is being pulled.
+            if not was_stored or pull.root is None or pull.root in manifests:
+                self._finish(pull, name, digest, manifests, now)
+                # containerd resolves, but does not fetch, a manifest that another namespace holds.
+                is_unseen &= arrived_at - pull.requested_at >= RESPONSE_TIMEOUT
+        return is_unseen
+
+    def bypassed(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> None:
+        """Record that an image came from the registry without any request to the mirror."""
+        self._bypasses[name.registry] = Bypass(name, now)
+        since = self._arrived_at(digest)
+        for part in _parts(digest, manifests):
+            if part in self._unrequested and self._arrived_at(part) >= since:
+                self._count_unrequested(part, now, is_manifest=part in manifests).is_claimed = True
+
+    def _awaiting_root(self, now: float) -> Pull | None:
+        waiting = (pull for pull in reversed(self._pulls.values()) if pull.has_root_by_tag and not pull.root)
+        return next((pull for pull in waiting if not pull.blobs and pull.is_active(now)), None)
+
+    def _arrived_at(self, digest: Digest) -> float:
+        return self._unrequested.get(digest, (0, -1.0))[1]
+
+    def _count_unrequested(self, digest: Digest, now: float, *, is_manifest: bool) -> Download:
+        size, _ = self._unrequested.pop(digest)
+        download = self.downloads.requested(digest, now)
+        download.is_manifest = is_manifest
+        self.downloads.written(download, size, size, now, is_stored=True)
+        return download
+
+    def _pulls_of(self, name: Reference, digest: Digest) -> list[Pull]:
+        def matches(pull: Pull) -> bool:
+            if pull.name.tag is not None and _is_same_repository(pull.name, name):
+                return pull.name == name
+            # A pull by digest can be stored under a tag, and a runtime can rewrite the repository.
+            return pull.root == digest or (pull.name.digest is None and _is_same_repository(pull.name, name))
+
+        return [pull for pull in self._pulls.values() if pull.stored_at is None and matches(pull)]
+
+    def _finish(self, pull: Pull, name: Reference, root: Digest, manifests: Manifests, now: float) -> None:
+        parts = _parts(root, manifests)
+        known = (pull.downloads.get(digest) or self.downloads.get(digest) for digest in parts)
+        pull.downloads = {
+            download.digest: download
+            for download in known
+            if download is not None and not download.is_claimed and download.updated_at >= pull.started_at
+        }
+        pull.root, pull.stored_at = root, now
+        for digest, download in pull.downloads.items():
+            download.is_claimed = True
+            # containerd may discard an unpacked layer before the store has reported it.
+            if digest not in self._partials and (size := parts[digest]):
+                self.downloads.written(download, size, size, now, is_stored=True)
+        if pull.downloads:
+            for other in self._pulls.values():
+                if other.stored_at is None:
+                    other.downloads = {key: one for key, one in other.downloads.items() if not one.is_claimed}
+        if pull.blobs:
+            layers = {layer.digest for manifest in manifests.values() for layer in manifest.layers}
+            self._finished[root] = pull
+            self._unsettled[pull] = name, len(layers & pull.downloads.keys())
+            self._report_settled()
+
+    def _report_settled(self) -> None:
+        for pull in list(self._unsettled):
+            if all(download.is_settled for download in pull.downloads.values()):
+                name, layers = self._unsettled.pop(pull)
+                for callback in self.on_pulled:
+                    callback(name, pull, layers)
+
+    # -- queries --------------------------------------------------------------------------------
+
+    def latest(self, name: Reference) -> Pull | None:
+        return self._pulls.get(name)
+
+    def finished(self, root: Digest) -> Pull | None:
+        """Return the latest finished pull that downloaded blobs of an image."""
+        return self._finished.get(root)
+
+    def recently_finished(self, now: float) -> list[Pull]:
+        return [pull for pull in self._finished.values() if now - pull.active_at < PULL_TTL]
+
+    def is_unfinished(self, pull: Pull) -> bool:
+        """Return whether a pull is running or has failed. Pulling a present image changes nothing."""
+        stored = self.images.get(pull.name)
+        is_present = stored is not None and pull.root in {None, stored} and not pull.pending
+        return pull.stored_at is None and not is_present
+
+    def unfinished(self, now: float) -> Iterator[Pull]:
+        """Yield the recent pulls that are running or have failed, oldest first."""
+        for pull in list(self._pulls.values()):
+            if self.is_unfinished(pull) and now - pull.active_at < PULL_TTL:
+                yield pull
+
+    def stalled(self, now: float) -> list[Pull]:
+        """Return the unfinished pulls that are neither receiving data nor unpacking."""
+        return [
+            pull
+            for pull in self.unfinished(now)
+            if not pull.is_active(now) and (pull.pending or not pull.blobs)
+        ]
+
+    def is_writing(self, pull: Pull) -> bool:
+        """Return whether the store has begun a blob of the pull, and not finished or abandoned it."""
+        return any(download.digest in self._partials for download in pull.pending)
+
+    def remaining_bytes(self, pull: Pull) -> int:
+        """Return how much a pull has yet to download, as far as its manifests have been read."""
+        sizes = {download.digest: download.size for download in pull.pending}
+        for digest in {*pull.downloads, pull.root} if pull.stored_at is None else ():
+            manifest = self._manifests.get(digest) if digest else None
+            # `ctr` also fetches the manifests of other platforms, but none of their layers.
+            if manifest is not None and any(layer.digest in pull.downloads for layer in manifest.layers):
+                sizes |= {
+                    part.digest: part.size
+                    for part in manifest.children
+                    if part.digest in sizes
+                    or not (part.digest in pull.downloads or part.digest in self._blobs)
+                }
+        offsets = {download.digest: download.offset for download in pull.pending}
+        return sum(max(0, size - offsets.get(digest, 0)) for digest, size in sizes.items())
+
+    def bypasses(self, now: float) -> list[Bypass]:
+        """Return the latest recent bypass of each registry, unless the mirror has been asked for it since."""
+        return [bypass for bypass in self._bypasses.values() if now - bypass.pulled_at < BYPASS_TTL]
+
+
+def _parts(root: Digest, manifests: Manifests) -> dict[Digest, int]:
+    """Return an image's blobs with their sizes. No manifest states the size of the root."""
+    return {root: 0} | {
+        part.digest: part.size for manifest in manifests.values() for part in manifest.children
+    }
+
+
+def _is_same_repository(one: Reference, other: Reference) -> bool:
+    return one.repository == other.repository and one.registry == other.registry
