@@ -11,15 +11,15 @@ from typing import Any
 import click
 
 from spegel_gossip.cli.cluster import print_health
-from spegel_gossip.cli.inspect import key_argument
-from spegel_gossip.cli.output import print_finding, print_json, print_line
+from spegel_gossip.cli.inspect import key_argument, node_socket
+from spegel_gossip.cli.output import print_finding, print_json, print_level, print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
-from spegel_gossip.config import SETTINGS, admin_socket_path
+from spegel_gossip.config import SETTINGS
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get
-from spegel_gossip.diagnostics.admin.shapes import ExplainShape, FindingShape, FindingsShape, finding_shape
+from spegel_gossip.diagnostics.admin.shapes import FindingShape, FindingsShape, finding_shape
 from spegel_gossip.diagnostics.cluster.shapes import HealthShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.oci.reference import Reference, without_transport
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import Check, Finding, Level, in_order
 
 _LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
@@ -52,7 +52,7 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
     """Diagnose this node or the cluster, and suggest remedies.
 
     The running mirror performs the checks. If no mirror is running, check whether one could start on this
-    machine; pass the same flags or --config as to `run`. With IMAGE, also report which nodes hold the image,
+    machine; pass the same flags or --config as to `run`. With IMAGE, first report which nodes hold the image,
     where a pull would get it, and any reason why the pull would bypass the mirror.
 
     The exit code is 1 if a check fails.
@@ -61,14 +61,15 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     if image is not None:
         key_argument(image)
-    location = load_settings({name: flags[name] for name in _LOCATION_FLAGS})
-    socket = admin_socket_path(location["admin_socket"], location["state_dir"])
+    socket = node_socket({name: flags[name] for name in _LOCATION_FLAGS})
     if cluster:
         _check_cluster(socket, as_json=as_json)
         return
     response = _examine(socket, image, flags)
     if as_json:
         print_json(response)
+    elif image is not None and response["node"]:
+        _print_for_image(response["findings"])
     else:
         _print(response["findings"])
     if bundle is not None:
@@ -112,10 +113,11 @@ def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> Findi
 
 def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> Iterator[Finding]:
     # Imported here to keep plain `doctor` fast.
+    from spegel_gossip.cli.explain import explained_image, suggestion
     from spegel_gossip.diagnostics.doctor.image import MB, RegistryReport, image_findings, missing_bytes
     from spegel_gossip.diagnostics.doctor.machine import full_disk
 
-    explained: ExplainShape = admin_get(socket, "/explain", {"image": without_transport(image)})
+    explained = explained_image(socket, image)
     settings = admin_get(socket, "/settings")
 
     def check(method: str) -> RegistryReport:
@@ -126,6 +128,8 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
         return check_registry(Reference.parse(explained["image"]), settings, method)
 
     found = list(image_findings(explained, known_remedies, machine=platform.machine(), check_registry=check))
+    if "similar" in explained:
+        yield Check.IMAGE.warn(f"no node has {explained['image']}", suggestion(explained["similar"]))
     yield from found
     missing, limit = missing_bytes(explained), settings.get("upload_limit", "None")
     if limit != "None" and not missing and all(finding.level is Level.OK for finding in found):
@@ -172,6 +176,18 @@ def _print(findings: Sequence[FindingShape]) -> None:
 
     for finding in sorted(findings, key=sort_key):
         print_finding(finding)
+
+
+def _print_for_image(findings: Sequence[FindingShape]) -> None:
+    """Print the results for the image, then the node's problems, and only count the checks that passed."""
+    of_node = [finding for finding in findings if finding["check"] != Check.IMAGE]
+    for finding in findings:
+        if finding["check"] == Check.IMAGE:
+            print_finding(finding)
+    _print([finding for finding in of_node if finding["level"] != Level.OK])
+    if passed := sum(finding["level"] == Level.OK for finding in of_node):
+        checks = "check" if passed == 1 else "checks"
+        print_level(Level.OK, f"{passed} other {checks} passed; `spegel-gossip doctor` lists them")
 
 
 def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapping[str, Any]) -> None:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import takewhile
+from pathlib import Path
+
 import click
 
-from spegel_gossip.cli.inspect import admin_options, key_argument, node_get
+from spegel_gossip.cli.inspect import admin_options, key_argument, node_socket
 from spegel_gossip.cli.output import (
     human_bytes,
     human_seconds,
     print_json,
     print_line,
 )
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedHolderShape,
     ExplainedOwnerShape,
@@ -18,10 +23,15 @@ from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedTagShape,
     ExplainShape,
 )
+from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
 from spegel_gossip.diagnostics.doctor.image import summarize
-from spegel_gossip.oci.reference import without_transport
+from spegel_gossip.oci.reference import Reference, TagName, without_transport
+
+SUGGESTION_TIMEOUT = 5.0
+"""Seconds to wait for the cluster's image list, which an unreachable member delays."""
 
 _SHOWN_HOLDERS = 4
+_SHOWN_NAMES = 3
 
 
 @click.command("explain")
@@ -30,11 +40,13 @@ _SHOWN_HOLDERS = 4
 def explain(image: str, as_json: bool, **flags: object) -> None:
     """Show where a pull of IMAGE on this node would resolve the tag and get each blob, and why."""
     key_argument(image)
-    response: ExplainShape = node_get(flags, "/explain", {"image": without_transport(image)})
+    response = explained_image(node_socket(flags), image)
     if as_json:
         print_json(response)
         return
     print_line(f"{response['image']} on {response['node']}: {summarize(response)}")
+    if "similar" in response:
+        print_line(suggestion(response["similar"]))
     if "tag" in response:
         print_line()
         _print_tag(response["tag"])
@@ -43,6 +55,46 @@ def explain(image: str, as_json: bool, **flags: object) -> None:
         _print_part(
             part, has_tag_decision="tag" in response and part["decision"] == response["tag"]["decision"]
         )
+
+
+def explained_image(socket: Path, image: str) -> ExplainShape:
+    """Return the node's explanation of an image, with similar names if no node has the tag."""
+    response: ExplainShape = admin_get(socket, "/explain", {"image": without_transport(image)})
+    if "tag" not in response or response["parts"]:
+        return response
+    wanted = TagName.parse(response["tag"]["name"])
+    try:
+        catalog: CatalogShape = admin_get(
+            socket,
+            "/cluster/images",
+            {"pattern": wanted.repository.rpartition("/")[2]},
+            timeout=SUGGESTION_TIMEOUT,
+        )
+    except AdminError:  # The explanation is useful without a suggestion.
+        return response
+    if similar := similar_names(wanted, (row["name"] for row in catalog["images"] if row["copies"])):
+        response["similar"] = similar
+    return response
+
+
+def similar_names(wanted: TagName, held: Iterable[str]) -> list[str]:
+    """Return the held names that differ least from `wanted`, in registry, leading path or tag."""
+
+    def likeness(name: Reference) -> tuple[int, bool]:
+        ours, theirs = (reversed([one.registry, *one.repository.split("/")]) for one in (name, wanted))
+        return sum(takewhile(bool, map(str.__eq__, ours, theirs))), name.tag == wanted.tag
+
+    ranked = {name: likeness(Reference.parse(name)) for name in held}
+    best = max(ranked.values(), default=(0, False))
+    if not best[0] or str(wanted) in ranked:
+        return []
+    return sorted(name for name, rank in ranked.items() if rank == best)[:_SHOWN_NAMES]
+
+
+def suggestion(similar: list[str]) -> str:
+    return (
+        f"did you mean {' or '.join(similar)}? The cluster holds {'these' if similar[1:] else 'that image'}"
+    )
 
 
 def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:

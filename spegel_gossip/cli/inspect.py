@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -54,16 +55,20 @@ def admin_options(command: _Command) -> _Command:
     return setting_options("admin_socket", "state_dir")(as_json(command))
 
 
+def node_socket(flags: Mapping[str, object]) -> Path:
+    """Return the path of the running node's admin socket."""
+    values = load_settings(flags)
+    return admin_socket_path(values["admin_socket"], values["state_dir"])
+
+
 def node_get(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
     """Send a GET request to the running node's admin socket, and return the JSON response."""
-    values = load_settings(flags)
-    return admin_get(admin_socket_path(values["admin_socket"], values["state_dir"]), route, query)
+    return admin_get(node_socket(flags), route, query)
 
 
 def node_post(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
     """Send a POST request to the running node's admin socket, and return the JSON response."""
-    values = load_settings(flags)
-    return admin_post(admin_socket_path(values["admin_socket"], values["state_dir"]), route, arguments)
+    return admin_post(node_socket(flags), route, arguments)
 
 
 def key_argument(text: str) -> str:

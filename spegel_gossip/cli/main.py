@@ -139,14 +139,14 @@ COMMANDS: Final = {
     ),
     "cleanup": Command(
         "cleanup",
-        "Undo the mirror's changes to nodes (run by the chart's uninstall hook).",
+        "Undo the mirror's changes to nodes, at an uninstall.",
         "cleanup content",
         "cleanup node --answer 127.0.0.1:29503",
         "cleanup wait --nodes cleanup.mirror.svc:29503",
     ),
     "untaint": Command(
         "untaint",
-        "Remove a node's startup taint once its mirror is ready (run by the chart's sidecar).",
+        "Remove a node's startup taint once its mirror is ready.",
         "untaint --node-name node-1 --timeout 60s",
     ),
     "demo": Command(
@@ -160,14 +160,23 @@ COMMANDS: Final = {
     ),
     "version": Command("main", "Print the version.", "version"),
 }
-"""All commands by name, in the order that `--help` lists them."""
+
+COMMAND_GROUPS: Final = {
+    "Start here": ("doctor", "status", "images", "explain"),
+    "In an incident": ("pause", "resume", "outage", "purge"),
+    "Run a cluster": ("run", "demo", "prefetch", "keyring", "hosts"),
+    "Look closer": ("top", "members", "holders", "leases", "ring", "version"),
+    "Image layouts": ("pull", "push", "serve", "gc"),
+    "Run by the chart": ("cleanup", "untaint"),
+}
+"""The sections of `--help`."""
 
 
 class LazyGroup(click.Group):
     """A click command group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
-        """Return the command names in the order that `--help` lists them."""
+        """Return the command names."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's signature
@@ -183,8 +192,15 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
         """Write the list of commands without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, listed.summary) for name, listed in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for title, names in COMMAND_GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), COMMANDS[name].summary) for name in names])
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands before the options."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
 
 
 @click.command(

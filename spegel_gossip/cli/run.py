@@ -6,6 +6,7 @@ import logging
 import signal
 import sys
 from collections.abc import Awaitable, Callable
+from fnmatch import fnmatch
 from types import ModuleType
 from typing import TypeVar, cast
 
@@ -38,7 +39,35 @@ _SIGNALLED = 128
 """By shell convention, a process ended by a signal exits with 128 plus the signal number."""
 
 
-@click.command("run")
+OPTION_GROUPS = {
+    "Start here": ("config", "cluster-key-file", "seed", "write-hosts", "node-name", "state-dir", "help"),
+    "Cluster": ("cluster-name", "seed-dns", "discovery", "kubernetes-*", "zone*", "plaintext", "peer-tls-*"),
+    "Addresses": ("*-listen", "advertise-address", "status-loopback", "admin-socket"),
+    "containerd": ("store", "containerd-*", "layout-root", "*hosts*", "mirror-address"),
+    "Images and names": ("*registry*", "*-policy", "repository-scope"),
+    "Content held for other nodes": ("keep-layers*", "min-*", "spare-*", "warm*"),
+    "Transfers": ("swarm", "bypass-slow-peers", "*upload*", "drop-cache-above"),
+    "Logs": ("log-*",),
+    "Other options": ("*",),
+}
+"""The sections of `run --help`. A flag belongs to the first section with a pattern that matches it."""
+
+
+class _GroupedOptions(click.Command):
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {
+            max(option.opts, key=len).lstrip("-"): record
+            for option in self.get_params(ctx)
+            if (record := option.get_help_record(ctx))
+        }
+        for title, patterns in OPTION_GROUPS.items():
+            rows = [records.pop(flag) for one in patterns for flag in list(records) if fnmatch(flag, one)]
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+
+@click.command("run", cls=_GroupedOptions)
 @setting_options(*SETTINGS)
 def run(**flags: object) -> None:
     """Run the mirror on this node and join the cluster.

@@ -20,12 +20,17 @@ INTERVAL = 1.0
 _LEVELS = {"warn": "yellow", "fail": "red"}
 _BAR_WIDTH = 20
 _SHOWN_HEX = 12
+_PIPE_WIDTH = 400
+"""Columns without a terminal: enough that no row is cut or wrapped."""
 
 
 @click.command("top")
 @setting_options("admin_socket", "state_dir")
 def top(**flags: object) -> None:
-    """Show this node's problems and active transfers, refreshed every second."""
+    """Show this node's problems and active transfers, refreshed every second.
+
+    Without a terminal, print one screen, with the rates over one second.
+    """
     # Imported late: rich is slow to import.
     from rich.console import Console
     from rich.live import Live
@@ -40,7 +45,9 @@ def top(**flags: object) -> None:
     # Fail if no node is running now. Later errors are displayed, so the view survives a restart.
     screen = render()
     if not console.is_terminal:
-        console.print(screen)
+        # A rate needs two samples.
+        time.sleep(INTERVAL)  # noqa: TID251 - no event loop here, and nothing else to do
+        Console(highlight=False, width=_PIPE_WIDTH).print(render())
         return
     with Live(screen, console=console, screen=True, auto_refresh=False) as live:
         while True:

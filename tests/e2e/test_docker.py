@@ -99,7 +99,7 @@ def test_doctor_ignores_imports_and_sees_a_bypass(farm):
     wait_until(lambda: b.admin("/explain", image=f"{name}-local").get("stored"), what="the import")
 
     output = a.cli("doctor", name)
-    assert "Docker pulls through the mirror" in output
+    assert "Docker pulls through the mirror" in a.cli("doctor")
     assert "is here, pulled in" in output
     assert "bypassing" not in b.cli("doctor")
 

@@ -637,6 +637,9 @@ class ExplainShape(TypedDict):
     image: str
     node: str
     summary: NotRequired[str]
+    similar: NotRequired[list[str]]
+    """Similar names that the cluster holds, if no node has the tag. Only the command adds this key."""
+
     stored: NotRequired[bool]
     """Whether the local store has a record of the image, even if some layers are missing."""
 

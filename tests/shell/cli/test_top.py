@@ -17,7 +17,7 @@ import trio
 from rich.console import Console
 
 from spegel_gossip.cli import top
-from spegel_gossip.cli.main import INTERRUPTED
+from spegel_gossip.cli.main import INTERRUPTED, run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape
 
@@ -77,6 +77,23 @@ def test_problems_are_shown_above_transfers_and_their_rates() -> None:
     assert "21.0 MB of 41.9 MB" in second
     assert "5.2 MB/s" in second
     assert "the clocks agree" not in second
+
+
+async def test_top_without_a_terminal_has_rates(tmp_path: Path, nursery, capsys, monkeypatch) -> None:
+    offsets = iter([0, MIB])
+
+    async def status(_query: Mapping[str, str]) -> StatusShape:
+        return STATUS
+
+    async def moving(_query: Mapping[str, str]) -> ActivityShape:
+        return activity(next(offsets))
+
+    monkeypatch.setattr(top, "INTERVAL", 0.01)
+    await nursery.start(AdminServer(tmp_path / "admin.sock", {"/status": status, "/activity": moving}).run)
+
+    assert await trio.to_thread.run_sync(run_cli, ["top", "--state-dir", str(tmp_path)]) == 0
+
+    assert "B/s" in capsys.readouterr().out
 
 
 async def test_top_survives_a_node_restart(tmp_path: Path) -> None:

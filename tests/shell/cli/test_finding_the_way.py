@@ -1,0 +1,71 @@
+"""What a new user sees first: the help, the answer of `doctor IMAGE`, and the name that they meant."""
+
+import re
+
+import pytest
+import trio
+
+from spegel_gossip.cli.explain import similar_names
+from spegel_gossip.cli.main import COMMAND_GROUPS, COMMANDS, run_cli
+from spegel_gossip.config import SETTINGS
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.oci.reference import Reference
+
+HELD = ["registry.lab/shop/api:v1", "registry.lab/shop/api:v2", "ghcr.io/other/api:v1", "ghcr.io/a/rapid:v1"]
+
+
+def test_the_help_has_every_command_in_one_group():
+    assert sorted(name for names in COMMAND_GROUPS.values() for name in names) == sorted(COMMANDS)
+
+
+def test_the_help_of_run_begins_with_the_key_and_has_every_flag_once(capsys):
+    assert run_cli(["run", "--help"]) == 0
+
+    flags = re.findall(r"^  --([a-z-]+)", capsys.readouterr().out, re.MULTILINE)
+    assert flags[:3] == ["config", "cluster-key-file", "seed"]
+    assert sorted(flags[1:]) == sorted(setting.flag for setting in SETTINGS.values())
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("shop/api:v1", HELD[:1]),
+        ("registry.lab/shop/api", HELD[:2]),
+        ("api:v1", [HELD[2], HELD[0]]),
+        ("shop/web:v1", []),
+        ("registry.lab/shop/api:v1", []),
+    ],
+)
+def test_the_nearest_held_names_are_suggested(typed, meant):
+    assert similar_names(Reference.parse(typed).tag_name, HELD) == meant
+
+
+async def test_doctor_gives_its_answer_about_an_image_first(tmp_path, nursery, capsys):
+    name = "docker.io/shop/api:v1"
+    passed = {"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None}
+    paused = {**passed, "check": "pause", "level": "warn", "summary": "paused", "remedy": "resume"}
+    decision = {"source": "upstream", "members": [], "why": "paused", "remedy": "resume"}
+    responses = {
+        "/findings": {"node": "a", "findings": [paused, passed, passed]},
+        "/settings": {"containerd_root": str(tmp_path)},
+        "/explain": {"image": name, "parts": [], "tag": {"name": name, "decision": decision}},
+        "/cluster/images": {"images": [{"name": held, "copies": 1} for held in HELD]},
+    }
+
+    def route(path):
+        async def respond(_query):
+            return responses[path]
+
+        return respond
+
+    await nursery.start(AdminServer(tmp_path / "admin.sock", {path: route(path) for path in responses}).run)
+
+    await trio.to_thread.run_sync(run_cli, ["doctor", "shop/api:v1", "--state-dir", str(tmp_path)])
+
+    assert capsys.readouterr().out.splitlines() == [
+        f"warn  no node has {name}",
+        "      did you mean registry.lab/shop/api:v1? The cluster holds that image",
+        "warn  paused",
+        "      resume",
+        "ok    2 other checks passed; `spegel-gossip doctor` lists them",
+    ]
