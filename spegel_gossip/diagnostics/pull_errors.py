@@ -6,12 +6,11 @@ missing login, a rate limit or an outage at the registry.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.registry.resolve.probe import Outcome, Probe, ProbeResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +18,7 @@ class DiagnosingPuller:
     """Wraps an `ImagePuller`. If an image cannot be resolved, queries the registry to report the cause."""
 
     puller: ImagePuller
-    probe: Callable[[Reference], Awaitable[ProbeResult]]
+    probe: Probe
 
     async def pull(self, image: Reference) -> None:
         try:

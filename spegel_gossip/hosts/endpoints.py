@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -33,7 +33,8 @@ def registry_endpoints(directories: Sequence[Path], mirror: Address, registry: s
         return [endpoint for endpoint in dict.fromkeys(endpoints) if not _is_mirror(endpoint.url, mirror)]
     except (OSError, ValueError, TypeError, AttributeError):
         # containerd ignores a missing or malformed file too, and uses the certificates in the folder.
-        return [_endpoint(_server(registry), {"ca": sorted(folder.glob("*.crt"))}, folder)]
+        client = [[path.name, path.with_suffix(".key").name] for path in sorted(folder.glob("*.cert"))]
+        return [_endpoint(_server(registry), {"ca": sorted(folder.glob("*.crt")), "client": client}, folder)]
 
 
 class _ExistingFolders:
@@ -76,4 +77,12 @@ def _endpoint(url: str, table: Mapping[str, Any], folder: Path) -> RegistryEndpo
         ca_files=tuple(str(folder / name) for name in ([ca] if isinstance(ca, str) else ca)),
         skip_verify=table.get("skip_verify") is True,
         can_resolve_tags=not capabilities or "resolve" in capabilities,
+        client_files=tuple(_client_files(table.get("client", []), folder)),
     )
+
+
+def _client_files(client: str | Sequence[str | Sequence[str]], folder: Path) -> Iterator[tuple[str, str]]:
+    """Parse `client`: one file, or a list of files and of `[certificate, key]` pairs."""
+    for entry in [client] if isinstance(client, str) else client:
+        certificate, key, *_ = (entry, "") if isinstance(entry, str) else (*entry, "")
+        yield str(folder / certificate), key and str(folder / key)

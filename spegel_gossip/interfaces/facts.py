@@ -68,8 +68,8 @@ class FactKind(StrEnum):
     PROBES_BLOCKED = "probes-blocked"
     """The mirror's health probes of this registry fail, but containerd on the same node can pull from it."""
 
-    PROBES_REJECTED = "probes-rejected"
-    """This registry returned HTTP 5xx to the mirror's health probe, but containerd could pull from it."""
+    PROGRESS = "progress"
+    """`Fact.version` is the furthest step that a probe of this registry has passed (`breaker.Progress`)."""
 
     USED = "used"
     """The publishing node pulled or imported this image, so image replication counts the image as in use."""

@@ -186,7 +186,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         resolve_policies=config.resolve_policies,
         repository_scope=config.repository_scope,
     )
-    resolver = make_resolver(config, registry_config, store, lookup, gossip)
+    resolver = make_resolver(config, registry_config, store, lookup, gossip, declarations.has_outage)
     transfer = TransferConfig(
         max_uploads=config.max_uploads,
         max_partial_uploads=config.max_partial_uploads,
@@ -249,7 +249,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     # Until the node has joined, the readiness check reports these failures.
     diagnosis.add(lambda: selector.findings() if gossip.has_reached_seed else ())
     diagnosis.add(fetcher.findings)
-    diagnosis.add(resolver.upstreams.findings)
+    diagnosis.add(resolver.findings)
     return Parts(
         config=config,
         status_listeners=status_listeners,

@@ -4,35 +4,40 @@ from __future__ import annotations
 
 import platform
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.endpoints import registry_endpoints
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.gossip.driver import Gossip
-from spegel_gossip.net.proxies import Proxies
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.registry.resolve.probe import Prober
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.containerd.config_toml import environment_of
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 _LEGACY_RELEASES: Final = ("0.1.", "0.2.")
 
 
 def make_resolver(
-    config: NodeConfig, registry: RegistryConfig, store: ContentStore, lookup: Lookup, gossip: Gossip
+    config: NodeConfig,
+    registry: RegistryConfig,
+    store: ContentStore,
+    lookup: Lookup,
+    gossip: Gossip,
+    is_declared_down: Callable[[str], bool],
 ) -> Resolver:
     return Resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
         probe=make_prober(config).probe,
+        is_declared_down=is_declared_down,
         pull_sources=store.pull_sources if isinstance(store, ContainerdStore) else None,
         is_legacy=partial(is_legacy, gossip),
         platform=_own_platform(),
@@ -49,21 +54,7 @@ def is_legacy(gossip: Gossip, name: str) -> bool:
 
 
 def make_prober(config: NodeConfig) -> Prober:
-    endpoints_of = partial(registry_endpoints, config.hosts_dir.directories, config.mirror)
-    return Prober(endpoints_of, partial(_proxies, config))
-
-
-def _proxies(config: NodeConfig) -> Proxies:
-    """Return containerd's proxy settings, or the mirror's own if containerd's environment is unreadable."""
-    environment = environment_of(config.containerd_address)
-    if environment is None:
-        return Proxies()
-    return Proxies(
-        {
-            scheme: environment.get(f"{scheme.upper()}_PROXY") or environment.get(f"{scheme}_proxy", "")
-            for scheme in ("http", "https", "no")
-        }
-    )
+    return runtime_prober(config.hosts_dir, config.mirror, config.containerd_address)
 
 
 def _own_platform() -> Platform:

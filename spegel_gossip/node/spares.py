@@ -14,7 +14,6 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
 from spegel_gossip.replication.spares.receiver import Receiver
@@ -121,10 +120,7 @@ class _Cluster:
         return Reply.ACCEPTED if response.status == Reply.ACCEPTED else Reply.DECLINED
 
     async def is_registry_up(self, name: Reference) -> bool:
-        found = await self._parts.resolver.upstreams.assess(name, is_exact=False)
-        return (
-            found.state not in {RegistryState.DOWN, RegistryState.RATE_LIMITED} and not found.blocked_since_ms
-        )
+        return await self._parts.resolver.upstreams.is_up(name)
 
     async def adopt_name(self, image: Image) -> None:
         resolver = self._parts.resolver

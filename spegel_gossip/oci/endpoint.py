@@ -20,3 +20,6 @@ class RegistryEndpoint:
 
     If not, the server receives only requests by digest.
     """
+
+    client_files: tuple[tuple[str, str], ...] = ()
+    """Client certificates, each with its key file, or with "" if the certificate's file has the key."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 import structlog
 
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreError, read_whole
-from spegel_gossip.interfaces.routing import Router, RoutingError
+from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, Router, RoutingError
 from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
@@ -39,6 +39,8 @@ MAX_CACHED_BYTES = 4 * 1024 * 1024
 
 MAX_CACHED_MANIFEST_BYTES = 256 * 1024
 """The size of the largest manifest to cache, so that one image cannot evict all others."""
+
+_SNIFFED_BYTES = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +101,35 @@ class Manifests:
 
     def cached(self, digest: Digest) -> VerifiedManifest | None:
         return self._cached.get(digest)
+
+    def is_local(self, digest: Digest) -> bool:
+        return digest in self._store.blobs()
+
+    async def is_manifest(self, digest: Digest) -> bool:
+        """Return whether a blob on this node or on a peer is a manifest, judging by its content.
+
+        Raises:
+            RoutingError: a node may have the blob, but none responds.
+        """
+        try:
+            if not await self._may_be_manifest(digest):
+                return False
+            await self.get(digest, may_lease=False)
+        except HoldersSkippedError:
+            raise
+        except (NotAManifestError, NoHolderError):
+            return False
+        return True
+
+    async def _may_be_manifest(self, digest: Digest) -> bool:
+        try:
+            reader = await self._store.open(digest)
+            try:
+                return (await reader.read_at(0, _SNIFFED_BYTES)).lstrip()[:1] in b"{"
+            finally:
+                await reader.aclose()
+        except ContentStoreError:
+            return await self._fetcher.size(digest) <= MAX_MANIFEST_BYTES
 
     async def _read_local(self, digest: Digest) -> bytes | None:
         """Return verified content from the local store, or None if it is missing or corrupt."""

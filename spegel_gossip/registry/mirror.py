@@ -213,7 +213,7 @@ class Mirror:
         name, digest = request.name, request.digest
         resolver, requested = self._resolver, parse_range_header(range_header)
         if resolver is not None and client is Client.RUNTIME and resolver.handles(name):
-            await resolver.admit_blob(name, digest, is_head=is_head)
+            await resolver.admit_blob(name, digest, self._manifests, is_head=is_head)
         if is_head:
             return await self._blobs.head(digest)
         await self._report_unserved_manifests()

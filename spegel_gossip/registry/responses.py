@@ -121,8 +121,7 @@ class DeferredToRegistryError(SpegelGossipError):
 
 
 class RegistryDownError(SpegelGossipError):
-    def __init__(self, registry: str, detail: str) -> None:
-        super().__init__(f"Registry outage: {registry} is unreachable ({detail}) and no node has this image")
+    """A probe of the registry failed. containerd shows this error if its own attempt fails too."""
 
 
 class MissingPlatformError(SpegelGossipError):

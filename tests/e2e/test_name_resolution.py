@@ -143,7 +143,8 @@ def test_a_private_image_needs_credentials_and_its_bytes_come_from_the_peer(scen
         assert scene.compare(tag, login) == REFUSED
     assert scene.compare("v1") == result(image)
 
-    assert {one.method for one in scene.registry.requests(client=scene.puller.address)} == {"HEAD"}
+    requests = scene.registry.requests(client=scene.puller.address)
+    assert {one.method for one in requests if one.path != "/v2/"} == {"HEAD"}
 
 
 @any_auth
@@ -207,6 +208,8 @@ def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene,
     before = scene.puller.metrics()["spegel_gossip_registry_fallbacks_total"]
 
     with outage(scene, kind):
+        if kind == "token service":  # a check does not see this, so containerd tries first
+            assert pull(scene.puller, scene.name("latest"), LOGIN) == REFUSED
         assert pull(scene.puller, scene.name("latest")) == result(new)
         assert pull(scene.puller, scene.name(pinned.root.digest)) == result(pinned)
         assert f"{HOST} is considered down" in scene.findings(scene.puller)

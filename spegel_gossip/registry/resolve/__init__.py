@@ -5,7 +5,8 @@ content. While the registry is down, the cluster resolves the names of the image
 
 - `decision`: decides whether the registry or the cluster resolves a name.
 - `resolver`: collects the inputs of that decision for a request, and applies the result.
-- `upstreams`, `probe`: determine whether the registry is up.
+- `breaker`, `upstreams`: determine whether the registry is up.
+- `probe`, `dial`: send the requests that this takes.
 - `catalog`, `pulls`: find the image, and determine whether it was pulled or imported.
 - `scope`: serves a manifest only under the repositories that it was pulled from.
 """

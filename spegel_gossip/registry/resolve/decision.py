@@ -31,6 +31,12 @@ class RegistryState(Enum):
     RATE_LIMITED = auto()
     """The registry responded with HTTP 429 for a repository that is known to be public."""
 
+    SUSPECT = auto()
+    """A probe got an error that is no proof of an outage, but would explain a failed pull."""
+
+    NEVER_REACHED = auto()
+    """No probe has ever connected. The cluster is air-gapped, or only containerd can reach the registry."""
+
     DOWN = auto()
 
 
@@ -63,12 +69,14 @@ _DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT = Action
 
 # fmt: off
 _TABLE: Final = {
-    #                            PULLED   IMPORTED RETAGGED ABSENT
-    RegistryState.HAS_IMAGE:    (_DEFER,  _DEFER,  _DEFER,  _DEFER),
-    RegistryState.LACKS_IMAGE:  (_DEFER,  _IMPORT, _IMPORT, _DEFER),
-    RegistryState.UNDISCLOSED:  (_DEFER,  _IMPORT, _DEFER,  _DEFER),
-    RegistryState.RATE_LIMITED: (_LIMIT,  _IMPORT, _DEFER,  _DEFER),
-    RegistryState.DOWN:         (_OUTAGE, _IMPORT, _IMPORT, _REPORT),
+    #                             PULLED   IMPORTED RETAGGED ABSENT
+    RegistryState.HAS_IMAGE:     (_DEFER,  _DEFER,  _DEFER,  _DEFER),
+    RegistryState.LACKS_IMAGE:   (_DEFER,  _IMPORT, _IMPORT, _DEFER),
+    RegistryState.UNDISCLOSED:   (_DEFER,  _IMPORT, _DEFER,  _DEFER),
+    RegistryState.RATE_LIMITED:  (_LIMIT,  _IMPORT, _DEFER,  _DEFER),
+    RegistryState.SUSPECT:       (_REPORT, _IMPORT, _REPORT, _REPORT),
+    RegistryState.NEVER_REACHED: (_REPORT, _IMPORT, _IMPORT, _REPORT),
+    RegistryState.DOWN:          (_OUTAGE, _IMPORT, _IMPORT, _REPORT),
 }
 # fmt: on
 

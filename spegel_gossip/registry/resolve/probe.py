@@ -1,44 +1,45 @@
-"""Probes a registry with an anonymous manifest `HEAD` request to the endpoints that containerd uses."""
+"""Sends the first requests of a pull, anonymously, to the endpoints that containerd uses."""
 
 from __future__ import annotations
 
 import errno
 import json
+import math
 import os
+import platform
+import re
 import socket
 import ssl
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from enum import IntEnum, auto
-from functools import lru_cache, partial
-from typing import Final
+from enum import Enum, IntEnum, auto
+from functools import partial
+from typing import Final, Protocol
 from urllib.parse import unquote, urlencode, urljoin, urlsplit
 from urllib.request import parse_http_list
 
-import certifi
 import httpcore
 import trio
 
-from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.errors import InvalidDigestError
+from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
+from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.media_type import MANIFESTS
+from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.breaker import Progress
+from spegel_gossip.registry.resolve.dial import Dialer, RuntimeView, SlowLookupError
 from spegel_gossip.version import __version__
 
-PROBE_TIMEOUT: Final = 2.9
-"""Seconds for a whole probe, including the token request and redirects."""
+PATIENCE: Final = 30.0
+"""Seconds that a probe waits for a DNS lookup or a response. containerd 2.x waits as long for a response."""
 
-MIN_SILENCE: Final = 1.8
-"""Seconds that an HTTP request must go unanswered before the registry counts as down.
+CHECK_PATIENCE: Final = 1.0
+"""The same for a check. A check that takes longer is inconclusive."""
 
-All requests of a probe share one deadline, so the last request may time out sooner than this. The registry
-then counts as slow, not down.
-"""
-
-NEXT_ENDPOINT_AFTER: Final = 1.0
+NEXT_ENDPOINT_AFTER: Final = 0.5
 """Seconds after which a probe stops trying registry endpoints in turn, and tries the rest in parallel."""
 
 MAX_LOOP_LAG: Final = 1.0
@@ -48,13 +49,39 @@ LAG_SAMPLE_INTERVAL: Final = 0.1
 ATTEMPTS_WHEN_STALLED: Final = 2
 
 MAX_REDIRECTS: Final = 5
-MAX_TOKEN_BYTES: Final = 256 * 1024
+
+MAX_DOWNLOADS: Final = 3
+"""An index, a manifest and a config."""
 
 _HEADERS: Final = {
     "User-Agent": f"spegel-gossip/{__version__} (probe)",
     "Accept": ", ".join([*sorted(MANIFESTS), "*/*"]),
 }
 _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+
+_UNKNOWN_ISSUER: Final = frozenset({2, 18, 19, 20, 21})
+"""OpenSSL's verification errors that a missing CA explains."""
+
+_SCHEME: Final = re.compile(r"([\w-]+)(?:\s+(?![\s=])|$)")
+
+
+class Depth(Enum):
+    """How much of a pull is tried. The first two are *checks*, which concern the registry as a whole."""
+
+    CONNECT = auto()
+
+    PING = auto()
+    """`GET /v2/`."""
+
+    RESOLVE = auto()
+    """`HEAD` of the manifest, with an anonymous token if the registry asks for one."""
+
+    DOWNLOAD = auto()
+    """`GET` of the manifests and the config, which counts against pull limits. Blobs can fail separately."""
+
+    @property
+    def is_check(self) -> bool:
+        return self in {Depth.CONNECT, Depth.PING}
 
 
 class Outcome(IntEnum):
@@ -67,14 +94,14 @@ class Outcome(IntEnum):
     DENIED = auto()
 
     INCONCLUSIVE = auto()
-    """A certificate error, an unexpected response, or a slow registry."""
+    """A certificate error, an unexpected response, or a check that neither failed nor got a response."""
 
     THROTTLED = auto()
     NOT_FOUND = auto()
     FAILED = auto()
 
     UNREACHABLE = auto()
-    """The connection attempt timed out. This result applies to all images in the registry."""
+    """The connection attempt timed out."""
 
     @property
     def is_failure(self) -> bool:
@@ -96,152 +123,245 @@ class ProbeResult:
     detail: str
     """A description for operators, such as `registry.example: connection refused`."""
 
-    server: ProbeResult | None = None
-    """The result of probing the upstream registry itself.
+    progress: Progress = Progress.NONE
 
-    Any other mirrors in hosts.toml are probed first. This is None if the probe ended at one of those mirrors.
-    """
+    server: ProbeResult | None = None
+    """The result for the registry itself, or None if the probe ended at a mirror that hosts.toml lists."""
 
     digest: Digest | None = None
     """The digest in the registry's `Docker-Content-Digest` response header, if any."""
 
-    is_server_error: bool = False
-    """Whether the failure is a 5xx response."""
+    has_bad_certificate: bool = False
+    """Whether `detail` names a certificate error that is a likely reason for containerd to fail."""
+
+    round_trip: float = 0.0
+    lookup_seconds: float = 0.0
+
+    response_seconds: float = 0.0
+    """The duration of the slowest request, with its DNS lookup and connection."""
+
+
+class Probe(Protocol):
+    async def __call__(
+        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_mirrors: bool = False
+    ) -> ProbeResult: ...
 
 
 class Prober:
-    """Checks whether an upstream registry is reachable and has an image.
+    def __init__(self, view_of: Callable[[str], RuntimeView]) -> None:
+        """`view_of(registry)` runs in a worker thread, so it may block."""
+        self._view_of = view_of
 
-    The callbacks passed to the constructor run in a worker thread, so they may block.
-    """
-
-    def __init__(
-        self, endpoints_of: Callable[[str], Sequence[RegistryEndpoint]], proxies: Callable[[], Proxies]
-    ) -> None:
-        self._endpoints_of = endpoints_of
-        self._proxies = proxies
-
-    async def probe(self, name: Reference) -> ProbeResult:
-        """Probe the registry of an image.
+    async def probe(
+        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_mirrors: bool = False
+    ) -> ProbeResult:
+        """Probe the registry of an image, and the mirrors that hosts.toml lists before it.
 
         A probe that fails while this process is frozen or starved of CPU is repeated, because the registry
         may not be at fault.
         """
+        try:
+            view = await trio.to_thread.run_sync(self._view_of, name.registry, abandon_on_cancel=True)
+        except (OSError, ValueError) as exc:
+            return ProbeResult(Outcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
+        endpoints = [endpoint for endpoint in view.endpoints if endpoint.can_resolve_tags or name.digest]
+        if not endpoints:
+            detail = f"hosts.toml for {name.registry} lists no server besides the mirror"
+            return ProbeResult(Outcome.FAILED, detail, Progress.NO_SERVER)
         for _ in range(ATTEMPTS_WHEN_STALLED):
             stalled = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_detect_stall, stalled)
-                result = await self._probe_once(name)
+                result = await _probe_all(view, endpoints[-1:] if skips_mirrors else endpoints, name, depth)
                 nursery.cancel_scope.cancel()
             if not (result.outcome.is_failure and stalled.is_set()):
                 return result
         return ProbeResult(Outcome.INCONCLUSIVE, "the mirror process stalled while probing the registry")
 
-    async def _probe_once(self, name: Reference) -> ProbeResult:
-        try:
-            probes = await trio.to_thread.run_sync(self._prepare, name, abandon_on_cancel=True)
-        except (OSError, ValueError) as exc:
-            return ProbeResult(Outcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
-        if not probes:
-            return ProbeResult(Outcome.FAILED, "hosts.toml lists only this mirror and no upstream server")
-        started_at = trio.current_time()
-        results: dict[_EndpointProbe, ProbeResult] = {}
 
-        async def run(probe: _EndpointProbe, done: trio.Event) -> None:
-            results[probe] = await probe.run(started_at + PROBE_TIMEOUT)
-            # With its credentials and CA, containerd would probably get no further than this endpoint.
-            if results[probe].outcome <= Outcome.INCONCLUSIVE:
-                nursery.cancel_scope.cancel()
-            done.set()
+async def _probe_all(
+    view: RuntimeView, endpoints: list[RegistryEndpoint], name: Reference, depth: Depth
+) -> ProbeResult:
+    started_at = trio.current_time()
+    results: dict[RegistryEndpoint, ProbeResult] = {}
 
-        async with trio.open_nursery() as nursery:
-            for probe in probes:
-                nursery.start_soon(run, probe, done := trio.Event())
-                with trio.move_on_at(started_at + NEXT_ENDPOINT_AFTER):
-                    await done.wait()
-        return replace(
-            min(results.values(), key=lambda result: result.outcome), server=results.get(probes[-1])
-        )
+    async def run(endpoint: RegistryEndpoint, done: trio.Event) -> None:
+        results[endpoint] = await _probe_endpoint(view, endpoint, name, depth)
+        # With its credentials and CA, containerd would probably get no further than this endpoint.
+        if results[endpoint].outcome <= Outcome.INCONCLUSIVE:
+            nursery.cancel_scope.cancel()
+        done.set()
 
-    def _prepare(self, name: Reference) -> list[_EndpointProbe]:
-        proxies = self._proxies()
-        usable = (
-            endpoint
-            for endpoint in self._endpoints_of(name.registry)
-            if endpoint.can_resolve_tags or name.digest
-        )
-        return [_EndpointProbe(endpoint, name, proxies) for endpoint in usable]
+    async with trio.open_nursery() as nursery:
+        for endpoint in endpoints:
+            nursery.start_soon(run, endpoint, done := trio.Event())
+            with trio.move_on_at(started_at + NEXT_ENDPOINT_AFTER):
+                await done.wait()
+    return replace(
+        min(results.values(), key=lambda result: result.outcome), server=results.get(endpoints[-1])
+    )
+
+
+async def _probe_endpoint(
+    view: RuntimeView, endpoint: RegistryEndpoint, name: Reference, depth: Depth
+) -> ProbeResult:
+    """Probe one endpoint. After a certificate error, ask again without verification.
+
+    containerd may trust a CA that the mirror cannot see, and a probe sends no secret. An error from the
+    unverified server means that containerd fails either way. Its success is not believed.
+    """
+    verified = _Exchange(view, endpoint, name, depth, verify=True)
+    result = await verified.run()
+    if (error := verified.certificate_error) is None:
+        return result
+    unverified = await _Exchange(view, endpoint, name, depth, verify=False).run()
+    if unverified.outcome.is_failure:
+        return unverified
+    is_found = unverified.outcome is Outcome.FOUND and not depth.is_check
+    is_bad = error.verify_code not in _UNKNOWN_ISSUER or is_found
+    return replace(result, progress=unverified.progress, has_bad_certificate=is_bad)
 
 
 @dataclass(frozen=True, slots=True)
 class _Response:
     status: int
-    headers: Mapping[str, str]
+    headers: dict[str, str]
     body: bytes
     url: str
 
+    @property
+    def is_web_page(self) -> bool:
+        is_html = self.headers.get("content-type", "").lower().startswith("text/html")
+        return self.status == 200 and is_html and "docker-content-digest" not in self.headers
 
-class _EndpointProbe:
-    """Probes one registry endpoint, requesting an anonymous token first if the endpoint requires one."""
 
-    def __init__(self, endpoint: RegistryEndpoint, name: Reference, proxies: Proxies) -> None:
-        self._name = name
-        self._proxies = proxies
-        self._tls = partial(
-            _tls_context, tuple(_read_all(endpoint.ca_files)), skip_verify=endpoint.skip_verify
+class _WebPageError(Exception):
+    """A server sent HTML in place of a registry's response."""
+
+
+class _Exchange:
+    """The requests of one probe to one endpoint."""
+
+    def __init__(
+        self, view: RuntimeView, endpoint: RegistryEndpoint, name: Reference, depth: Depth, *, verify: bool
+    ) -> None:
+        self._view, self._endpoint, self._name, self._depth, self._verify = (
+            view,
+            endpoint,
+            name,
+            depth,
+            verify,
         )
-        if endpoint.url.startswith("https:"):
-            self._tls()  # fills the cache here, in a worker thread
-        self._host = urlsplit(endpoint.url).netloc
-        query = "" if self._host == name.registry else f"?{urlencode({'ns': name.registry})}"
-        self._url = f"{endpoint.url}/{name.repository}/manifests/{name.digest or name.tag}{query}"
+        self._patience = CHECK_PATIENCE if depth.is_check else PATIENCE
+        self._dialer = Dialer(view.root, self._patience)
+        self._dialer.on_connected = self._connected
+        self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
-        self._requested_at = 0.0
-        self._has_connected = False
-        self._last_status = 0
+        self._url = endpoint.url
+        self._token = ""
+        self._progress = Progress.NONE
+        self._response_seconds = 0.0
         self._digest: Digest | None = None
+        self.certificate_error: ssl.SSLCertVerificationError | None = None
 
-    async def run(self, deadline: float) -> ProbeResult:
+    async def run(self) -> ProbeResult:
         try:
-            outcome, detail = await self._classify(deadline)
+            outcome, detail = await self._classify()
         finally:
             with trio.move_on_after(0.05) as closing:
                 closing.shield = True
                 for pool in self._pools.values():
                     await pool.aclose()
+        proxy = self._view.proxy_of(self._url)
+        through = "" if proxy is None else f" through the proxy {_host_of(proxy)}"
         return ProbeResult(
-            outcome, f"{self._host}: {detail}", digest=self._digest, is_server_error=self._last_status >= 500
+            outcome,
+            f"{_host_of(self._url)}{through}: {detail}",
+            self._progress,
+            digest=self._digest,
+            round_trip=self._dialer.round_trip,
+            lookup_seconds=self._dialer.lookup_seconds,
+            response_seconds=self._response_seconds,
         )
 
-    async def _classify(self, deadline: float) -> tuple[Outcome, str]:
+    async def _classify(self) -> tuple[Outcome, str]:
+        timed_out = Outcome.INCONCLUSIVE if self._depth.is_check else Outcome.FAILED
         try:
-            with trio.move_on_at(deadline):
-                status = self._last_status = await self._status()
-                other = Outcome.FAILED if status >= 500 else Outcome.INCONCLUSIVE
-                return _BY_STATUS.get(status, other), f"HTTP {status}"
+            with self._deadline:
+                return await self._exchange()
+        except SlowLookupError:
+            return timed_out, f"the DNS lookup takes over {self._patience:g} s"
+        except httpcore.ConnectTimeout:
+            return Outcome.UNREACHABLE, "connection timed out"
+        except _WebPageError:
+            return Outcome.FAILED, "a web page instead of a registry's response"
+        except _UnusableSettingsError as exc:
+            return Outcome.INCONCLUSIVE, f"cannot load the client certificate ({exc})"
         except (httpcore.NetworkError, httpcore.RemoteProtocolError, OSError) as exc:
-            return _classify_error(exc)
+            if isinstance(cause := _root_cause(exc), ssl.SSLCertVerificationError):
+                self.certificate_error = cause
+            return _classify_error(cause)
         except httpcore.ProxyError as exc:
+            if self._progress is Progress.CONNECTED:
+                self._progress = Progress.NONE  # only the proxy was reached
             return Outcome.FAILED if str(exc).startswith("5") else Outcome.INCONCLUSIVE, f"proxy error {exc}"
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
             return Outcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
-        if deadline - self._requested_at < MIN_SILENCE:
-            return Outcome.INCONCLUSIVE, "the registry responded too slowly for the probe to finish"
-        return Outcome.FAILED if self._has_connected else Outcome.UNREACHABLE, "timed out"
+        return timed_out, f"no response within {self._patience:g} s"
 
-    async def _status(self) -> int:
-        response = await self._follow("HEAD", self._url)
+    async def _exchange(self) -> tuple[Outcome, str]:
+        if self._depth is Depth.CONNECT:
+            target = urlsplit(self._view.proxy_of(self._url) or self._url)
+            port = target.port or (443 if target.scheme == "https" else 80)
+            await (await self._dialer.connect_tcp(target.hostname or "", port)).aclose()
+            return Outcome.INCONCLUSIVE, "connected"
+        if self._depth is Depth.PING:
+            status = (await self._call("GET", self._api_url(""))).status
+        else:
+            status = await self._pull()
+            # A firewall's block page is a 403 too.
+            if status in {200, 401, 404} or (status == 403 and self._progress is Progress.RESPONDED):
+                self._progress = Progress.COMPLETED
+        return _BY_STATUS.get(
+            status, Outcome.FAILED if status >= 500 else Outcome.INCONCLUSIVE
+        ), f"HTTP {status}"
+
+    async def _pull(self) -> int:
+        method = "GET" if self._depth is Depth.DOWNLOAD else "HEAD"
+        response = await self._authorized(method, f"manifests/{self._name.digest or self._name.tag}")
+        if response.status == 200:
+            with suppress(InvalidDigestError):
+                self._digest = Digest.parse(response.headers.get("docker-content-digest", ""))
+        for _ in range(MAX_DOWNLOADS - 1):
+            if response.status != 200 or (path := _next_download(response.body)) is None:
+                break
+            response = await self._authorized(method, path)
+        return response.status
+
+    async def _authorized(self, method: str, path: str) -> _Response:
+        response = await self._call(method, self._api_url(f"{self._name.repository}/{path}"))
         token_url = _token_url(response.headers.get("www-authenticate", ""), self._name.repository)
         if response.status != 401 or token_url is None:
-            return response.status
-        granted = await self._follow("GET", token_url)
+            return response
+        granted = await self._follow("GET", token_url, "")
         if granted.status != 200:
-            return granted.status if granted.status == 429 or granted.status >= 500 else 401
+            return granted if granted.status == 429 or granted.status >= 500 else response
         document = json.loads(granted.body)
-        token = document.get("token") or document["access_token"]
-        return (await self._follow("HEAD", response.url, token)).status
+        self._token = document.get("token") or document["access_token"]
+        return await self._call(method, response.url)
 
-    async def _follow(self, method: str, url: str, token: str = "") -> _Response:
+    def _api_url(self, path: str) -> str:
+        is_own = _host_of(self._endpoint.url) == self._name.registry
+        query = "" if is_own else f"?{urlencode({'ns': self._name.registry})}"
+        return f"{self._endpoint.url}/{path}{query}"
+
+    async def _call(self, method: str, url: str) -> _Response:
+        response = await self._follow(method, url, self._token)
+        if response.status == 200 or (response.status == 401 and "www-authenticate" in response.headers):
+            self._progress = max(self._progress, Progress.RESPONDED)
+        return response
+
+    async def _follow(self, method: str, url: str, token: str) -> _Response:
         response = await self._request(method, url, token)
         for _ in range(MAX_REDIRECTS):
             if response.status // 100 != 3 or "location" not in response.headers:
@@ -249,35 +369,56 @@ class _EndpointProbe:
             target = urljoin(response.url, response.headers["location"])
             is_same_origin = urlsplit(target)[:2] == urlsplit(url)[:2]
             response = await self._request(method, target, token if is_same_origin else "")
+        if response.is_web_page and not response.body.lstrip().startswith(b"{"):
+            raise _WebPageError
         return response
 
     async def _request(self, method: str, url: str, token: str) -> _Response:
-        self._host, self._requested_at = urlsplit(url).netloc, trio.current_time()
-        headers = {"Host": self._host, **_HEADERS} | ({"Authorization": f"Bearer {token}"} if token else {})
-        body = b""
-        async with self._pool(url).stream(
+        headers = {"Host": _host_of(url), **_HEADERS} | (
+            {"Authorization": f"Bearer {token}"} if token else {}
+        )
+        pool, body = await self._pool(url), bytearray()
+        self._url, began_at = url, trio.current_time()
+        self._deadline.deadline = began_at + self._patience
+        async with pool.stream(
             method, url, headers=list(headers.items()), extensions={"trace": self._trace}
         ) as response:
             async for chunk in response.aiter_stream():
-                body = (body + chunk)[:MAX_TOKEN_BYTES]
-        fields = {key.decode().lower(): value.decode("latin-1") for key, value in reversed(response.headers)}
-        if method == "HEAD" and response.status == 200:
-            with suppress(InvalidDigestError):
-                self._digest = Digest.parse(fields.get("docker-content-digest", ""))
-        return _Response(response.status, fields, body, url)
+                body += chunk
+                if len(body) > MAX_MANIFEST_BYTES:
+                    break
+        self._deadline.deadline = math.inf
+        self._response_seconds = max(self._response_seconds, trio.current_time() - began_at)
+        fields: dict[str, str] = {}
+        for key, value in response.headers:
+            field, text = key.decode().lower(), value.decode("latin-1")
+            fields[field] = f"{fields[field]}, {text}" if field in fields else text
+        return _Response(response.status, fields, bytes(body), url)
 
     async def _trace(self, event: str, _info: object) -> None:
-        self._has_connected |= event.endswith("connect_tcp.complete")
+        if event.endswith("connect_tcp.started"):
+            self._deadline.deadline = math.inf  # the dialer has timeouts of its own
 
-    def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
-        proxy = None if is_loopback(urlsplit(url).hostname or "") else self._proxies.proxy_of(url)
-        scheme = urlsplit(url).scheme
-        if (scheme, proxy) not in self._pools:
-            self._pools[scheme, proxy] = httpcore.AsyncConnectionPool(
-                ssl_context=self._tls() if scheme == "https" else None,
-                proxy=None if proxy is None else _proxy(proxy),
+    def _connected(self) -> None:
+        self._progress = max(self._progress, Progress.CONNECTED)
+        self._deadline.deadline = trio.current_time() + self._patience
+
+    async def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
+        scheme, proxy = key = urlsplit(url).scheme, self._view.proxy_of(url)
+        if key not in self._pools:
+            load = partial(self._view.tls_context, self._endpoint, verify=self._verify)
+            try:
+                tls = await trio.to_thread.run_sync(load) if scheme == "https" else None
+            except OSError as exc:
+                raise _UnusableSettingsError(exc) from exc
+            self._pools[key] = httpcore.AsyncConnectionPool(
+                ssl_context=tls, proxy=None if proxy is None else _proxy(proxy), network_backend=self._dialer
             )
-        return self._pools[scheme, proxy]
+        return self._pools[key]
+
+
+class _UnusableSettingsError(Exception):
+    """The mirror cannot load a file that hosts.toml names."""
 
 
 async def _detect_stall(stalled: trio.Event) -> None:
@@ -288,27 +429,46 @@ async def _detect_stall(stalled: trio.Event) -> None:
             stalled.set()
 
 
+def _host_of(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2]
+
+
 def _proxy(url: str) -> httpcore.Proxy:
     parts = urlsplit(url)
     auth = (unquote(parts.username), unquote(parts.password or "")) if parts.username else None
     return httpcore.Proxy(url, auth=auth)
 
 
-def _token_url(challenge: str, repository: str) -> str | None:
-    """Return the token URL for a `Bearer` authentication challenge, or None for any other challenge."""
-    scheme, _, rest = challenge.strip().partition(" ")
-    pairs = (item.partition("=") for item in parse_http_list(rest))
-    parameters = {key.strip().lower(): value.strip(' "') for key, _, value in pairs}
-    if scheme.lower() != "bearer" or not (realm := parameters.get("realm")):
+def _token_url(challenges: str, repository: str) -> str | None:
+    """Return the token URL of the `Bearer` challenge in a `WWW-Authenticate` header, if it has one."""
+    scheme, parameters = "", dict[str, str]()
+    for item in parse_http_list(challenges):
+        if (start := _SCHEME.match(item)) is not None:
+            scheme, item = start[1].lower(), item[start.end() :]
+        if scheme == "bearer":
+            key, _, value = item.partition("=")
+            parameters.setdefault(key.strip().lower(), value.strip(' "'))
+    if not (realm := parameters.get("realm")):
         return None
     query = {"scope": f"repository:{repository}:pull"}
     query |= {key: parameters[key] for key in ("service", "scope") if parameters.get(key)}
     return f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
 
 
+def _next_download(content: bytes) -> str | None:
+    """Return the path of this platform's manifest after an index, or of the config after a manifest."""
+    try:
+        manifest = parse_manifest_untrusted(content)
+    except InvalidManifestError:
+        return None
+    if (entry := choose(manifest.manifests, platform_of_machine(platform.machine()))) is not None:
+        return f"manifests/{entry.descriptor.digest}"
+    return None if manifest.config is None else f"blobs/{manifest.config.digest}"
+
+
 def _classify_error(error: BaseException) -> tuple[Outcome, str]:
-    while not isinstance(error, ssl.SSLError) and (cause := _cause_of(error)) is not None:
-        error = cause
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return Outcome.INCONCLUSIVE, f"certificate error ({error.verify_message})"
     if isinstance(error, ssl.SSLError):
         # A load balancer without backends closes the connection during the handshake.
         if isinstance(error, ssl.SSLEOFError | ssl.SSLSyscallError) or "EOF" in (error.reason or ""):
@@ -322,33 +482,14 @@ def _classify_error(error: BaseException) -> tuple[Outcome, str]:
     return Outcome.FAILED, "connection closed"
 
 
-def _cause_of(error: BaseException) -> BaseException | None:
-    if isinstance(error, BaseExceptionGroup):
-        first: BaseException = error.exceptions[0]
-        return first
-    if isinstance(error, OSError) and error.errno:
-        return None
-    return error.__cause__ or error.__context__
-
-
-def _read_all(paths: Sequence[str]) -> Iterator[str]:
-    for path in paths:
-        # The node's CA file may not be mounted in the pod. The resulting TLS error does not count as an
-        # outage.
-        with suppress(OSError), open(path, encoding="ascii", errors="ignore") as file:  # noqa: PTH123
-            yield file.read()
-
-
-@lru_cache(maxsize=8)  # loading the system's authorities takes longer than a probe
-def _tls_context(authorities: tuple[str, ...], *, skip_verify: bool) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if skip_verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        return context
-    system = ssl.get_default_verify_paths()
-    with suppress(OSError):
-        context.load_verify_locations(system.cafile or certifi.where(), system.capath)
-    for authority in authorities:
-        with suppress(ssl.SSLError, ValueError):
-            context.load_verify_locations(cadata=authority)
-    return context
+def _root_cause(error: BaseException) -> BaseException:
+    while not isinstance(error, ssl.SSLError) and not (isinstance(error, OSError) and error.errno):
+        cause = (
+            error.exceptions[0]
+            if isinstance(error, BaseExceptionGroup)
+            else error.__cause__ or error.__context__
+        )
+        if cause is None:
+            break
+        error = cause
+    return error

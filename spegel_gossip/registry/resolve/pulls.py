@@ -7,11 +7,13 @@ module matches those events to the pull, and does no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.breaker import MEMORY
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULL_MS: Final = 2 * 3_600_000
@@ -19,6 +21,9 @@ MAX_PULL_MS: Final = 2 * 3_600_000
 
 MAX_UNCHANGED_PULL_MS: Final = 30_000
 """The longest that a pull is assumed to take if the node already has the image and downloads nothing."""
+
+FAILING_AFTER: Final = 3
+"""Unresolved pulls of one name at which they are reported as failing."""
 
 MAX_REPOSITORIES: Final = 1_024
 
@@ -41,7 +46,14 @@ class DeferredPull:
     resolved_at_ms: int
 
     is_registry_down: bool = False
-    probes_blocked_since_ms: int = 0
+    could_connect: bool = True
+
+    is_held: bool = False
+    """Whether the cluster could have resolved the name."""
+
+    was_probed: bool = False
+    """Whether the registry answered a probe of this name just before the pull."""
+
     fetched: set[Digest] = field(default_factory=set)
     """The digests of the repository's manifests that the runtime has requested since this pull began."""
 
@@ -77,6 +89,29 @@ class PullTracker:
         repository.pulls = [pull for pull in repository.pulls if pull.name != name]
         repository.fallbacks[name] = now_ms
         repository.is_deferred = False
+
+    def is_retry(self, name: Reference, now_ms: int) -> bool:
+        """Return whether containerd's last attempt to resolve `name` shows no sign of success.
+
+        An attempt that followed an answered probe does not count, because a rate limit may have given the
+        probe its turn. Otherwise every retry would fail in the same way.
+        """
+        unresolved = self._unresolved(name, now_ms)
+        return bool(unresolved) and not unresolved[-1].was_probed
+
+    def failing(self, now_ms: int) -> Iterator[Reference]:
+        """Yield the names that the cluster holds, and that containerd keeps failing to resolve."""
+        for repository in self._repositories.values():
+            for name in dict.fromkeys(pull.name for pull in repository.pulls if pull.is_held):
+                if len(self._unresolved(name, now_ms)) >= FAILING_AFTER:
+                    yield name
+
+    def _unresolved(self, name: Reference, now_ms: int) -> list[DeferredPull]:
+        return [
+            pull
+            for pull in self._get(name).pulls
+            if pull.name == name and not pull.fetched and now_ms - pull.resolved_at_ms < MEMORY * 1000
+        ]
 
     def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
         """Return whether all running pulls from `name`'s repository got their digest from the registry.

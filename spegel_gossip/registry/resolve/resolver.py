@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -19,14 +19,16 @@ from spegel_gossip.interfaces.content import (
     ImageRemoved,
     TagChanged,
     TagRemoved,
+    local_manifest,
 )
-from spegel_gossip.interfaces.facts import Fact, FactKey
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.manifest import Platform, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.candidates import Candidate
@@ -39,7 +41,7 @@ from spegel_gossip.registry.resolve.decision import (
     decide_anonymous,
     effective_policy,
 )
-from spegel_gossip.registry.resolve.probe import ProbeResult
+from spegel_gossip.registry.resolve.probe import Probe
 from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker, pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
@@ -51,10 +53,16 @@ from spegel_gossip.registry.responses import (
 )
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
 MAX_TRACKED_BLOBS: Final = 4_096
+
+RETRY_GRACE: Final = 0.5
+"""Seconds that an apparent retry waits for news of the earlier pull, which may be running or just done."""
+
+RETRY_POLL_INTERVAL: Final = 0.01
 
 _REASONS: Final = {
     Action.SERVE_IMPORT: "the image was imported on a node, and the registry is not known to have it",
@@ -80,7 +88,8 @@ class Resolver:
         store: ContentStore,
         router: Router,
         facts: Facts,
-        probe: Callable[[Reference], Awaitable[ProbeResult]],
+        probe: Probe,
+        is_declared_down: Callable[[str], bool],
         pull_sources: PullSources | None,
         is_legacy: Callable[[str], bool],
         platform: Platform,
@@ -88,12 +97,13 @@ class Resolver:
         config: RegistryConfig,
         wall_clock: Callable[[], float],
     ) -> None:
+        self._store = store
         self._router = router
         self._facts = facts
         self._filters = filters
         self._config = config
         self._unix_ms: Callable[[], int] = lambda: int(wall_clock() * 1000)
-        self.upstreams = Upstreams(probe, facts, self._unix_ms)
+        self.upstreams = Upstreams(probe, facts, self._unix_ms, is_declared_down)
         self.scope = ManifestScope(facts, router, is_legacy)
         self.catalog = Catalog(
             store=store,
@@ -125,7 +135,7 @@ class Resolver:
 
         Raises:
             DeferredToRegistryError: the upstream registry must resolve the name.
-            RegistryDownError: the registry is down and no node has the image.
+            RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
         if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
             self._defer(name, Assessment(RegistryState.UNDISCLOSED, "the registry was not probed"))
@@ -137,7 +147,14 @@ class Resolver:
         if origin in {Origin.IMPORTED, Origin.RETAGGED}:
             registry = await self.upstreams.assess_for_import(name)
         else:
-            registry = await self.upstreams.assess(name, is_exact=False)
+            registry = await self.upstreams.assess(name, is_retry=await self._is_retry(name))
+        is_held = (
+            origin is Origin.PULLED
+            and candidate is not None
+            and (name.tag is not None or candidate.confirmed_at_ms > 0)
+        )
+        if is_held:
+            self.upstreams.note_pulled_image(name, is_local=False)
         action = decide(registry.state, origin)
         if candidate is not None and action in _REASONS:
             with suppress(RoutingError, NotAManifestError):
@@ -147,9 +164,9 @@ class Resolver:
                     self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
                     return manifest, _REASONS[action]
             action = decide(registry.state, Origin.ABSENT)
-        self._defer(name, registry)
+        self._defer(name, registry, is_held=is_held)
         if action is Action.REPORT_OUTAGE:
-            raise RegistryDownError(name.registry, registry.detail)
+            raise RegistryDownError(_describe(name.registry, registry, is_held=is_held))
         raise DeferredToRegistryError(_REGISTRY_DECIDES, None if candidate is None else candidate.digest)
 
     async def resolve_anonymously(
@@ -170,7 +187,7 @@ class Resolver:
             raise DeferredToRegistryError(_STRICT)
         await self.upstreams.refresh(name.registry)
         probed_at_ms = self._unix_ms()
-        registry = await self.upstreams.assess(name, is_exact=True)
+        registry = await self.upstreams.assess_exactly(name)
 
         async def load_in_scope(digest: Digest) -> VerifiedManifest:
             if not await self.scope.allows(name, digest):
@@ -179,7 +196,9 @@ class Resolver:
 
         if registry.state is RegistryState.HAS_IMAGE and (digest := name.digest or registry.digest):
             self.catalog.confirm(name, digest, probed_at_ms)
-            return await load_in_scope(digest), "the registry confirmed this public image"
+            manifest = await load_in_scope(digest)
+            await self._require_unsigned(name, manifest)
+            return manifest, "the registry confirmed this public image"
         if policy is ResolvePolicy.FALLBACK and (candidate := await self.catalog.find(name)):
             is_public = await self.upstreams.is_public(name)
             action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
@@ -188,6 +207,25 @@ class Resolver:
                 self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
                 return manifest, _REASONS[action]
         raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
+
+    async def _require_unsigned(self, name: Reference, manifest: VerifiedManifest) -> None:
+        """Leave an image to the registry unless the registry says that it has no cosign signature.
+
+        podman and its relatives look for signatures only on the host that served the manifest.
+        """
+        entries = parse_manifest_untrusted(manifest.content).manifests[:MAX_MANIFESTS_VISITED]
+        states: set[RegistryState] = set()
+
+        async def look_up(digest: Digest) -> None:
+            if digest == manifest.digest or await self.scope.allows(name, digest):
+                signature = Reference(name.registry, name.repository, f"{digest}.sig".replace(":", "-"), None)
+                states.add((await self.upstreams.assess_exactly(signature)).state)
+
+        async with trio.open_nursery() as nursery:
+            for digest in {manifest.digest, *(entry.descriptor.digest for entry in entries)}:
+                nursery.start_soon(look_up, digest)
+        if states != {RegistryState.LACKS_IMAGE}:
+            raise DeferredToRegistryError(f"{name} may have a signature, which only the registry has")
 
     async def preview(self, name: Reference) -> tuple[Candidate | None, bool, str]:
         """Predict the result of `resolve` without contacting the registry.
@@ -224,7 +262,9 @@ class Resolver:
             raise ForeignManifestError(name)
         return manifest
 
-    async def admit_blob(self, name: Reference, digest: Digest, *, is_head: bool) -> None:
+    async def admit_blob(
+        self, name: Reference, digest: Digest, manifests: Manifests, *, is_head: bool
+    ) -> None:
         """Check that a `/blobs/` request does not bypass the access rules for manifests.
 
         Manifests are stored as blobs, so a client could also request one through `/blobs/`.
@@ -233,10 +273,11 @@ class Resolver:
             DeferredToRegistryError: the request is a `HEAD`, which containerd can use to resolve an image
                 name.
             ForeignManifestError: the blob is a manifest of another repository.
+            RoutingError: no node responds that could rule that out.
         """
         if is_head:
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
-        if not await self.scope.allows_as_blob(name, digest):
+        if not await self.scope.allows_as_blob(name, digest, manifests):
             raise ForeignManifestError(name)
         is_confirmed = self._pulls.are_all_confirmed(name, self._unix_ms())
         self._confirmed_blobs[digest] = name.registry if is_confirmed else None
@@ -249,16 +290,42 @@ class Resolver:
         """
         return self._confirmed_blobs.get(digest)
 
-    def _defer(self, name: Reference, registry: Assessment) -> None:
-        is_down = registry.state is RegistryState.DOWN
-        self._pulls.deferred(DeferredPull(name, self._unix_ms(), is_down, registry.blocked_since_ms))
+    def findings(self) -> Iterator[Finding]:
+        yield from self.upstreams.findings()
+        failing = list(self._pulls.failing(self._unix_ms()))
+        for registry in dict.fromkeys(name.registry for name in failing):
+            names = format_names([str(name) for name in failing if name.registry == registry])
+            yield Check.REGISTRY.warn(
+                f"pulls of {names} keep failing at {registry}, although the cluster holds the images",
+                "check the pods' imagePullSecrets and that the tags exist; if the registry is at fault, run "
+                f"`spegel-gossip outage start {registry} --for 1h`",
+            )
+
+    async def _is_retry(self, name: Reference) -> bool:
+        with trio.move_on_after(RETRY_GRACE):
+            while self._pulls.is_retry(name, self._unix_ms()):  # noqa: ASYNC110 - brief, and only for retries
+                await trio.sleep(RETRY_POLL_INTERVAL)
+            return False
+        return True
+
+    def _defer(self, name: Reference, registry: Assessment, *, is_held: bool = False) -> None:
+        state = registry.state
+        self._pulls.deferred(
+            DeferredPull(
+                name,
+                self._unix_ms(),
+                is_registry_down=state is RegistryState.DOWN
+                or (state is RegistryState.NEVER_REACHED and not is_held),
+                could_connect=not registry.cannot_connect,
+                is_held=is_held,
+                was_probed=registry.is_probed,
+            )
+        )
         if name.tag_name is not None:
             self._router.tag_answered(name.tag_name, None)
 
     def _adopt(self, name: Reference, candidate: Candidate) -> None:
         self.catalog.adopt(name, candidate)
-        if candidate.origin is Origin.PULLED:
-            self.upstreams.note_pulled_image(name.registry)
         if name.tag_name is not None:
             self._router.tag_answered(name.tag_name, candidate.confirmed_at_ms / 1000)
 
@@ -318,11 +385,21 @@ class Resolver:
 
     async def _publish(self, image: ImageChanged) -> None:
         origin = await self.catalog.origin_in_store(image)
-        if origin is Origin.PULLED and not image.is_spare:
-            self._finish_pull(image)
+        # containerd also stores a maintenance page as a tag's target, before it fails the pull.
+        if origin is Origin.PULLED and await local_manifest(self._store, image.digest) is not None:
+            if not image.is_spare:
+                self._finish_pull(image)
+            if self._may_survey(image):
+                self.upstreams.note_pulled_image(image.name, is_local=True)
         facts = await self.catalog.describe(image, origin)
         if self._images.get(image.name) == image:
             self._replace_facts(image.name, facts)
+
+    def _may_survey(self, image: ImageChanged) -> bool:
+        """Return whether the image came from a registry that the mirror may probe."""
+        is_copy_of_import = self._facts.own(FactKey(FactKind.LOCAL, str(pinned(image.name, image.digest))))
+        is_probed = effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK
+        return self.catalog.pull_sources is not None and is_probed and not is_copy_of_import
 
     def _finish_pull(self, image: ImageChanged) -> None:
         pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
@@ -331,9 +408,10 @@ class Resolver:
             self.catalog.record_unseen_pull(image, has_other_tag=has_other_tag)
             return
         self.catalog.confirm(image.name, image.digest, pull.resolved_at_ms)
-        if pull.is_registry_down or pull.probes_blocked_since_ms:
-            since_ms = pull.probes_blocked_since_ms or pull.resolved_at_ms
-            self.upstreams.pull_succeeded(image.name, failing_since_ms=since_ms)
+        if effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK:
+            self.upstreams.pull_succeeded(
+                image.name, resolved_at_ms=pull.resolved_at_ms, could_connect=pull.could_connect
+            )
 
     def _replace_facts(self, name: Reference, facts: dict[FactKey, Fact]) -> None:
         for key in self._published.pop(name, {}).keys() - facts.keys():
@@ -342,6 +420,16 @@ class Resolver:
             self._facts.publish(key, fact)
         if facts:
             self._published[name] = facts
+
+
+def _describe(registry: str, assessment: Assessment, *, is_held: bool) -> str:
+    """Return the error that containerd shows if its own attempt fails too."""
+    if assessment.state is RegistryState.SUSPECT:
+        return f"Registry error: {assessment.detail}"
+    outage = f"Registry outage: {registry} is unreachable ({assessment.detail})"
+    if is_held and assessment.state is RegistryState.NEVER_REACHED:
+        return f"{outage} and no probe has ever reached it: see spegel-gossip outage start"
+    return f"{outage} and no node has this image"
 
 
 def _origin_of(candidate: Candidate | None) -> Origin:

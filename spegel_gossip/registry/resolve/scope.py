@@ -17,6 +17,7 @@ from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Purpose, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.manifests import Manifests
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -48,10 +49,7 @@ the retries stop if the manifest is known only under other repositories.
 """
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
-"""Timeout in seconds for asking the cluster whether the digest in a `/blobs/` request is a manifest.
-
-Unlike a layer, a manifest may be served only for the repositories that it belongs to.
-"""
+"""Seconds for asking the directory whether a blob is a manifest. After that, the blob's content decides."""
 
 BLOB_CACHE_INTERVAL: Final = 1.0
 
@@ -124,11 +122,14 @@ class ManifestScope:
             await trio.sleep(delay)
         return await self._is_published(pinned(name, digest))
 
-    async def allows_as_blob(self, name: Reference, digest: Digest) -> bool:
+    async def allows_as_blob(self, name: Reference, digest: Digest, manifests: Manifests) -> bool:
         """Return whether a `/blobs/` request for `digest` is allowed. `name` gives the requested repository.
 
         Layers and configs are always allowed. A manifest is allowed only if some node has stored it under the
         requested repository.
+
+        Raises:
+            RoutingError: neither the directory nor a holder of the blob responds.
         """
         is_manifest = self._facts.own(_key(digest)) is not None
         # Parallel ranges and resumed downloads share one lookup, which keeps them in their order.
@@ -136,11 +137,16 @@ class ManifestScope:
             lookup = self._blob_lookups[digest] = _BlobLookup()
         async with lookup.lock:
             if not is_manifest and trio.current_time() >= lookup.is_blob_until:
-                with trio.move_on_after(BLOB_LOOKUP_TIMEOUT):
-                    is_manifest = await self._is_published(digest)
+                is_manifest = await self._is_manifest(digest, manifests)
                 if not is_manifest:
                     lookup.is_blob_until = trio.current_time() + BLOB_CACHE_INTERVAL
         return not is_manifest or await self._is_published(pinned(name, digest))
+
+    async def _is_manifest(self, digest: Digest, manifests: Manifests) -> bool:
+        if not manifests.is_local(digest):
+            with trio.move_on_after(BLOB_LOOKUP_TIMEOUT):
+                return await self._is_published(digest)
+        return await manifests.is_manifest(digest)
 
     async def _is_published(self, subject: Reference | Digest) -> bool:
         key = _key(subject)

@@ -1,15 +1,11 @@
-"""Tracks whether each upstream registry is up, using anonymous requests (probes).
-
-A failed probe does not count as an outage if containerd can still pull from the registry, as when a network
-policy blocks only the mirror. Probes run on demand. Successful results are not cached, so the first pull
-during an outage detects it.
-"""
+"""Drives each registry's circuit breaker: runs its checks and probes, and shares what they find."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 import structlog
@@ -20,36 +16,61 @@ from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry import metrics
+from spegel_gossip.registry.resolve.breaker import (
+    MEMORY,
+    Breaker,
+    Event,
+    Progress,
+    State,
+    Step,
+    Trust,
+    is_outage,
+    trust,
+)
 from spegel_gossip.registry.resolve.decision import RegistryState
-from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.registry.resolve.probe import PATIENCE, Depth, Outcome, Probe, ProbeResult
 from spegel_gossip.registry.resolve.pulls import repository_of
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
+CHECK_INTERVAL: Final = 10.0
+"""Seconds for which a check that did not fail serves all pulls from its registry."""
+
+NEAR: Final = 0.05
+"""Round-trip time in seconds below which every pull opens a connection, even within `CHECK_INTERVAL`."""
+
+PROBE_WAIT: Final = 4.5
+"""Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
+
+ATTEMPTS: Final = 3
+"""Failures in a row after which a probe has failed, unless they would take longer than containerd waits."""
+
+ATTEMPT_INTERVAL: Final = 0.05
+
 UNREACHABLE_INTERVAL: Final = 5.0
-"""Seconds after a connect timeout during which a registry counts as down without another probe."""
+"""Seconds for which a connect timeout is reused."""
 
-FLAPPING_INTERVAL_MS: Final = 60_000
-"""Milliseconds after a successful pull during which a registry's 5xx errors do not count as an outage.
+RATE_WINDOW: Final = 1.0
+"""Seconds between a probe and the retry that follows it. Some registries allow one request a second."""
 
-This grace period applies only if the registry has responded to a health probe in the past.
-"""
-
-REPORT_INTERVAL: Final = 600.0
-"""Seconds for which the `doctor` command keeps reporting a registry's failed health probe.
-
-Probes run only during pulls, and the kubelet retries a pull up to five minutes later. The warning must last
-until that retry.
-"""
+SURVEY_INTERVAL_MS: Final = 3_600_000
+"""Age at which the cluster's knowledge of whether a repository is public is renewed after a pull."""
 
 MAX_PROBES: Final = 256
 """Maximum number of concurrent probes. Beyond it, a registry is assumed to be up."""
 
 MAX_REGISTRIES: Final = 256
+MAX_SURVEYED: Final = 4_096
 
 _STATES: Final = {Outcome.FOUND: RegistryState.HAS_IMAGE, Outcome.NOT_FOUND: RegistryState.LACKS_IMAGE}
+_NO_RESULT: Final = ProbeResult(Outcome.INCONCLUSIVE, "no registry outage has been detected")
+_PENDING: Final = ProbeResult(Outcome.INCONCLUSIVE, "no response to the probe")
+_FIX_PROBES: Final = (
+    "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
+    "certificates as containerd"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,96 +78,117 @@ class Assessment:
     state: RegistryState
     detail: str
 
-    blocked_since_ms: int = 0
-    """The Unix time since which the mirror's probes have failed although containerd's pulls work, or 0."""
-
     digest: Digest | None = None
-    """The digest that the registry returned for the image. Set only by `assess(is_exact=True)`."""
+    """The digest that the registry returned for the image."""
+
+    is_probed: bool = False
+    """Whether a probe of this name has just used up one of the registry's responses."""
+
+    cannot_connect: bool = False
+    """Whether the latest probe got no connection. If containerd's pull succeeds, probes are blocked."""
+
+
+_DECLARED: Final = Assessment(RegistryState.DOWN, "an operator has declared an outage")
 
 
 @dataclass(slots=True)
 class _Probe:
     name: Reference
+    depth: Depth
+    started_at: float
+    result: ProbeResult = _PENDING
+    event: Event = Event.PENDING
     done: trio.Event = field(default_factory=trio.Event)
-    result: ProbeResult = ProbeResult(Outcome.INCONCLUSIVE, "too many concurrent registry probes")  # noqa: RUF009
+
+    is_awaited: bool = False
+    """Whether a pull asked for it. Other probes only collect facts, and do not move the breaker."""
 
 
 @dataclass(slots=True)
-class _Failure:
-    """The details of a registry's most recent probe failure, kept until a probe gets a response."""
-
-    result: ProbeResult
-    failed_at: float
-    was_reached: bool = True
+class _Registry:
+    breaker: Breaker = field(default_factory=Breaker)
+    latest: _Probe | None = None
+    ended_at: float = -math.inf
+    checked_at: float = -math.inf
+    blocked_at_ms: int = 0
     has_pulled_images: bool = False
-    is_contradicted: bool = False
+
+    @property
+    def result(self) -> ProbeResult:
+        return _NO_RESULT if self.latest is None else self.latest.result
 
 
 class Upstreams:
     def __init__(
-        self, probe: Callable[[Reference], Awaitable[ProbeResult]], facts: Facts, unix_ms: Callable[[], int]
+        self, probe: Probe, facts: Facts, unix_ms: Callable[[], int], is_declared_down: Callable[[str], bool]
     ) -> None:
         self._probe = probe
         self._facts = facts
         self._unix_ms = unix_ms
-        self._running: dict[Reference, _Probe] = {}
-        self._requests, self._requested = trio.open_memory_channel[_Probe](math.inf)  # see MAX_PROBES
-        self._failures: BoundedTable[str, _Failure] = BoundedTable(MAX_REGISTRIES)
-        self._blocked: BoundedTable[str, int] = BoundedTable(MAX_REGISTRIES)
+        self._is_declared_down = is_declared_down
+        self._registries: BoundedTable[str, _Registry] = BoundedTable(MAX_REGISTRIES)
+        self._surveyed_at_ms: BoundedTable[str, int] = BoundedTable(MAX_SURVEYED)
+        self._running: list[_Probe] = []
+        # Bounded by MAX_PROBES and MAX_SURVEYED.
+        self._tasks, self._queued = trio.open_memory_channel[Callable[[], Awaitable[None]]](math.inf)
 
     async def run(self) -> None:
         """Run probes in their own tasks, so that a probe outlives the request that started it."""
         async with trio.open_nursery() as nursery:
-            async for probe in self._requested:
-                nursery.start_soon(self._run_probe, probe)
+            async for task in self._queued:
+                nursery.start_soon(task)
+
+    # -- pulls ----------------------------------------------------------------------------------
 
     async def refresh(self, registry: str) -> None:
-        """Ask the cluster whether health probes of `registry` are blocked, and cache the answer.
-
-        A firewall may block the mirror's probes while containerd's pulls still work. Call this before
-        `assess`, so that such a firewall is not mistaken for an outage.
-        """
+        """Ask the cluster whether probes of `registry` are blocked. Call this before `assess`."""
         blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
-        if blocked is None:
-            self._blocked.pop(registry, None)
-        else:
-            self._blocked[registry] = blocked.version
+        self._registry(registry).blocked_at_ms = 0 if blocked is None else blocked.version
 
-    async def assess(self, name: Reference, *, is_exact: bool) -> Assessment:
-        """Probe the registry of the image `name`, and return the registry's state.
+    async def assess(self, name: Reference, *, is_retry: bool) -> Assessment:
+        """Return the state of the registry for a pull that containerd can try by itself."""
+        if self._is_declared_down(name.registry):
+            return _DECLARED
+        registry, now = self._registry(name.registry), trio.current_time()
+        step = registry.breaker.handle(Event.RETRY if is_retry else Event.PULL, now)
+        trusted = self._trust(name.registry)
+        if trusted is Trust.NONE or (trusted is Trust.AFTER_RETRY and step is Step.CHECK):
+            self._start(name, Depth.PING)
+            return self._assessment(name.registry, Step.DEFER)
+        if step is Step.CHECK:
+            is_checked = now - registry.checked_at < CHECK_INTERVAL
+            if is_checked and registry.result.round_trip > NEAR:
+                return self._assessment(name.registry, Step.DEFER)
+            step, result = await self._await(name, Depth.CONNECT if is_checked else Depth.PING)
+            if step is not Step.PROBE:
+                return self._assessment(name.registry, step, result)
+        assessment = await self.assess_exactly(name)
+        if assessment.state is RegistryState.RATE_LIMITED and not is_retry:
+            # The limit may apply only to anonymous requests.
+            return replace(assessment, state=RegistryState.UNDISCLOSED)
+        if is_retry and assessment.state is RegistryState.HAS_IMAGE:
+            await trio.sleep(RATE_WINDOW)
+        return assessment
 
-        If `is_exact` is True, also check whether the registry has this image.
-
-        Otherwise, a probe that is already running for the same repository is reused. The call also does not
-        wait for the result if probes are known to be blocked, for example by a firewall.
-        """
-        result = self._recent_timeout(name.registry)
-        if result is None:
-            probe = self._start(name, is_exact=is_exact)
-            if is_exact or not self._blocked_since(name.registry):
-                await probe.done.wait()
-            result = probe.result
-        if since := self._blocked_since(name.registry):
-            return Assessment(
-                RegistryState.UNDISCLOSED,
-                "the mirror cannot reach the registry, although containerd can",
-                since,
-            )
-        if result.is_server_error and await self._is_flapping(name.registry):
-            return Assessment(RegistryState.UNDISCLOSED, result.detail, self._unix_ms())
-        if result.outcome.is_failure:
-            return Assessment(RegistryState.DOWN, result.detail)
+    async def assess_exactly(self, name: Reference) -> Assessment:
+        """Return the state of the registry, and whether it has `name`."""
+        if self._is_declared_down(name.registry):
+            return _DECLARED
+        step, result = await self._await(name, Depth.RESOLVE)
         if result.outcome is Outcome.THROTTLED and await self.is_public(name):
             return Assessment(RegistryState.RATE_LIMITED, result.detail)
-        state = _STATES.get(result.outcome, RegistryState.UNDISCLOSED)
-        return Assessment(state, result.detail, digest=result.digest if is_exact else None)
+        if result.outcome in _STATES:
+            return Assessment(_STATES[result.outcome], result.detail, result.digest, is_probed=True)
+        return replace(
+            self._assessment(name.registry, step, result), is_probed=result.outcome is Outcome.DENIED
+        )
 
     async def assess_for_import(self, name: Reference) -> Assessment:
         """Check whether the upstream registry also has `name`, an image that was imported on a node.
 
         If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
         """
-        assessment, key = await self.assess(name, is_exact=True), FactKey(FactKind.LISTED, str(name))
+        assessment, key = await self.assess_exactly(name), FactKey(FactKind.LISTED, str(name))
         if assessment.state is RegistryState.HAS_IMAGE:
             self._facts.publish(key, Fact(self._unix_ms()))
         elif assessment.state is RegistryState.LACKS_IMAGE:
@@ -155,147 +197,203 @@ class Upstreams:
             return replace(assessment, state=RegistryState.HAS_IMAGE)
         return assessment
 
-    def note_pulled_image(self, registry: str) -> None:
-        """Record that some image in the cluster was pulled from `registry`.
-
-        This shows that the cluster is not air-gapped, so the `doctor` command reports the registry's failed
-        health probe as an outage.
-        """
-        if (failure := self._failures.get(registry)) is not None:
-            failure.has_pulled_images = True
-
-    def last_assessment(self, registry: str) -> Assessment:
-        """Return the registry's state as far as it is known without a probe."""
-        failure = self._recent_failures().get(registry)
-        if failure is None or failure.is_contradicted or self._blocked_since(registry):
-            return Assessment(RegistryState.UNDISCLOSED, "no registry outage has been detected")
-        return Assessment(RegistryState.DOWN, failure.result.detail)
+    async def is_up(self, name: Reference) -> bool:
+        """Return whether the registry answers a probe of `name` now. In doubt, return False."""
+        if self._is_declared_down(name.registry):
+            return False
+        probe = self._start(name, Depth.RESOLVE)
+        await probe.done.wait()
+        return probe.result.progress is Progress.COMPLETED and not probe.result.outcome.is_failure
 
     async def is_public(self, name: Reference) -> bool:
         """Return whether the image's repository allowed anonymous access when a node last probed it."""
-        public = await self._facts.lookup(FactKey(FactKind.PUBLIC, repository_of(name)))
-        private = await self._facts.lookup(FactKey(FactKind.PRIVATE, repository_of(name)))
-        return public is not None and (private is None or private.version < public.version)
+        public_at_ms, private_at_ms = await self._visibility(name)
+        return public_at_ms > private_at_ms
 
-    def pull_succeeded(self, name: Reference, *, failing_since_ms: int) -> None:
-        """Record that containerd pulled an image although the mirror's health probe of the registry failed.
+    def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
+        """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
+        registry = self._registry(name.registry)
+        registry.breaker.handle(
+            Event.RESPONSE, trio.current_time() - (self._unix_ms() - resolved_at_ms) / 1000
+        )
+        if not could_connect and registry.result.progress is Progress.NONE:
+            registry.blocked_at_ms = resolved_at_ms
+            self._facts.publish(FactKey(FactKind.PROBES_BLOCKED, name.registry), Fact(resolved_at_ms))
+            # The registry may have returned between the probe and the pull. A connection withdraws the fact.
+            self._start(name, Depth.PING)
+        self._queue_survey(name, repository_of(name))
 
-        `failing_since_ms` is the Unix time of the failed probe. If a later probe succeeded, do nothing.
-        """
-        if self._reached_at(name.registry) > failing_since_ms:
-            return
-        failure = self._failures.get(name.registry)
-        if failure is not None and failure.result.is_server_error and failure.was_reached:
-            # An outage often begins with intermittent errors, so this evidence must expire.
-            self._facts.publish(FactKey(FactKind.PROBES_REJECTED, name.registry), Fact(self._unix_ms()))
-            failure.is_contradicted = True
-            return
-        self._facts.publish(FactKey(FactKind.PROBES_BLOCKED, name.registry), Fact(failing_since_ms))
-        self._blocked[name.registry] = failing_since_ms
-        # The registry may have recovered between the probe and the pull. A response withdraws the fact.
-        self._start(name, is_exact=True)
+    def note_pulled_image(self, name: Reference, *, is_local: bool) -> None:
+        """Record that the cluster holds an image that was pulled, so the cluster is not air-gapped."""
+        self._registry(name.registry).has_pulled_images = True
+        if is_local and not self._progress(name.registry):
+            self._queue_survey(name, name.registry)
+
+    # -- reports --------------------------------------------------------------------------------
+
+    def last_assessment(self, registry: str) -> Assessment:
+        """Return the registry's state as far as it is known without a probe."""
+        if self._is_declared_down(registry):
+            return _DECLARED
+        known = self._registries.get(registry)
+        if known is None or known.breaker.state(trio.current_time()) is State.CLOSED:
+            return Assessment(RegistryState.UNDISCLOSED, _NO_RESULT.detail)
+        return self._assessment(registry, Step.FALL_BACK)
 
     def considered_down(self) -> list[str]:
-        """Return the upstream registries that recent probes found to be down."""
-        return [
-            name for name in self._recent_failures() if self.last_assessment(name).state is RegistryState.DOWN
-        ]
+        return [name for name in self._registries if self.last_assessment(name).state is RegistryState.DOWN]
 
     def findings(self) -> Iterator[Finding]:
-        for registry in filter(self._blocked_since, self._blocked):
-            yield Check.REGISTRY.warn(
-                f"containerd reaches {registry} but the mirror's probes do not, so outages go undetected",
-                "allow outbound connections from the mirror to the registry, or set the same HTTPS_PROXY "
-                "as for containerd",
-            )
         air_gapped = []
-        for registry, failure in self._recent_failures().items():
-            if self._blocked_since(registry):
+        for name, registry in self._registries.items():
+            result, age = registry.result, trio.current_time() - registry.ended_at
+            if self._is_declared_down(name):
                 continue
-            if failure.is_contradicted:
+            if self.last_assessment(name).state is RegistryState.DOWN:
                 yield Check.REGISTRY.warn(
-                    f"containerd reaches {registry} but the mirror's probes fail ({failure.result.detail})",
-                    "check whether the registry fails intermittently, and check the mirror's proxy settings",
+                    f"{name} is considered down ({result.detail}, {age:.0f} s ago); "
+                    "the cluster serves the images that it holds",
+                    f"check the registry; if it is up, {_FIX_PROBES}",
                 )
-                continue
-            if not failure.was_reached and not failure.has_pulled_images:
-                air_gapped.append(registry)
-                continue
-            age = trio.current_time() - failure.failed_at
-            yield Check.REGISTRY.warn(
-                f"{registry} is considered down ({failure.result.detail}, {age:.0f} s ago); "
-                "the cluster serves the images that it holds",
-                "check the registry; if it is up, allow outbound connections from the mirror or set the "
-                "mirror's HTTPS_PROXY",
-            )
+            elif self._trust(name) is not Trust.FULL and result.progress is Progress.NONE:
+                yield Check.REGISTRY.warn(
+                    f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
+                    _FIX_PROBES,
+                )
+            elif self._lacks_cover(name, result) and registry.has_pulled_images:
+                yield Check.REGISTRY.warn(
+                    f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
+                    "have no outage cover",
+                    f"{_FIX_PROBES}; in an outage, run `spegel-gossip outage start {name} --for 1h`",
+                )
+            elif self._lacks_cover(name, result):
+                air_gapped.append(name)
         yield Check.REGISTRY.ok(
-            "these registries have never responded, as expected in an air-gapped cluster: "
+            f"these registries have never responded, as expected in an air-gapped cluster: "
             f"{format_names(air_gapped)}"
             if air_gapped
             else "no upstream registry outage detected"
         )
 
-    def _recent_failures(self) -> dict[str, _Failure]:
-        since = trio.current_time() - REPORT_INTERVAL
-        return {
-            registry: failure for registry, failure in self._failures.items() if failure.failed_at > since
-        }
+    def _lacks_cover(self, registry: str, result: ProbeResult) -> bool:
+        best = self._progress(registry)
+        if result.outcome.is_failure:
+            return not is_outage(result.progress, best)
+        return result is not _NO_RESULT and not best
 
-    def _recent_timeout(self, registry: str) -> ProbeResult | None:
-        failure = self._failures.get(registry)
-        if failure is None or failure.result.outcome is not Outcome.UNREACHABLE:
-            return None
-        return failure.result if trio.current_time() - failure.failed_at < UNREACHABLE_INTERVAL else None
+    # -- verdicts -------------------------------------------------------------------------------
 
-    def _blocked_since(self, registry: str) -> int:
-        """Return the Unix time in ms since which a registry's health probes have been blocked, or 0.
+    def _assessment(self, registry: str, step: Step, own: ProbeResult = _NO_RESULT) -> Assessment:
+        """Combine the breaker's step with the trust in probes. `own` is the result of the pull's probe."""
+        result = (
+            self._registries.get(registry, _Registry()).result
+            if own is _NO_RESULT or own is _PENDING
+            else own
+        )
+        best, is_failure = self._progress(registry), result.outcome.is_failure
+        cannot_connect = is_failure and result.progress is Progress.NONE
+        if self._trust(registry) is Trust.NONE:
+            state = RegistryState.UNDISCLOSED
+        elif step is Step.FALL_BACK and is_failure and is_outage(result.progress, best):
+            state = RegistryState.DOWN
+        elif (step is Step.FALL_BACK and cannot_connect) or (own is _PENDING and not best):
+            state = RegistryState.NEVER_REACHED
+        elif step is Step.FALL_BACK or own.has_bad_certificate:
+            state = RegistryState.SUSPECT
+        else:
+            state = RegistryState.UNDISCLOSED
+        return Assessment(state, (result if is_failure else own).detail, cannot_connect=cannot_connect)
 
-        Probes count as blocked if any node reports that they fail while containerd's pulls work. A later
-        successful probe from this node overrides the report.
-        """
-        since = self._blocked.get(registry, 0)
-        return since if since >= self._reached_at(registry) else 0
-
-    async def _is_flapping(self, registry: str) -> bool:
-        pulled = await self._facts.lookup(FactKey(FactKind.PROBES_REJECTED, registry))
-        since_ms = max(self._reached_at(registry), self._unix_ms() - FLAPPING_INTERVAL_MS)
-        is_flapping = pulled is not None and pulled.version > since_ms
-        if (failure := self._failures.get(registry)) is not None:
-            failure.is_contradicted = is_flapping
-        return is_flapping
-
-    def _reached_at(self, registry: str) -> int:
+    def _trust(self, registry: str) -> Trust:
+        known = self._registries.get(registry)
+        if known is None or not known.blocked_at_ms:
+            return Trust.FULL
+        if not self._progress(registry) and known.result.progress is Progress.NONE:
+            return Trust.NONE
         reached = self._facts.own(FactKey(FactKind.REACHED, registry))
-        return 0 if reached is None else reached.version
+        reached_at = 0 if reached is None else reached.version / 1000
+        return trust(reached_at=reached_at, blocked_at=known.blocked_at_ms / 1000, now=self._unix_ms() / 1000)
 
-    def _start(self, name: Reference, *, is_exact: bool) -> _Probe:
-        for other, probe in self._running.items():
-            if other == name or (not is_exact and repository_of(other) == repository_of(name)):
+    def _progress(self, registry: str) -> Progress:
+        """Return the furthest that a probe of any node is known to have got."""
+        fact = self._facts.own(FactKey(FactKind.PROGRESS, registry))
+        return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
+
+    def _registry(self, name: str) -> _Registry:
+        registry = self._registries[name] = self._registries.get(name) or _Registry()
+        return registry
+
+    async def _visibility(self, name: Reference) -> tuple[int, int]:
+        """Return when a probe last found the repository public, and when private. 0 means never."""
+        public = await self._facts.lookup(FactKey(FactKind.PUBLIC, repository_of(name)))
+        private = await self._facts.lookup(FactKey(FactKind.PRIVATE, repository_of(name)))
+        return 0 if public is None else public.version, 0 if private is None else private.version
+
+    # -- probes ---------------------------------------------------------------------------------
+
+    async def _await(self, name: Reference, depth: Depth) -> tuple[Step, ProbeResult]:
+        registry = self._registry(name.registry)
+        is_recent = trio.current_time() - registry.ended_at < UNREACHABLE_INTERVAL
+        probe = registry.latest
+        if probe is None or not (is_recent and probe.result.outcome is Outcome.UNREACHABLE):
+            probe = self._start(name, depth)
+            probe.is_awaited = True
+            with trio.move_on_after(PROBE_WAIT):
+                await probe.done.wait()
+        return registry.breaker.handle(probe.event, probe.started_at), probe.result
+
+    def _start(self, name: Reference, depth: Depth) -> _Probe:
+        now = trio.current_time()
+        for probe in self._running:
+            is_same = probe.name.registry == name.registry if depth.is_check else probe.name == name
+            # An older probe may hang on a connection from before the registry's return.
+            if is_same and probe.depth is depth and now - probe.started_at < PROBE_WAIT:
                 return probe
-        probe = _Probe(name)
+        probe = _Probe(name, depth, now)
         if len(self._running) < MAX_PROBES:
-            self._running[name] = probe
-            self._requests.send_nowait(probe)
+            self._running.append(probe)
+            self._tasks.send_nowait(partial(self._run_probe, probe))
         else:
             probe.done.set()
         return probe
 
     async def _run_probe(self, probe: _Probe) -> None:
-        registry = probe.name.registry
-        probe.result = result = await self._without_cache_miss(registry, await self._probe(probe.name))
+        name = probe.name
+        result = await self._probe_patiently(probe)
+        is_late = trio.current_time() - probe.started_at > PROBE_WAIT
         metrics.PROBES.labels(result.outcome.name.lower()).inc()
-        del self._running[probe.name]
-        probe.done.set()
-        if result.outcome.is_failure:
-            await self._record_failure(registry, result)
+        self._publish(name, probe.depth, result)
+        if result.outcome.is_failure and not is_outage(result.progress, self._progress(name.registry)):
+            await self._copy_progress(name.registry)
+        probe.result = result
+        if not result.outcome.is_failure:
+            probe.event = Event.RESPONSE
+        elif probe.depth.is_check and result.outcome is not Outcome.UNREACHABLE:
+            probe.event = Event.CHECK_FAILED
         else:
-            self._record_response(probe.name, result)
+            probe.event = Event.LATE_FAILURE if is_late and not probe.depth.is_check else Event.FAILURE
+        self._record(probe)
+        self._running.remove(probe)
+        probe.done.set()
+
+    async def _probe_patiently(self, probe: _Probe) -> ProbeResult:
+        if probe.depth.is_check:
+            return await self._probe(probe.name, probe.depth)
+        attempts = 0
+        while True:
+            result = await self._without_cache_miss(probe.name.registry, await self._probe(probe.name))
+            attempts += 1
+            average = (trio.current_time() - probe.started_at) / attempts
+            is_over = attempts == ATTEMPTS or average * (attempts + 1) > PATIENCE
+            if result.outcome is not Outcome.FAILED or is_over:
+                return result
+            await trio.sleep(ATTEMPT_INTERVAL)
 
     async def _without_cache_miss(self, registry: str, result: ProbeResult) -> ProbeResult:
-        """Convert a pull-through cache's 404 into a failed probe if the registry behind the cache is down.
+        """Convert a pull-through cache's 404 into a failure if the registry behind the cache is down.
 
-        If no node has ever reached the registry itself, the cache is the only source of images. Its 404 is
-        then trusted and returned unchanged.
+        If no node has ever reached the registry itself, the cache is the only source of images, and its 404
+        stands.
         """
         server = result.server
         if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:
@@ -303,20 +401,71 @@ class Upstreams:
         was_reached = await self._facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
         return replace(server, outcome=Outcome.FAILED) if was_reached else result
 
-    async def _record_failure(self, registry: str, result: ProbeResult) -> None:
-        if registry not in self._failures:
-            log.warning("registry probe failed", registry=registry, reason=result.detail)
-        failure = self._failures[registry] = _Failure(result, trio.current_time())
-        failure.was_reached = await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None
+    def _record(self, probe: _Probe) -> None:
+        name, now = probe.name.registry, trio.current_time()
+        registry = self._registry(name)
+        was_closed = registry.breaker.state(now) is State.CLOSED
+        if probe.is_awaited:
+            registry.breaker.handle(probe.event, probe.started_at)
+        if registry.latest is None or registry.latest.started_at <= probe.started_at:
+            registry.latest, registry.ended_at = probe, now
+            if probe.result.outcome.is_failure or probe.result.has_bad_certificate:
+                registry.checked_at = -math.inf
+            elif probe.depth is Depth.PING:
+                registry.checked_at = now
+        is_closed = registry.breaker.state(now) is State.CLOSED
+        if was_closed and not is_closed:
+            log.warning("registry probe failed", registry=name, reason=probe.result.detail)
+        elif is_closed and not was_closed:
+            log.info("registry is reachable again", registry=name)
 
-    def _record_response(self, name: Reference, result: ProbeResult) -> None:
-        if self._failures.pop(name.registry, None) is not None:
-            log.info("registry is reachable again", registry=name.registry)
+    # -- facts ----------------------------------------------------------------------------------
+
+    def _publish(self, name: Reference, depth: Depth, result: ProbeResult) -> None:
         now = Fact(self._unix_ms())
-        self._facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, name.registry))
-        self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)
-        if result.server is not None and not result.server.outcome.is_failure:
+        self._raise_progress(name.registry, result.progress)
+        if result.progress >= Progress.CONNECTED:
+            self._facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, name.registry))
+        if result.progress >= Progress.RESPONDED:
+            self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)
+        if result.server is not None and result.server.progress >= Progress.RESPONDED:
             self._facts.publish(FactKey(FactKind.SERVER_REACHED, name.registry), Fact(0))
-        if result.outcome in {Outcome.FOUND, Outcome.DENIED}:
+        if not depth.is_check and result.outcome in {Outcome.FOUND, Outcome.DENIED}:
             kind = FactKind.PUBLIC if result.outcome is Outcome.FOUND else FactKind.PRIVATE
             self._facts.publish(FactKey(kind, repository_of(name)), now)
+
+    def _raise_progress(self, registry: str, progress: int) -> None:
+        if progress > self._progress(registry):
+            self._facts.publish(FactKey(FactKind.PROGRESS, registry), Fact(int(progress)))
+
+    async def _copy_progress(self, registry: str) -> None:
+        """Adopt what other nodes' probes have achieved, so that it outlives those nodes."""
+        if (shared := await self._facts.lookup(FactKey(FactKind.PROGRESS, registry))) is not None:
+            self._raise_progress(registry, shared.version)
+        # Release 0.3.0 publishes only this fact.
+        if not shared and await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None:
+            self._raise_progress(registry, Progress.RESPONDED)
+
+    def _queue_survey(self, name: Reference, subject: str) -> None:
+        now_ms = self._unix_ms()
+        if now_ms - self._surveyed_at_ms.get(subject, -math.inf) >= MEMORY * 1000:
+            self._surveyed_at_ms[subject] = now_ms
+            self._tasks.send_nowait(partial(self._survey, name))
+
+    async def _survey(self, name: Reference) -> None:
+        """Learn, while the registry is up, what an outage requires and checks do not reveal.
+
+        That is whether probes can complete, whether the repository is public, and whether the registry behind
+        a pull-through cache is reachable.
+        """
+        is_known = self._unix_ms() - max(await self._visibility(name)) < SURVEY_INTERVAL_MS
+        if is_known:
+            await self._copy_progress(name.registry)
+        if is_known and self._progress(name.registry) is Progress.COMPLETED:
+            return
+        probe = self._start(name, Depth.RESOLVE)
+        await probe.done.wait()
+        if probe.result.server is None and not self._facts.own(
+            FactKey(FactKind.SERVER_REACHED, name.registry)
+        ):
+            self._publish(name, Depth.PING, await self._probe(name, Depth.PING, skips_mirrors=True))

@@ -95,7 +95,8 @@ class FactTable:
 
     def withdraw_purged(self, name: TagName) -> None:
         subject = str(name)
-        for key, fact in [*self._own[FactKind.CONFIRMED].items(), *self._own[FactKind.HELD].items()]:
+        kinds = FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD
+        for key, fact in [item for kind in kinds for item in self._own[kind].items()]:
             if key.subject == subject and self._is_purged(key, fact):
                 self.withdraw(key)
 

@@ -23,6 +23,29 @@ def test_hosts_come_in_order_and_the_server_last(tmp_path):
     ]
 
 
+@pytest.mark.parametrize(
+    ("client", "expected"),
+    [
+        ('"both.pem"', [("both.pem", "")]),
+        (
+            '["a.pem", ["b.cert", "b.key"], ["c.pem", ""]]',
+            [("a.pem", ""), ("b.cert", "b.key"), ("c.pem", "")],
+        ),
+        (None, [("client.cert", "client.key")]),
+    ],
+)
+def test_client_certificates_are_found_as_containerd_finds_them(tmp_path, client, expected):
+    folder = tmp_path / "registry.test"
+    folder.mkdir()
+    (folder / "client.cert").touch()
+    if client:
+        (folder / "hosts.toml").write_text(f"client = {client}")
+
+    (endpoint,) = registry_endpoints([tmp_path], MIRROR, "registry.test")
+
+    assert endpoint.client_files == tuple((str(folder / a), b and str(folder / b)) for a, b in expected)
+
+
 @pytest.mark.parametrize("content", ["", "not toml", "host = 1", "server = 1", '[host."http://x:port"]'])
 @pytest.mark.parametrize("url", ["https://registry.test/v2", "http://localhost:32000/v2"])
 def test_without_a_usable_file_the_registry_is_contacted_by_its_name(tmp_path, content, url):

@@ -1,8 +1,10 @@
 """Mirrors on a real directory, with a scripted registry probe."""
 
 import itertools
+import json
 import time
 from contextlib import AsyncExitStack, ExitStack
+from dataclasses import replace
 
 import pytest
 import trio
@@ -14,6 +16,7 @@ from lab import images
 from shell.net.wire.endpoints import make_keyring
 from shell.routing.lookup.nodes import Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
+from spegel_gossip.interfaces.facts import FactKey, FactKind
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.descriptor import Descriptor
@@ -24,7 +27,9 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
-from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.registry.resolve import resolver, upstreams
+from spegel_gossip.registry.resolve.breaker import Progress
+from spegel_gossip.registry.resolve.probe import Depth, Outcome, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
@@ -36,16 +41,29 @@ OLD, NEW = images.image(1), images.image(2)
 ARM = images.image(3, architecture="arm64")
 
 
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch):
+    monkeypatch.setattr(resolver, "RETRY_GRACE", 0.001)
+    monkeypatch.setattr(upstreams, "ATTEMPT_INTERVAL", 0)
+    monkeypatch.setattr(upstreams, "RATE_WINDOW", 0)
+
+
+def result_of(outcome, depth):
+    progress = Progress.RESPONDED if depth.is_check else Progress.COMPLETED
+    return ProbeResult(outcome, "test", Progress.NONE if outcome.is_failure else progress)
+
+
 class Mirror:
     def __init__(self, node, fetcher, clock, config):
-        self.node, self.store, self._fetcher, self._clock = node, MemoryStore(), fetcher, clock
-        self.outcome, self.server_outcome, self.probes, self.gate = Outcome.DENIED, None, 0, trio.Lock()
-        self.is_server_error, self.clock_offset = False, 0
-        self._sources = {}
+        self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
+        self.outcome, self.server_outcome, self.probes = Outcome.DENIED, None, 0
+        self.is_declared, self.clock_offset, self.signatures = False, 0, set()
+        self.sources = {}
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
             facts=node.lookup.facts,
             probe=self._probe,
+            is_declared_down=lambda _: self.is_declared,
             pull_sources=self._pull_sources,
             is_legacy=lambda name: name == "legacy",
             platform=Platform("linux", "amd64"),
@@ -64,18 +82,23 @@ class Mirror:
             **shared,
         )
 
-    async def _probe(self, name):
+    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_mirrors=False):
         self.probes += 1
-        async with self.gate:
-            if self.is_server_error:
-                return ProbeResult(Outcome.FAILED, "test", is_server_error=True)
-            return ProbeResult(self.outcome, "test", ProbeResult(self.server_outcome or self.outcome, "test"))
+        server = result_of(self.server_outcome or self.outcome, depth)
+        if skips_mirrors:
+            return replace(server, server=server)
+        if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
+            return result_of(Outcome.NOT_FOUND, depth)
+        has_ended_early = self.server_outcome is not None and self.outcome is Outcome.FOUND
+        return replace(result_of(self.outcome, depth), server=None if has_ended_early else server)
 
     async def _pull_sources(self, digest):
-        return self._sources[digest]
+        return self.sources[digest]
 
-    async def request(self, method, path, *, repository="team/app", agent="containerd/2.4.3"):
-        target = f"/v2/{repository}/{path}?ns={NAME.registry}"
+    async def request(
+        self, method, path, *, repository="team/app", agent="containerd/2.4.3", registry=NAME.registry
+    ):
+        target = f"/v2/{repository}/{path}?ns={registry}"
         return await self.client.ask(target, method=method, headers=[("User-Agent", agent)])
 
     async def resolve(self, reference="v1", **options):
@@ -90,14 +113,18 @@ class Mirror:
 
     async def add(self, image, *sources):
         root = Digest.parse(image.root.digest)
-        self._sources[root] = sources
+        self.sources[root] = sources
         events = []
         for blob in (*image.manifests, *image.blobs):
             self._fetcher.add_blob(blob.head)
             events.append(BlobAdded(self.store.add_blob(blob.head), blob.size))
         target = Descriptor(root, image.root.size, image.root.media_type)
         self.store.tag(NAME.tag_name, target)
-        for event in (*events, ImageChanged(NAME, root, self._clock()), TagChanged(NAME.tag_name, target, 0)):
+        for event in (
+            *events,
+            ImageChanged(NAME, root, self.clock() + self.clock_offset),
+            TagChanged(NAME.tag_name, target, 0),
+        ):
             if self.node.name != "legacy":
                 await self.resolver.on_content(event)
             await self.node.lookup.on_content(event)
@@ -106,6 +133,11 @@ class Mirror:
         await self.resolve()
         await self.request("GET", f"manifests/{image.root.digest}")
         await self.add(image, SOURCE)
+        await wait_all_tasks_blocked()
+
+    async def reach(self):
+        """Let a check reach the registry."""
+        await self.resolve("other")
 
 
 @pytest.fixture
@@ -147,7 +179,8 @@ async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
         mirror.outcome = visibility
         await mirror.pull(OLD)
         mirror.outcome = Outcome.THROTTLED
-        assert await mirror.resolve() == expected
+        assert [await mirror.resolve(), await mirror.resolve()] == [404, expected]
+        mirror.clock_offset += 3601
 
 
 async def test_a_manifest_stays_in_its_repository_and_a_layer_does_not(start):
@@ -186,7 +219,8 @@ async def test_policies_replace_the_default(start, resolve, tags, while_up, in_o
 
 async def test_other_programs_get_the_clusters_image_without_a_probe(start):
     mirror = await start()
-    await mirror.add(OLD, SOURCE)
+    await mirror.pull(OLD)
+    mirror.probes = 0
 
     assert (await mirror.resolve(agent="curl/8"), mirror.probes) == (OLD.root.digest, 0)
 
@@ -213,6 +247,7 @@ async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(s
 
 async def test_tagging_an_image_during_an_outage_does_not_end_the_fallback(start):
     mirror = await start()
+    await mirror.reach()
     mirror.outcome = Outcome.FAILED
     assert await mirror.resolve() == 503
     await mirror.add(OLD, SOURCE)
@@ -254,7 +289,7 @@ async def test_new_and_restarted_nodes_know_that_probes_are_blocked(start, tmp_p
     await new.eventually_resolves(404)
 
     new.outcome = Outcome.DENIED
-    await new.resolve()
+    await new.reach()
     await wait_all_tasks_blocked()
     new.outcome = Outcome.FAILED
     await new.eventually_resolves(OLD.root.digest)
@@ -274,7 +309,7 @@ async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reac
     await mirror.pull(OLD)
     mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.FAILED
 
-    assert await mirror.resolve() == expected
+    assert [await mirror.resolve(), await mirror.resolve()] == [404, expected]
 
 
 async def test_images_of_an_older_release_are_served_in_an_outage(start):
@@ -286,20 +321,6 @@ async def test_images_of_an_older_release_are_served_in_an_outage(start):
 
     mirror.outcome = Outcome.NOT_FOUND
     assert await mirror.resolve() == 404
-
-
-async def test_concurrent_pulls_of_a_repository_share_one_probe(start):
-    mirror = await start()
-
-    async def assess(tag):
-        await mirror.resolver.upstreams.assess(Reference.parse(f"{SOURCE}:{tag}"), is_exact=False)
-
-    async with trio.open_nursery() as nursery, mirror.gate:
-        for tag in range(20):
-            nursery.start_soon(assess, tag)
-        await wait_all_tasks_blocked()
-
-    assert mirror.probes == 1
 
 
 async def test_a_pull_that_the_mirror_missed_is_not_rolled_back(start):
@@ -321,30 +342,85 @@ async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_h
         assert await mirror.resolve() == NEW.root.digest
 
 
-async def test_intermittent_server_errors_postpone_the_fallback_but_do_not_disable_it(start):
-    mirror = await start()
-    await mirror.resolve()
-    mirror.is_server_error = True
-    await mirror.pull(OLD)
-    assert await mirror.resolve() == 404
+async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired(start, tmp_path):
+    day_ago, nothing = int(time.time() - 86_400) * 1000, str(Digest.of(b""))
+    kinds = {"reached": day_ago, "probes-blocked": day_ago + 1, "probes-rejected": day_ago}
+    rows = [[kind, NAME.registry, version, nothing] for kind, version in kinds.items()]
+    (tmp_path / "facts.json").write_text(json.dumps({"facts": rows}))
+    mirror = await start(state_dir=tmp_path)
+    mirror.outcome = Outcome.FAILED
+    await mirror.add(OLD, SOURCE)
+    await wait_all_tasks_blocked()
 
-    mirror.is_server_error, mirror.outcome = False, Outcome.FAILED
+    assert [await mirror.resolve(), await mirror.resolve()] == [404, OLD.root.digest]
+
+
+@pytest.mark.parametrize(("rules", "expected"), [([], OLD.root.digest), (["app=registry"], 404)])
+async def test_a_declared_outage_needs_no_probe_and_yields_to_the_policy(start, rules, expected):
+    mirror = await start(resolve_policies=ResolvePolicies.parse(rules))
+    await mirror.pull(OLD)
+    mirror.is_declared, mirror.probes = True, 0
+
+    assert (await mirror.resolve(), mirror.probes) == (expected, 0)
+
+
+async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_failing(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+
+    def is_suggested():
+        return any(f"outage start {NAME.registry}" in one.remedy for one in mirror.resolver.findings())
+
+    for expected in (False, False, True):
+        await mirror.resolve()
+        await mirror.resolve("missing")
+        assert is_suggested() == expected
+    await mirror.pull(OLD)
+    assert not is_suggested()
+
+
+async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(start):
+    mirror = await start()
+    mirror.outcome = Outcome.FAILED
+    await mirror.add(OLD, SOURCE)
+
+    assert [await mirror.resolve() for _ in range(3)] == [503] * 3
+    await mirror.request("HEAD", "manifests/v1", registry="other.test")
+    assert any("no outage cover" in one.summary for one in mirror.resolver.findings())
+
+
+async def test_a_maintenance_page_is_not_confirmed_as_the_tags_image(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    await mirror.resolve()
+    page = mirror.store.add_blob(b"<html>maintenance</html>")
+    mirror.sources[page] = [SOURCE]
+    await mirror.resolver.on_content(ImageChanged(NAME, page, mirror.clock()))
+    mirror.outcome = Outcome.FAILED
+
     assert await mirror.resolve() == OLD.root.digest
 
-    mirror.is_server_error, mirror.clock_offset = True, 61
-    assert await mirror.resolve() == OLD.root.digest
+
+async def test_a_purge_withdraws_the_estimate_of_a_pull_that_the_mirror_missed(start):
+    mirror, key = await start(), FactKey(FactKind.PRESUMED, str(NAME))
+    await mirror.add(OLD, SOURCE)
+    assert mirror.node.lookup.facts.own(key) is not None
+
+    await mirror.node.lookup.purge(NAME.tag_name)
+
+    await until_true(lambda: mirror.node.lookup.facts.own(key) is None)
 
 
-async def test_a_flapping_registry_is_reported_as_down_only_once_pulls_fall_back(start):
+@pytest.mark.parametrize(("is_signed", "expected"), [(False, 200), (True, 404)])
+async def test_podman_gets_a_signed_image_from_the_registry(start, is_signed, expected):
     mirror = await start()
-    upstreams = mirror.resolver.upstreams
-    await mirror.resolve()
-    mirror.is_server_error = True
+    mirror.outcome = Outcome.FOUND
     await mirror.pull(OLD)
-    assert (await mirror.resolve(), upstreams.considered_down()) == (404, [])
+    mirror.signatures = {f"{OLD.root.digest}.sig".replace(":", "-")} if is_signed else set()
 
-    mirror.clock_offset = 61
-    assert (await mirror.resolve(), upstreams.considered_down()) == (OLD.root.digest, [NAME.registry])
+    assert (
+        await mirror.request("GET", f"manifests/{OLD.root.digest}", agent="containers/5")
+    ).status == expected
 
 
 async def test_an_anonymous_200_keeps_overruling_an_import(start):
