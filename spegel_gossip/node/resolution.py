@@ -40,6 +40,9 @@ def make_resolver(
         is_declared_down=is_declared_down,
         pull_sources=store.pull_sources if isinstance(store, ContainerdStore) else None,
         is_legacy=partial(is_legacy, gossip),
+        has_legacy=lambda: any(
+            member.record.version.startswith(_LEGACY_RELEASES) for member in gossip.members()
+        ),
         platform=_own_platform(),
         filters=config.content_filter,
         config=registry,

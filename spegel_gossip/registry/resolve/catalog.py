@@ -47,6 +47,9 @@ class Catalog:
     facts: Facts
     scope: ManifestScope
     is_legacy: Callable[[str], bool]
+    has_legacy: Callable[[], bool]
+    """Returns whether any member runs a release before 0.3.0, which publishes no facts."""
+
     platform: Platform
     started_at_ms: int
 
@@ -77,7 +80,8 @@ class Catalog:
                 nursery.start_soon(look_up, FactKind.PRESUMED)
                 for platform in _runnable_on(self.platform):
                     nursery.start_soon(look_up, FactKind.HELD, platform)
-                nursery.start_soon(look_up_legacy, name.tag_name)
+                if self.has_legacy():
+                    nursery.start_soon(look_up_legacy, name.tag_name)
         if not found:
             return None if name.digest is None else Candidate(name.digest)
         # Responses arrive in any order, and every node must break a tie in the same way.

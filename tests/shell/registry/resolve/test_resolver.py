@@ -66,6 +66,7 @@ class Mirror:
             is_declared_down=lambda _: self.is_declared,
             pull_sources=self._pull_sources,
             is_legacy=lambda name: name == "legacy",
+            has_legacy=lambda: node.lookup.peer("legacy") is not None,
             platform=Platform("linux", "amd64"),
             wall_clock=lambda: clock() + self.clock_offset,
             **shared,
