@@ -6,14 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.membership.declarations.table import (
     MAX_TOPICS,
     PAUSE,
     Declaration,
     DeclarationTable,
     TooManyDeclarationsError,
-    decode_untrusted,
-    encode,
+    decode_snapshot_untrusted,
     outage_of,
 )
 
@@ -23,8 +23,8 @@ COMMANDS = st.tuples(NODES, st.sampled_from([PAUSE, GHCR]), st.sampled_from([Non
 
 
 def exchange(one: DeclarationTable, other: DeclarationTable, now: float) -> None:
-    other.merge(decode_untrusted(encode(one.snapshot(now))), now)
-    one.merge(decode_untrusted(encode(other.snapshot(now))), now)
+    other.merge(decode_snapshot_untrusted(encode(one.snapshot(now))), now)
+    one.merge(decode_snapshot_untrusted(encode(other.snapshot(now))), now)
 
 
 @given(st.lists(COMMANDS | st.tuples(NODES, NODES), max_size=30))
@@ -83,8 +83,10 @@ def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
     paused = Declaration(PAUSE, 7, "a", None, 1.5)
 
     assert encode([paused]).hex() == "919592a57061757365a007a161c0cb3ff8000000000000"
-    assert decode_untrusted(msgpack.packb([[["pause", ""], 7, "a", None, 1.5, "new"]])) == [paused]
-    assert decode_untrusted(msgpack.packb([[["new", "x"], 7, "a", None, 1.5]]))[0].topic.kind == "new"
+    assert decode_snapshot_untrusted(msgpack.packb([[["pause", ""], 7, "a", None, 1.5, "new"]])) == [paused]
+    assert (
+        decode_snapshot_untrusted(msgpack.packb([[["new", "x"], 7, "a", None, 1.5]]))[0].topic.kind == "new"
+    )
 
 
 @pytest.mark.parametrize(
@@ -93,4 +95,4 @@ def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
 )
 def test_a_malformed_table_is_rejected(value):
     with pytest.raises(DecodeError):
-        decode_untrusted(msgpack.packb(value))
+        decode_snapshot_untrusted(msgpack.packb(value))

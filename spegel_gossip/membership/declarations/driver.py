@@ -19,6 +19,7 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.declarations.table import (
     PAUSE,
@@ -26,8 +27,7 @@ from spegel_gossip.membership.declarations.table import (
     DeclarationTable,
     Snapshot,
     Topic,
-    decode_untrusted,
-    encode,
+    decode_snapshot_untrusted,
     outage_of,
 )
 from spegel_gossip.net.wire.client import PeerClient
@@ -196,14 +196,14 @@ class Declarations:
             )
             if response.status != 200:
                 return False
-            await self._merge(decode_untrusted(response.body))
+            await self._merge(decode_snapshot_untrusted(response.body))
         except (WireError, DecodeError) as exc:
             log.debug("cannot exchange declarations", peer=peer.name, reason=str(exc))
             return False
         return True
 
     async def _serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        theirs = decode_untrusted(request.body)
+        theirs = decode_snapshot_untrusted(request.body)
         # Taken before the merge, so that a peer that has restarted does not get its own estimates back.
         ours = encode(self._table.snapshot(trio.current_time()))
         await self._merge(theirs)

@@ -15,6 +15,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from spegel_gossip.errors import DecodeError, SpegelGossipError
+from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted
 
 MAX_TOPICS: Final = 256
 """Maximum number of topics in the table. The oldest ended outage is evicted first."""
@@ -43,11 +44,11 @@ def outage_of(registry: str) -> Topic:
     return Topic(OUTAGE, registry.removesuffix(":443"))
 
 
-class Declaration(msgspec.Struct, frozen=True, array_like=True):
-    """An operator's latest command on a topic. Other releases read this, so fields are only appended."""
+class Declaration(WireStruct):
+    """An operator's latest command on a topic."""
 
     topic: Topic
-    version: Annotated[int, msgspec.Meta(ge=0)]
+    version: Unsigned
     issuer: _Text
     """The node on which the command ran."""
 
@@ -68,19 +69,14 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, age=self.age + max(0.0, seconds))
 
 
-Snapshot = Annotated[list[Declaration], msgspec.Meta(max_length=MAX_TOPICS)]
+Snapshot = list[Declaration]
 
 
-def encode(declarations: Snapshot) -> bytes:
-    return msgspec.msgpack.encode(declarations)
-
-
-def decode_untrusted(data: bytes) -> Snapshot:
-    try:
-        declarations: Snapshot = msgspec.msgpack.decode(data, type=Snapshot)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
-        raise DecodeError(f"malformed declarations: {exc}") from exc
-    return declarations
+def decode_snapshot_untrusted(data: bytes) -> Snapshot:
+    snapshot = decode_untrusted(data, Snapshot, what="declarations")
+    if len(snapshot) > MAX_TOPICS:
+        raise DecodeError(f"more than {MAX_TOPICS} declarations")
+    return snapshot
 
 
 class DeclarationTable:
