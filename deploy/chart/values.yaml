@@ -99,13 +99,17 @@ spegelGossip:
   keepLayers: null
   # -- Maximum disk space per node for the layers that keepLayers keeps, such as 50GiB.
   keepLayersBudget: null
-  # -- Release kept layers and spare copies when free disk space falls below this, such as 25% or 10GiB.
+  # -- Release kept layers and spare copies when free disk space falls below this, such as 20% or 10GiB.
   minFreeSpace: null
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/spares.md).
   minCopies: null
   # -- Regular expressions that limit minCopies to matching images.
   minCopiesMatches: []
-  # -- Maximum disk space per node for spare copies, such as 50GiB.
+  # -- When a node pulls a new image, unpack it on the nodes that use an image of the same repository.
+  warmUpdates: false
+  # -- Regular expressions for repositories whose most recently pulled image every node keeps unpacked.
+  warm: []
+  # -- Maximum disk space per node for spare copies and warm images, such as 50GiB.
   spareBudget: null
   # -- How long an image must have too few or too many copies before a spare copy is added or removed, such as 30s.
   spareDelay: null
@@ -123,6 +127,8 @@ startupTaint:
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
   # -- Remove the taint after this long even if the mirror is not ready.
   timeoutSeconds: 120
+  # -- Also wait, within timeoutSeconds, until the images that spegelGossip.warm selects are unpacked.
+  waitForWarm: false
   resources:
     requests:
       cpu: 10m

@@ -48,7 +48,7 @@ cleanup.add_command(cleanup_wait)
 @cleanup.command("content")
 @setting_options(*CONTAINERD_SETTINGS)
 def cleanup_content(**flags: object) -> None:
-    """Let containerd delete the layers and spare image copies that it keeps only for the mirror.
+    """Let containerd delete the layers, spare copies and warm images that it keeps only for the mirror.
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """
@@ -64,7 +64,7 @@ def cleanup_content(**flags: object) -> None:
     "--remove-content",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_REMOVE_CONTENT",
-    help="Also let containerd delete the layers and spare image copies that it keeps only for the mirror.",
+    help="Also let containerd delete the layers and images that it keeps only for the mirror.",
 )
 @click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
 @click.option(

@@ -38,7 +38,7 @@ _GROUPS = {
     "cluster": ("responding", "joined", "versions", "members", "seeds", "api-server", "node-name"),
     "network": ("peer-udp", "peer-tcp", "cluster-key", "plaintext"),
     "containerd": ("containerd", "hosts-read", "hosts-written", "layers-kept"),
-    "images": ("registry", "image", "wrong-blobs", "copies"),
+    "images": ("registry", "image", "wrong-blobs", "copies", "warm"),
 }
 _DEFAULT_GROUP = "nodes"
 
@@ -148,6 +148,8 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -
 
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
     holder = f", on {image['holders'][0]}" if image["copies"] == 1 else ""
+    warm = image.get("warm", 0)  # A node of an earlier release does not report it.
+    notes = (image["risk"] + holder, f"warm on {_count(warm, 'node')}" if warm else "")
     return (
         image["name"].partition("@")[0],
         image["digest"].partition(":")[2][:_SHOWN_HEX],
@@ -155,7 +157,10 @@ def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
         ",".join(image["platforms"]) or "-",
         image["copies"],
         ",".join(image["zones"]) or "-",
-        Cell(image["risk"] + holder, "red" if image["copies"] < image["wanted"] else "yellow"),
+        Cell(
+            "; ".join(filter(None, notes)),
+            "red" if image["copies"] < image["wanted"] else "yellow" if image["risk"] else "green",
+        ),
     )
 
 

@@ -12,8 +12,9 @@ import random
 import signal
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
@@ -53,11 +54,16 @@ MAX_RETRY_INTERVAL = 10.0
     help="Remove the taint after this long even if the mirror is not ready.",
 )
 @click.option(
+    "--wait-for-warm",
+    is_flag=True,
+    help="Also wait, within the timeout, until the mirror has unpacked the images that --warm selects.",
+)
+@click.option(
     "--keep-running",
     is_flag=True,
     help="Sleep after removing the taint, because a DaemonSet restarts containers that exit.",
 )
-def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> None:
+def untaint(taint: str, timeout: float, wait_for_warm: bool, keep_running: bool, **flags: object) -> None:
     """Remove this Kubernetes node's startup taint once its mirror is ready."""
     deadline = time.monotonic() + timeout
     # PID 1 of a container ignores signals that have no handler.
@@ -70,6 +76,10 @@ def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> 
     taints = NodeTaints(node)
     if not wait_for_mirror(settings["status_listen"], deadline):
         print_line(f"the mirror is not ready after {timeout:g} s: check its log, or run `doctor`", err=True)
+    elif wait_for_warm and not wait_for_warm_images(settings["status_listen"], deadline):
+        print_line(
+            f"images are still being warmed after {timeout:g} s: raise --timeout to wait longer", err=True
+        )
     was_tainted = remove_with_retries(taints, taint, random.Random())
     print_line(f"removed taint {taint} from {node}" if was_tainted else f"{node} has no taint {taint}")
     if keep_running:
@@ -78,8 +88,17 @@ def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> 
 
 def wait_for_mirror(status: Address, deadline: float) -> bool:
     """Return whether the mirror became ready and joined its cluster before the deadline."""
+    return _wait(lambda: _is_ready(status), deadline)
+
+
+def wait_for_warm_images(status: Address, deadline: float) -> bool:
+    """Return whether the mirror had no more images to warm before the deadline."""
+    return _wait(lambda: _is_warm(status), deadline)
+
+
+def _wait(condition: Callable[[], bool], deadline: float) -> bool:
     while time.monotonic() < deadline:
-        if _is_ready(status):
+        if condition():
             return True
         time.sleep(POLL_INTERVAL)  # noqa: TID251 - this command has no event loop
     return False
@@ -106,19 +125,25 @@ def remove_with_retries(taints: NodeTaints, key: str, rng: random.Random) -> boo
 def _is_ready(status: Address) -> bool:
     # A mirror that has not found its peers yet passes /readyz, but sends every pull to the registry.
     try:
-        return bool(_get(status, "/readyz")["ready"]) and not any(
+        return bool(json.loads(_get(status, "/readyz"))["ready"]) and not any(
             finding["check"] == Check.SEEDS and finding["level"] == Level.FAIL
-            for finding in _get(status, "/api/findings.json")["findings"]
+            for finding in json.loads(_get(status, "/api/findings.json"))["findings"]
         )
     except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
         return False
 
 
-def _get(status: Address, path: str) -> dict[str, Any]:
+def _is_warm(status: Address) -> bool:
+    try:
+        return b"spegel_gossip_warming 0.0" in _get(status, "/metrics").splitlines()
+    except (OSError, http.client.HTTPException):
+        return False
+
+
+def _get(status: Address, path: str) -> bytes:
     with closing(http.client.HTTPConnection(status.host, status.port, timeout=STATUS_TIMEOUT)) as connection:
         connection.request("GET", path)
-        document: dict[str, Any] = json.loads(connection.getresponse().read(MAX_STATUS_BYTES))
-    return document
+        return connection.getresponse().read(MAX_STATUS_BYTES)
 
 
 def _sleep_until_terminated() -> NoReturn:

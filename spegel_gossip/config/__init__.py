@@ -257,11 +257,30 @@ class NodeConfig:
         is_many=True,
         default_text="all images",
     )
+    warm_updates: bool = setting.define(
+        "warm-updates",
+        None,
+        "",
+        "When any node pulls a new image of a repository that this node uses, download it from peers and "
+        "unpack it, so that its pull on this node takes almost no time.",
+        default=False,
+        has_negative=True,
+    )
+    warm: tuple[re.Pattern[str], ...] = setting.define(
+        "warm",
+        values.parse_image_patterns,
+        "REGEX",
+        "Keep the most recently pulled image of each matching repository unpacked on this node. The regular "
+        "expression is searched in `registry/repository`, without a tag.",
+        default=(),
+        is_many=True,
+        default_text="none",
+    )
     spare_budget: int = setting.define(
         "spare-budget",
         values.parse_size,
         "SIZE",
-        "The maximum total size of the spare image copies that this node stores for `--min-copies`.",
+        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images.",
         default=50 << 30,
         default_text="`50GiB`",
     )
@@ -482,6 +501,8 @@ class NodeConfig:
         if self.upload_limit is not None:
             TransferConfig(upload_rate=self.upload_limit)
         _check_min_copies(self.min_copies, self.store)
+        if self.warms_images and self.store is not Store.CONTAINERD:
+            raise ConfigError("--warm and --warm-updates need --store containerd: remove them on this node")
         _check_key_choice(self.cluster_key_file, is_plaintext=self.plaintext)
         _check_discovery(self.seed_source, self.seed_dns, self.kubernetes_service)
         _check_ports(
@@ -550,6 +571,14 @@ class NodeConfig:
     @property
     def content_filter(self) -> ContentFilter:
         return ContentFilter(self.registry_filters, frozenset(url.host for url in self.mirror_registries))
+
+    @property
+    def warms_images(self) -> bool:
+        return self.warm_updates or bool(self.warm)
+
+    def warms(self, repository: str, is_used: bool) -> bool:
+        """Return whether to warm a `registry/repository`, given whether this node uses one of its images."""
+        return (self.warm_updates and is_used) or any(pattern.search(repository) for pattern in self.warm)
 
     def copies_wanted(self, name: Reference) -> int:
         """Return how many nodes should hold an image.

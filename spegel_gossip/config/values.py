@@ -338,13 +338,13 @@ def parse_interval(text: str) -> float:
 
 
 def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
-    """Compile the regular expressions of `--min-copies-match`, which select the images to replicate.
+    """Compile the regular expressions of `--min-copies-match` or `--warm`, which select images.
 
     Raises:
         ConfigError: an expression is empty or invalid.
     """
     if not all(texts):
-        raise ConfigError("the regular expression is empty: omit the setting to select all images")
+        raise ConfigError("the regular expression is empty: write . to select all images")
     return ContentFilter.make(texts).patterns
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import platform
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -81,6 +81,8 @@ class Explainer:
         self._parts = parts
         self._ledger = parts.ledger
         self._use = use
+        self.warm_state: Callable[[Digest], str] = lambda _root: ""
+        """Returns the value of `ExplainShape.warm` for an image, or an empty string."""
         self._tags = Tags(store=parts.store, router=parts.lookup)
 
     async def explain(self, query: Mapping[str, str]) -> ExplainShape:
@@ -109,6 +111,11 @@ class Explainer:
             pull = attempt or (self._ledger.finished(root) if shape["stored"] else None)
             if pull is not None and pull.blobs:
                 shape["pull"] = self._describe(pull)
+                if self._use is not None:
+                    shape["containerd"] = self._parts.store.availability().version
+                    shape["discards_layers"] = self._use.may_discard()
+            if warm := self.warm_state(root):
+                shape["warm"] = warm
         shape["summary"] = summarize(shape)
         return shape
 

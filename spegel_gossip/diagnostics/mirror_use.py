@@ -41,6 +41,7 @@ class MirrorUse:
     def __init__(self, config: NodeConfig, configuration: ConfigurationFollower, pulls: Ledger) -> None:
         self._config = config
         self._configuration = configuration
+        self.may_discard = configuration.may_discard
         self._pulls = pulls
         self._is_docker = config.containerd_namespace == docker.NAMESPACE
         self._is_cri = config.containerd_namespace == CRI_NAMESPACE

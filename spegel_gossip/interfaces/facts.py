@@ -83,6 +83,9 @@ class FactKind(StrEnum):
     `Fact.version` holds the time at which the image became unused, or 0 while some node uses it.
     """
 
+    WARMING = "warming"
+    """The publishing node warms images, so new images of its platform must be announced."""
+
     @property
     def is_durable(self) -> bool:
         """Whether entries of this kind are saved to disk. The others are rebuilt after a restart."""
@@ -92,6 +95,7 @@ class FactKind(StrEnum):
             FactKind.USED,
             FactKind.COMPLETE,
             FactKind.SPARE,
+            FactKind.WARMING,
         }
 
 

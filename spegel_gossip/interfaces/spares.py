@@ -1,4 +1,4 @@
-"""The store interface for replication: lists images, and manages extra copies made for `--min-copies`."""
+"""The store interface for replication: lists images, and manages spares and warm images."""
 
 from __future__ import annotations
 
@@ -28,6 +28,13 @@ class Image:
     updated_at: float
     """The time at which a node pulled or imported the image, as a Unix timestamp."""
 
+    is_warm: bool = False
+    """Whether this is the copy that is unpacked ahead of a pull. A packed spare may exist beside it."""
+
+    @property
+    def repository(self) -> str:
+        return f"{self.name.registry}/{self.name.repository}"
+
     @property
     def root(self) -> Descriptor:
         return self.manifests[0]
@@ -43,7 +50,7 @@ class Image:
     @property
     def key(self) -> str:
         """A cluster-wide identifier, made of the image's name and manifest digests."""
-        return f"{self.name} {self.root.digest} {self.manifest.digest}"
+        return f"{self.name} {self.root.digest} {self.manifest.digest}" + " warm" * self.is_warm
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,8 +86,14 @@ class SpareStore(Protocol):
     async def refresh(self) -> None:
         """Reload the `images` mapping from the content store."""
 
+    async def is_native(self, image: Image) -> bool:
+        """Return whether a stored image is built for this node's platform."""
+
     async def add(self, image: Image, read: ReadChunk) -> None:
-        """Store an extra copy of an image atomically, calling `read` only for the missing blobs."""
+        """Store an extra copy of an image atomically, calling `read` only for the missing blobs.
+
+        A warm image is also unpacked.
+        """
 
     async def remove(self, image: Image) -> None:
         """Delete this node's extra (`--min-copies`) copy of an image, and free its disk space."""

@@ -93,7 +93,8 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     use = None if configuration is None else MirrorUse(config, configuration, parts.ledger)
     reporter = Reporter(parts)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
-    snapshots = views.by_name() | {"explain": Explainer(parts, use).explain}
+    explainer = Explainer(parts, use)
+    snapshots = views.by_name() | {"explain": explainer.explain}
     cluster = make_cluster_view(parts, reporter)
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     keyring = KeyringControl(config.cluster_key_file, parts.credentials)
@@ -144,7 +145,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         listeners.append(retention.on_content)
         nursery.start_soon(retention.run)
         parts.diagnosis.add(retention.findings)
-        listeners += start_spares(parts, retention, reporter.inventory, nursery)
+        listeners += start_spares(parts, retention, reporter.inventory, explainer, nursery)
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
     nursery.start_soon(reporter.traffic.run, parts.peer_client, cluster.other_members)
     nursery.start_soon(parts.resolver.run)

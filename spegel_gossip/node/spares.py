@@ -1,18 +1,22 @@
-"""Sets up image replication, which keeps `--min-copies` copies of each image in the cluster."""
+"""Sets up spares: the copies for `--min-copies`, and the store and downloads that warm images share."""
 
 from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 
 import structlog
 import trio
 
+from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError, Emit
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.warming import start_warming
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
@@ -33,74 +37,88 @@ log = structlog.get_logger(__name__)
 
 
 def start_spares(
-    parts: Parts, retention: LayerRetention, inventory: ImageInventory, nursery: trio.Nursery
+    parts: Parts,
+    retention: LayerRetention,
+    inventory: ImageInventory,
+    explainer: Explainer,
+    nursery: trio.Nursery,
 ) -> list[Emit]:
-    """Start the tasks that maintain the extra image copies required by `--min-copies`.
+    """Start the tasks that maintain spares, and return the callbacks for the content store's events."""
+    config, cluster = parts.config, _Cluster(parts)
+    receiver = _make_receiver(parts, retention, cluster)
+    listeners = start_warming(parts, receiver, explainer, nursery)
+    if config.min_copies == 1 or not config.warms_images:
+        nursery.start_soon(_remove_leftovers, retention.store, config)
+    if config.min_copies > 1 or config.warms_images:
+        retention.release_spares = receiver.give_way
+        inventory.spares = lambda: [local.image for local in receiver.store.images.values()]
+        listeners.append(receiver.on_content)
+    if config.min_copies > 1:
+        replicator = Replicator(
+            node=config.node_name,
+            store=receiver.store,
+            census=cluster.census,
+            room=receiver.room,
+            receiver=receiver,
+            copies_wanted=config.copies_wanted,
+            delay=config.spare_delay,
+            ttl=config.spare_ttl,
+            zones=lambda: parts.lookup.ring.zones,
+            send_offer=cluster.send_offer,
+            is_passive=cluster.is_passive,
+            is_registry_up=cluster.is_registry_up,
+            adopt_name=cluster.adopt_name,
+            is_paused=parts.declarations.is_paused,
+        )
+        parts.peer_server.route(OFFER_PATH, receiver.serve)
+        parts.diagnosis.add(replicator.findings)
+        nursery.start_soon(receiver.run)
+        nursery.start_soon(replicator.run)
+        listeners.append(replicator.on_content)
+    return listeners
 
-    Return the callbacks to which the caller must pass the content store's events.
-    """
-    config, store = parts.config, retention.store
-    if config.min_copies == 1:
-        nursery.start_soon(_remove_leftovers, store)
-        return []
-    cluster = _Cluster(parts)
+
+def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster) -> Receiver:
+    config, unpacker = parts.config, None
+    if config.warms_images:
+        # Imported on demand, so that other nodes do not load its gRPC stubs.
+        from spegel_gossip.stores.containerd.unpack import Unpacker
+
+        unpacker = Unpacker(config.containerd, retention.store.link)
     spares = ContainerdSpares(
         retention,
         SpaceLimits(config.min_free_space, config.spare_budget),
+        platform=parts.resolver.catalog.platform,
+        unpacker=unpacker,
         on_evicted=lambda image: room.refuse(image),
     )
     room: Room = Room(spares)
-    census = Census(
-        facts=parts.lookup.facts, advertisers=parts.lookup.facts.advertisers, wall_clock=time.time
-    )
-
-    async def is_used(image: Image) -> bool:
-        return bool((await census.count(image, cluster.is_passive)).users)
-
-    inventory.other_versions = lambda: [
-        (local.image.name, local.image.root.digest) for local in spares.images.values()
-    ]
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
     fetcher = PeerBlobFetcher(
         HolderSessions(parts.lookup), parts.peer_client, BACKGROUND_CONFIG, zone=config.zone
     )
-    receiver = Receiver(
+    return Receiver(
         store=spares,
         room=room,
-        is_used=is_used,
+        is_used=cluster.is_used,
         fetcher=fetcher,
         copies_wanted=config.copies_wanted,
         retry_interval=config.spare_delay,
         prepare=lambda image: parts.resolver.catalog.expect_spare(image.name, image.root.digest),
         on_wrong_blob=fetcher.reject,
+        is_paused=parts.declarations.is_paused,
     )
-    replicator = Replicator(
-        node=config.node_name,
-        store=spares,
-        census=census,
-        room=room,
-        receiver=receiver,
-        copies_wanted=config.copies_wanted,
-        delay=config.spare_delay,
-        ttl=config.spare_ttl,
-        zones=lambda: parts.lookup.ring.zones,
-        send_offer=cluster.send_offer,
-        is_passive=cluster.is_passive,
-        is_registry_up=cluster.is_registry_up,
-        adopt_name=cluster.adopt_name,
-    )
-    retention.release_spares = receiver.give_way
-    parts.peer_server.route(OFFER_PATH, receiver.serve)
-    parts.diagnosis.add(replicator.findings)
-    nursery.start_soon(receiver.run)
-    nursery.start_soon(replicator.run)
-    return [receiver.on_content, replicator.on_content]
 
 
 class _Cluster:
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self._passive_boots: BoundedTable[str, int] = BoundedTable(MAX_MEMBERS)
+        facts = parts.lookup.facts
+        self.census = Census(facts=facts, advertisers=facts.advertisers, wall_clock=time.time)
+
+    async def is_used(self, image: Image) -> bool:
+        return bool((await self.census.count(image, self.is_passive)).users)
 
     def is_passive(self, name: str) -> bool:
         member = self._parts.gossip.get(name)
@@ -130,12 +148,13 @@ class _Cluster:
         await resolver.catalog.copy_confirmation(image.name, image.root.digest)
 
 
-async def _remove_leftovers(store: ContainerdStore) -> None:
-    """Delete the spare copies left by an earlier run with `--min-copies`, once containerd is reachable."""
+async def _remove_leftovers(store: ContainerdStore, config: NodeConfig) -> None:
+    """Delete the kinds of spares that only an earlier run was set to keep, once containerd is reachable."""
+    remove = partial(remove_all, packed=config.min_copies == 1, warm=not config.warms_images)
     while True:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):
-            if count := await store.link.call(remove_all):
-                log.info("removed the spare image copies, because --min-copies is 1", count=count)
+            if count := await store.link.call(remove):
+                log.info("removed the spare copies that the settings no longer ask for", count=count)
             return
         await reconnected.wait()

@@ -50,6 +50,9 @@ class Check(StrEnum):
     COPIES = "copies"
     """Checks that each image is stored on as many nodes as `--min-copies` requires."""
 
+    WARM = "warm"
+    """Checks that the images for `--warm` and `--warm-updates` can be downloaded and unpacked."""
+
     STATE_DIR = "state-dir"
     """Checks that the state directory is writable and has free space."""
 

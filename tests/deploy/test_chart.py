@@ -241,6 +241,8 @@ def test_only_the_containers_that_manage_the_link_can_write_containerds_director
         ("resolvePolicies={.*=registry}", "resolve_policies"),
         ("minCopies=3", "min_copies"),
         ("minCopiesMatches={prod}", "min_copies_matches"),
+        ("warmUpdates=true", "warm_updates"),
+        ("warm={prod}", "warm"),
         ("spareBudget=1GiB", "spare_budget"),
         ("spareDelay=5m", "spare_delay"),
         ("spareTtl=1d", "spare_ttl"),
@@ -253,6 +255,13 @@ def test_a_value_reaches_its_setting(render: Render, value: str, setting: str) -
     config = config_of(render("--set", f"spegelGossip.{value}"), NODES[0])
 
     assert getattr(config, setting) != default_of(setting)
+
+
+def test_the_startup_taint_can_wait_for_warm_images(render: Render) -> None:
+    values = ("--set", "startupTaint.enabled=true")
+
+    assert "--wait-for-warm" not in str(render(*values))
+    assert "--wait-for-warm" in str(render(*values, "--set", "startupTaint.waitForWarm=true"))
 
 
 def test_pods_that_run_once_tolerate_no_unreachable_node(render: Render) -> None:

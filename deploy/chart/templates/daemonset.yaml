@@ -4,7 +4,7 @@
 {{- if ne (len (uniq $ports)) 3 }}
 {{- fail "service.registry.port, service.router.port and service.metrics.port must differ: two services cannot listen on one port." }}
 {{- end }}
-{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) }}
+{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) }}
 {{- /* Go and Python accept different regular expressions, so only scripts/install can check them fully. */}}
 {{- if regexMatch "^[*+?]" . }}
 {{- fail (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." .) }}
@@ -162,6 +162,12 @@ spec:
             {{- range $settings.minCopiesMatches }}
             - {{ printf "--min-copies-match=%s" (include "spegel-gossip.literal" .) | quote }}
             {{- end }}
+            {{- if $settings.warmUpdates }}
+            - --warm-updates
+            {{- end }}
+            {{- range $settings.warm }}
+            - {{ printf "--warm=%s" (include "spegel-gossip.literal" .) | quote }}
+            {{- end }}
             {{- with $settings.logLevel }}
             - {{ printf "--log-level=%s" . | quote }}
             {{- end }}
@@ -270,6 +276,9 @@ spec:
             - {{ printf "--taint=%s" (include "spegel-gossip.startupTaint" .) | quote }}
             {{- with .Values.startupTaint.timeoutSeconds }}
             - --timeout={{ int . }}
+            {{- end }}
+            {{- if .Values.startupTaint.waitForWarm }}
+            - --wait-for-warm
             {{- end }}
             - --keep-running
           env:

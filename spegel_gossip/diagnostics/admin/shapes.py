@@ -643,6 +643,14 @@ class ExplainShape(TypedDict):
     stored: NotRequired[bool]
     """Whether the local store has a record of the image, even if some layers are missing."""
 
+    warm: NotRequired[str]
+    """`ready` if this node has unpacked the image ahead of a pull, and `used` once a pull has found it so."""
+
+    containerd: NotRequired[str]
+    """containerd's version. Present with `pull`, on a node that uses containerd."""
+
+    discards_layers: NotRequired[bool]
+
     unfinished: NotRequired[float]
     """Seconds since the latest pull began. Present only if that pull is still running or has failed."""
 

@@ -33,10 +33,12 @@ class _Copies:
     zones: list[str] = field(default_factory=list)
     holders: list[str] = field(default_factory=list)
     last_holder: str = ""
+    warm: int = 0
 
     def add(self, image: ReportedImage, node: str, zone: str) -> None:
         self.tags.add(image.tag)
         self.size = max(self.size, image.size)
+        self.warm += image.is_warm
         if not image.is_complete or node == self.last_holder:
             return
         self.last_holder = node
@@ -99,6 +101,7 @@ class Catalog:
                         "zones": copies.zones,
                         "holders": copies.holders,
                         "risk": copies.risk(wanted),
+                        "warm": copies.warm,
                     }
 
 

@@ -17,6 +17,7 @@ from spegel_gossip.interfaces.content import (
     local_document,
     walk_local,
 )
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import (
@@ -49,10 +50,10 @@ class _Contents:
     present: list[Digest] = field(default_factory=list)
     absent: list[Digest] = field(default_factory=list)
 
-    def as_image(self, name: Reference, digest: Digest) -> ReportedImage:
+    def as_image(self, name: Reference, digest: Digest, *, is_warm: bool) -> ReportedImage:
         repository = f"{name.registry}/{name.repository}"
         return ReportedImage(
-            repository, name.tag or "", str(digest), self.size, self.is_complete, self.platforms
+            repository, name.tag or "", str(digest), self.size, self.is_complete, self.platforms, is_warm
         )
 
 
@@ -62,8 +63,8 @@ class ImageInventory:
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
-        self.other_versions: Callable[[], Iterable[tuple[Reference, Digest]]] = tuple
-        """A callback that returns more images to list, as (name, digest): the `--min-copies` replicas."""
+        self.spares: Callable[[], Iterable[Image]] = tuple
+        """Returns more images to list: a spare or a warm image may be another version of a local tag."""
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:
@@ -97,10 +98,17 @@ class ImageInventory:
         async with trio.open_nursery() as nursery:
             for _ in range(min(len(unread), CONCURRENT_READS)):
                 nursery.start_soon(read)
-        return None if unread else [known[digest].as_image(name, digest) for name, digest in listed]
+        if unread:
+            return None
+        warm = {(image.name, image.root.digest) for image in self.spares() if image.is_warm}
+        return [
+            known[digest].as_image(name, digest, is_warm=(name, digest) in warm) for name, digest in listed
+        ]
 
     def _listed(self) -> list[tuple[Reference, Digest]]:
-        images = dict.fromkeys([*self._targets.items(), *self.other_versions()])
+        images = dict.fromkeys(
+            [*self._targets.items(), *((one.name, one.root.digest) for one in self.spares())]
+        )
         # CRI records each tag under its digest too. That alias would also reveal a filtered tag's image.
         tagged = {(name.registry, name.repository, digest) for name, digest in images if name.tag}
         return [

@@ -90,6 +90,8 @@ class ReportedImage(WireStruct, frozen=True):
     platforms: tuple[str, ...]
     """The platforms for which the node has every blob. Empty for non-image artifacts."""
 
+    is_warm: bool = False
+
 
 def decode_status_untrusted(data: bytes) -> StatusReport:
     return decode_untrusted(data, StatusReport, what="status report")

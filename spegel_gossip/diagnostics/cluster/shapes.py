@@ -63,6 +63,8 @@ class ClusterImageShape(TypedDict):
     """Some of the nodes that hold the image."""
 
     risk: str
+    warm: int
+    """The number of nodes that have unpacked the image ahead of a pull."""
     """Why the image is at risk, or empty."""
 
 

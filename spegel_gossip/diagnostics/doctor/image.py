@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, replace
@@ -25,6 +26,9 @@ MB: Final = 1_000_000
 SLOW_SECONDS: Final = 10.0
 SLOW_RATE: Final = 2 * MB
 """Bytes per second below which a pull is reported as slow, if it also took at least `SLOW_SECONDS`."""
+
+WITH_IGZIP: Final = (2, 0)
+WITH_CONCURRENT_UNPACKS: Final = (2, 2)
 
 
 class RegistryStatus(Enum):
@@ -146,7 +150,13 @@ def image_findings(
     for remedy, why in causes.items():
         if remedy not in known_remedies:
             yield Check.IMAGE.warn(f"{image} comes from the registry: {why}", remedy)
-    if "pull" in explained:
+    if explained.get("warm") == "used":
+        yield Check.IMAGE.ok(
+            f"{image} is here; its pull was fast because this node had unpacked it in advance"
+        )
+    elif explained.get("warm") == "ready":
+        yield Check.IMAGE.ok(f"{image} is warm: it is unpacked, so a pull only has to resolve the name")
+    elif "pull" in explained:
         yield _last_pull(explained, explained["pull"], check_registry)
     elif not causes:
         yield _next_pull(explained, check_registry)
@@ -179,9 +189,7 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
     age = pull["age"] if state == "whole" else None
     is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
-        return Check.IMAGE.warn(
-            f"unpacking is slow: {summary}", "check the load on this node's disk and CPU", age=age
-        )
+        return Check.IMAGE.warn(f"unpacking is slow: {summary}", _unpacking_remedy(explained), age=age)
     if any("trouble" in holder for holder in _complete_holders(explained)):
         is_slow = False  # the unreachable holder is the cause, and has its own finding
     is_incomplete = state in {"arriving", "stopped"}
@@ -206,6 +214,20 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         )
         return Check.IMAGE.warn(f"the registry is slow: {summary}{relay}", remedy, age=age)
     return replace(_slow_peers(explained, pull["senders"], summary), age=age)
+
+
+def _unpacking_remedy(explained: ExplainShape) -> str:
+    remedies = ["check the load on this node's disk and CPU"]
+    if release := tuple(map(int, re.findall(r"\d{1,4}", explained.get("containerd", ""))[:2])):
+        program = "igzip" if release >= WITH_IGZIP else "unpigz"
+        remedies.append(f"for gzip layers, install {program} on the node and restart containerd")
+        if release >= WITH_CONCURRENT_UNPACKS:
+            condition = ", which needs discard_unpacked_layers = false" * explained.get(
+                "discards_layers", False
+            )
+            remedies.append(f"raise containerd's max_concurrent_unpacks{condition}")
+        remedies.append("set --warm-updates or --warm to unpack images before pods need them")
+    return "; ".join(remedies)
 
 
 def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Finding:

@@ -44,29 +44,37 @@ class _Blob(WireStruct, frozen=True):
 _Blobs = Annotated[tuple[_Blob, ...], Meta(min_length=1, max_length=MAX_DESCRIPTORS + 1)]
 
 
-class _Offer(WireStruct, frozen=True):
+class WireImage(WireStruct, frozen=True):
+    """An `Image` in a message. An offer consists of one."""
+
     name: _Name
     manifests: _Blobs
     parts: _Blobs
     updated_at_ms: Unsigned
 
+    @classmethod
+    def of(cls, image: Image) -> WireImage:
+        manifests, parts = (
+            tuple(_Blob(str(blob.digest), blob.size, blob.media_type) for blob in blobs)
+            for blobs in (image.manifests, image.parts)
+        )
+        return cls(str(image.name), manifests, parts, max(0, int(image.updated_at * 1000)))
+
+    def parse_untrusted(self) -> Image:
+        try:
+            name = Reference.parse(self.name)
+            manifests, parts = (
+                tuple(Descriptor(Digest.parse(blob.digest), blob.size, blob.media_type) for blob in blobs)
+                for blobs in (self.manifests, self.parts)
+            )
+        except (InvalidDigestError, InvalidReferenceError) as exc:
+            raise DecodeError(f"malformed description of an image: {exc}") from exc
+        return Image(name=name, manifests=manifests, parts=parts, updated_at=self.updated_at_ms / 1000)
+
 
 def encode_offer(image: Image) -> bytes:
-    manifests, parts = (
-        tuple(_Blob(str(blob.digest), blob.size, blob.media_type) for blob in blobs)
-        for blobs in (image.manifests, image.parts)
-    )
-    return encode(_Offer(str(image.name), manifests, parts, max(0, int(image.updated_at * 1000))))
+    return encode(WireImage.of(image))
 
 
 def decode_offer_untrusted(body: bytes) -> Image:
-    offer = decode_untrusted(body, _Offer, what="offer of a spare copy")
-    try:
-        name = Reference.parse(offer.name)
-        manifests, parts = (
-            tuple(Descriptor(Digest.parse(blob.digest), blob.size, blob.media_type) for blob in blobs)
-            for blobs in (offer.manifests, offer.parts)
-        )
-    except (InvalidDigestError, InvalidReferenceError) as exc:
-        raise DecodeError(f"malformed offer of a spare copy: {exc}") from exc
-    return Image(name=name, manifests=manifests, parts=parts, updated_at=offer.updated_at_ms / 1000)
+    return decode_untrusted(body, WireImage, what="offer of a spare copy").parse_untrusted()

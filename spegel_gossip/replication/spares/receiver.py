@@ -1,4 +1,4 @@
-"""Handles requests to store extra image copies for `--min-copies`.
+"""Handles requests to store extra image copies for `--min-copies`, and makes those copies and the warm ones.
 
 Images are copied one at a time, and only from peers.
 """
@@ -40,7 +40,7 @@ COPIES = Counter(
     ["outcome"],
 )
 COPIED_BYTES = Counter(
-    "spegel_gossip_spare_copied_bytes", "Bytes downloaded from peers to replicate images for --min-copies."
+    "spegel_gossip_spare_copied_bytes", "Bytes downloaded from peers for spare copies and warm images."
 )
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
@@ -83,6 +83,7 @@ class Receiver:
     """
 
     on_wrong_blob: Callable[[Digest], None]
+    is_paused: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self._queue: dict[str, tuple[Image, Priority, float]] = {}
@@ -98,7 +99,7 @@ class Receiver:
         await exchange.respond(reply.value, sealed=True)
 
     async def consider(self, image: Image) -> Reply:
-        if self.copies_wanted(image.name) <= 1:
+        if self.copies_wanted(image.name) <= 1 or self.is_paused():
             return Reply.DECLINED
         if self._is_stored(image):
             return Reply.ACCEPTED
@@ -132,7 +133,7 @@ class Receiver:
 
     def _is_stored(self, image: Image) -> bool:
         local = self.store.images.get(image.key)
-        return local is not None and local.is_complete
+        return local is not None and (local.is_complete or image.is_warm)
 
     def _can_take(self, image: Image, priority: Priority) -> bool:
         return (
@@ -191,6 +192,8 @@ class Receiver:
         with trio.move_on_after(MAX_BACKGROUND_PAUSE):
             while trio.current_time() < self._pulled_at + QUIET_INTERVAL:  # noqa: ASYNC110 - the deadline moves
                 await trio.sleep_until(self._pulled_at + QUIET_INTERVAL)
+        if self.is_paused():
+            raise ContentStoreError("the mirror is paused")
         if self.store.headroom() < 0:
             raise ContentStoreError(_NO_ROOM)
         data = await _read_from_peers(self.fetcher, blob, offset)

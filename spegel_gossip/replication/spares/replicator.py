@@ -76,6 +76,8 @@ class Replicator:
     The name then still resolves after the node that originally pulled the image is gone.
     """
 
+    is_paused: Callable[[], bool] = lambda: False
+
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}
         self._refresh_at = -math.inf
@@ -121,7 +123,7 @@ class Replicator:
         if now >= self._refresh_at:
             self._refresh_at = now + self._idle_interval
             await self.store.refresh()
-        images = self.store.images
+        images = {key: local for key, local in self.store.images.items() if not local.image.is_warm}
         for key in self._tracked.keys() - images.keys():
             del self._tracked[key]
         for key, local in images.items():
@@ -175,7 +177,7 @@ class Replicator:
             else:
                 self.room.rank(image, Priority.UNUSED, dispensability=unused_for)
             await self.adopt_name(image)
-        return await self._offer(tracked)
+        return None if self.is_paused() else await self._offer(tracked)
 
     async def _offer(self, tracked: _Tracked) -> None:
         image, placement, now = tracked.local.image, tracked.placement, trio.current_time()

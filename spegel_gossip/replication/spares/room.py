@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 DROPPED = Counter(
     "spegel_gossip_spares_dropped",
-    "Spare image copies (--min-copies) that this node deleted, by reason.",
+    "Spare copies and warm images that this node deleted, by reason.",
     ["reason"],
 )
 
@@ -38,7 +38,8 @@ class Priority(IntEnum):
     UNUSED = 0
     """No node holds the image for its own use."""
 
-    USED = 1
+    WARM = 1
+    USED = 2
 
 
 class Room:
@@ -94,4 +95,4 @@ class Room:
         return sorted((image for image in spares if self._rank(image)[0] < below), key=self._rank)
 
     def _rank(self, image: Image) -> tuple[Priority, float]:
-        return self._ranks.get(image.key, (Priority.USED, 0))
+        return self._ranks.get(image.key, (Priority.WARM if image.is_warm else Priority.USED, 0))

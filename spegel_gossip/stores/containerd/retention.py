@@ -233,6 +233,12 @@ class LayerRetention:
         finally:
             self._is_running = False
 
+    async def keep(self, digest: Digest) -> None:
+        """Protect the layers of a manifest if containerd has pulled it, even without requesting any blob."""
+        for record in await self._refresh():
+            if record.digest == digest and (manifest := self._manifests.get(digest)) is not None:
+                await self._label(record, manifest)
+
     async def make_room(self, size: int, needed: Collection[Digest] = ()) -> None:
         """Release kept layers, other than the `needed` ones, until `size` bytes fit above the floor."""
         if self._headroom(size) < 0:

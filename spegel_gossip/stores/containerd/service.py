@@ -80,6 +80,8 @@ Leases expire so that they are cleaned up if the mirror crashes.
 _ARCHIVE_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 """Annotations that name an image in an archive. Imported images have them, and pulled images do not."""
 
+_LEASE_HEADER = "containerd-lease"
+
 T = TypeVar("T")
 
 _CHANNEL_OPTIONS = (
@@ -295,7 +297,7 @@ class ContainerdService:
     def writer(self, blob: Descriptor, *, lease: str) -> BlobWriter:
         """Open a stream that writes one blob into containerd under `lease`. The caller must close it."""
         requests: queue.SimpleQueue[object] = queue.SimpleQueue()
-        metadata = (*self._metadata, ("containerd-lease", lease))
+        metadata = (*self._metadata, (_LEASE_HEADER, lease))
         try:
             stream = self._content.Write(
                 iter(requests.get, None), timeout=LEASE_LIFETIME.total_seconds(), metadata=metadata
@@ -316,10 +318,11 @@ class ContainerdService:
         )
         return Subscription(stream)
 
-    def _call(self, method: Any, request: object, *, timeout: float | None = None) -> Any:  # noqa: ANN401  # stubs
+    def _call(self, method: Any, request: object, *, timeout: float | None = None, lease: str = "") -> Any:  # noqa: ANN401  # stubs
         deadline = self._config.call_timeout if timeout is None else timeout
+        metadata = (*self._metadata, (_LEASE_HEADER, lease)) if lease else self._metadata
         try:
-            return method(request, timeout=deadline, metadata=self._metadata)
+            return method(request, timeout=deadline, metadata=metadata)
         except (grpc.RpcError, ValueError) as exc:
             raise _translate_error(exc) from exc
 
@@ -416,6 +419,10 @@ class Subscription:
         self._stream.cancel()
 
 
+class AlreadyExistsError(ContentStoreUnavailableError):
+    """containerd responded with ALREADY_EXISTS."""
+
+
 class _NotFoundError(ContentStoreUnavailableError):
     """containerd responded with NOT_FOUND. The lookup methods catch this error and return None."""
 
@@ -429,7 +436,10 @@ def _translate_error(exc: Exception) -> ContentStoreUnavailableError:
     code = _code(exc)
     if code is grpc.StatusCode.NOT_FOUND:
         return _NotFoundError("containerd could not find the requested object")
-    metrics.RPC_ERRORS.labels(code="CLOSED" if code is None else code.name).inc()
+    if code is grpc.StatusCode.ALREADY_EXISTS:
+        return AlreadyExistsError("containerd already has the object that was to be created")
+    if code is not grpc.StatusCode.CANCELLED:  # The mirror closed the connection.
+        metrics.RPC_ERRORS.labels(code="CLOSED" if code is None else code.name).inc()
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return ContentStoreUnavailableError(
             "containerd is not responding and may be overloaded or hung: check its log"

@@ -1,8 +1,8 @@
-"""Stores spares (extra image copies made for `--min-copies`) in containerd, without unpacking them.
+"""Stores spares in containerd: packed for `--min-copies`, and also unpacked if they are warm images.
 
 Each spare is a containerd image named `spare.invalid/...`. Under its real name, a pod could use it without a
 pull, and so without the registry's access checks. The image's labels hold the real name and protect its blobs
-from garbage collection, so deleting the image frees the space.
+and snapshots from garbage collection, so deleting the image frees the space.
 
 The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
 status of every pod that uses the image. The kubelet sees a spare as an unused image and may remove it.
@@ -11,29 +11,38 @@ status of every pod that uses the image. The kubelet sees a spare as an unused i
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import trio
 from prometheus_client import Gauge
 
-from spegel_gossip.interfaces.content import ContentStoreUnavailableError, local_manifest
+from spegel_gossip.interfaces.content import (
+    ContentStoreError,
+    ContentStoreUnavailableError,
+    local_document,
+    local_manifest,
+)
 from spegel_gossip.interfaces.spares import Image, LocalImage, ReadChunk
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import Manifest, ManifestKind
+from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
+from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
+from spegel_gossip.oci.platforms import normalize, runs
 from spegel_gossip.oci.walk import image_entries, walk
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
-from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.space import SpaceLimits, unpacked_size
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
 from spegel_gossip.stores.inventory import ImageRecord
 
-SPARE_BYTES = Gauge(
-    "spegel_gossip_spare_bytes", "Size of the spare image copies that this node stores for --min-copies."
-)
+if TYPE_CHECKING:
+    from spegel_gossip.stores.containerd.unpack import Unpacker
+
+SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
 
 LEASE: Final = "spegel-gossip-spare"
 """The name of the containerd lease that protects an image from garbage collection while it is copied.
@@ -51,22 +60,41 @@ The second record would remain after the mirror deletes its copy of the image.
 """
 
 
-def remove_all(service: ContainerdService) -> int:
-    """Delete all image copies made for `--min-copies`, and return their number. This call blocks."""
+_WARM: Final = "warm-"
+
+
+def remove_all(service: ContainerdService, *, packed: bool = True, warm: bool = True) -> int:
+    """Delete the spares of the chosen kinds, and return their number. This call blocks."""
     names = [record.name for record in service.images() if record.name.startswith(SPARE_PREFIX)]
+    names = [name for name in names if (warm if _is_warm(name) else packed)]
     for name in names:
         service.delete_image(name)
-    service.delete_lease(LEASE)
+    if packed and warm:  # Otherwise a copy may be in progress, and the next one deletes a stale lease.
+        service.delete_lease(LEASE)
     return len(names)
 
 
 class ContainerdSpares:
-    """A `SpareStore` that keeps the extra image copies made for `--min-copies` in containerd."""
+    """A `SpareStore` that keeps spares in containerd."""
 
     def __init__(
-        self, retention: LayerRetention, limits: SpaceLimits, *, on_evicted: Callable[[Image], None]
+        self,
+        retention: LayerRetention,
+        limits: SpaceLimits,
+        *,
+        platform: Platform,
+        unpacker: Unpacker | None,
+        on_evicted: Callable[[Image], None],
     ) -> None:
-        """`on_evicted` is called for each image that another program, usually the kubelet, has removed."""
+        """`on_evicted` is called for each image that another program, usually the kubelet, has removed.
+
+        `unpacker` is None on a node that warms no images.
+        """
+        self._platform = normalize(platform)
+        self._unpacker = unpacker
+        self._configs: dict[Digest, ImageConfig] = {}
+        self._unpacked: dict[str, dict[Digest, int]] = {}
+        """The size of each layer's snapshot, by the key of the warm image."""
         self._retention = retention
         self._on_evicted = on_evicted
         self._store = retention.store
@@ -84,8 +112,8 @@ class ContainerdSpares:
             needed = {blob.digest for image in after for blob in image.blobs}
             releasable = sum(size for digest, size in self._retention.kept().items() if digest not in needed)
             disk = replace(disk, free=disk.free + releasable)
-        used = _size(before)
-        return self._limits.headroom(disk, used=used, reserved=reserved) - (_size(after) - used)
+        used = self._size(before)
+        return self._limits.headroom(disk, used=used, reserved=reserved) - (self._size(after) - used)
 
     async def refresh(self) -> None:
         async with self._refreshing:
@@ -101,6 +129,8 @@ class ContainerdSpares:
             for record in (record for record in records if record.spare_of is not None):
                 if (spare := await self._spare(record)) is None:
                     continue
+                if spare.is_warm:
+                    await self._measure(spare)
                 if spare.key in images and await self._is_kept_by_containerd(spare):
                     await self._delete(spare)
                 else:
@@ -113,19 +143,32 @@ class ContainerdSpares:
             self._manifests = {
                 key: manifest for key, manifest in self._manifests.items() if key in self._store.blobs()
             }
-            SPARE_BYTES.set(_size(self._spares()))
+            self._configs = {key: one for key, one in self._configs.items() if key in self._store.blobs()}
+            self._unpacked = {key: sizes for key, sizes in self._unpacked.items() if key in images}
+            SPARE_BYTES.set(self._size(self._spares()))
+
+    async def is_native(self, image: Image) -> bool:
+        config = await self._config(image)
+        # A fallback architecture also runs here, but containerd would pull the native one if there is one.
+        return (
+            config is not None
+            and normalize(config.platform).architecture == self._platform.architecture
+            and runs(config.platform, self._platform)
+        )
 
     async def add(self, image: Image, read: ReadChunk) -> None:
         link = self._store.link
-        missing = sum(blob.size for blob in image.blobs if blob.digest not in self._store.blobs())
-        await self._retention.make_room(missing, {blob.digest for blob in image.blobs})
+        added = self._size([*self._spares(), image]) - self._size(self._spares())
+        await self._retention.make_room(added, {blob.digest for blob in image.blobs})
         await link.call(lambda service: service.delete_lease(LEASE))
         try:
             await link.call(lambda service: service.create_lease(LEASE))
-            for blob in reversed(image.blobs):
+            for blob in reversed((*image.manifests, *image.parts[:1]) if image.is_warm else image.blobs):
                 await self._write(blob, read)
-            await self._create(image)
+            await self._create(image, await self._unpack(image, read) if image.is_warm else {})
         finally:
+            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
+                await self._hand_over(image)
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await link.call(lambda service: service.delete_lease(LEASE))
         async with self._refreshing:
@@ -134,14 +177,72 @@ class ContainerdSpares:
         await self.refresh()
 
     async def remove(self, image: Image) -> None:
+        await self._hand_over(image)
         async with self._refreshing:
             await self._delete(image)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
 
-    async def _create(self, image: Image) -> None:
+    async def _hand_over(self, image: Image) -> None:
+        """If a warm image was pulled, leave its layers to `--keep-layers`, which saw no request for them."""
+        if image.is_warm:
+            await self._retention.keep(image.manifest.digest)
+
+    async def _unpack(self, image: Image, read: ReadChunk) -> Mapping[str, str]:
+        config, layers = await self._config(image), image.parts[1:]
+        if not (
+            self._unpacker and config and len(config.diff_ids) == len(layers) and await self.is_native(image)
+        ):
+            raise ContentStoreError(f"the image's config does not describe layers for {self._platform}")
+        return await self._unpacker.unpack(
+            layers,
+            config.diff_ids,
+            lease=LEASE,
+            fetch=partial(self._write, read=read),
+            has_room=lambda: self.headroom() >= 0,
+        )
+
+    async def _measure(self, image: Image) -> None:
+        if image.key not in self._unpacked and self._unpacker and (config := await self._config(image)):
+            sizes = zip(image.parts[1:], await self._unpacker.sizes(config.diff_ids), strict=False)
+            self._unpacked[image.key] = {layer.digest: size or 0 for layer, size in sizes}
+
+    def _size(self, images: Iterable[Image]) -> int:
+        """Return the disk space of spares. A warm image's excludes the layers that this node uses anyway."""
+        packed: dict[Digest, int] = {}
+        unpacked: dict[Digest, int] = {}
+        used: set[Digest] | None = None
+        for image in images:
+            blobs: Iterable[Descriptor] = image.blobs
+            if image.is_warm:
+                if used is None:
+                    own = (local.image for local in self.images.values() if local.is_used)
+                    used = {blob.digest for one in own for blob in one.parts}
+                blobs = [blob for blob in image.blobs if blob.digest not in used]
+                measured = self._unpacked.get(image.key, {})
+                for layer in image.parts[1:]:
+                    if layer.digest not in used:
+                        unpacked.setdefault(layer.digest, measured.get(layer.digest, unpacked_size(layer)))
+            packed |= {blob.digest: blob.size for blob in blobs}
+        return sum(packed.values()) + sum(unpacked.values())
+
+    async def _config(self, image: Image) -> ImageConfig | None:
+        if not image.parts:
+            return None
+        digest = image.parts[0].digest
+        if digest not in self._configs:
+            content = await local_document(self._store, digest)
+            if content is not None and (config := parse_image_config_untrusted(content)) is not None:
+                self._configs[digest] = config
+        return self._configs.get(digest)
+
+    async def _create(self, image: Image, snapshot_label: Mapping[str, str]) -> None:
         labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate(image.blobs)}
-        labels |= _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
+        labels |= {
+            **snapshot_label,
+            **_CRI_MANAGED,
+            SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at),
+        }
         # The target is the platform's manifest: CRI would not list an index for another architecture.
         await self._store.link.call(
             lambda service: service.create_image(_record_name(image), image.manifest, labels)
@@ -149,9 +250,10 @@ class ContainerdSpares:
 
     async def _spare(self, record: ImageRecord) -> Image | None:
         """Return the image of a spare's record. A record with a tag, as 0.3.0 made them, is renamed."""
-        for image in await self._platforms(record):
+        for packed in await self._platforms(record):
+            image = replace(packed, is_warm=_is_warm(record.name))
             if record.name == _record_name(image, ":"):
-                await self._create(image)
+                await self._create(image, {})
                 await self._store.link.call(lambda service: service.delete_image(record.name))
                 return image
             if record.name == _record_name(image):
@@ -223,14 +325,15 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
 
 
 def _record_name(image: Image, separator: str = "/") -> str:
-    """Return the containerd image name under which a `--min-copies` copy of `image` is stored.
+    """Return the containerd image name under which a spare of `image` is stored.
 
     The name includes the repository, so that operators recognize the copy in `ctr images ls`. A long
     repository is truncated, because names are limited to 255 characters.
     """
     repository = image.name.repository[:200].rstrip("/._-")
-    return f"{SPARE_PREFIX}{repository}{separator}{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
+    suffix = _WARM * image.is_warm + hashlib.sha256(image.key.encode()).hexdigest()[:32]
+    return f"{SPARE_PREFIX}{repository}{separator}{suffix}"
 
 
-def _size(images: Iterable[Image]) -> int:
-    return sum({blob.digest: blob.size for image in images for blob in image.blobs}.values())
+def _is_warm(record_name: str) -> bool:
+    return ":" not in record_name and record_name.rpartition("/")[2].startswith(_WARM)

@@ -1,5 +1,7 @@
 """What a node reports about its images and pulls."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
@@ -65,10 +67,13 @@ async def test_a_spare_of_another_version_of_a_tag_is_reported_too():
     older = images.image(5)
     versions = [named(":latest"), named(":latest", older)]
     inventory = ImageInventory(store_of(IMAGE, older), ContentFilter())
-    inventory.other_versions = lambda: [(one.name, one.digest) for one in versions]
+    inventory.spares = lambda: [
+        SimpleNamespace(name=one.name, root=one, is_warm=one is versions[1]) for one in versions
+    ]
     await inventory.on_content(versions[0])
 
-    assert [one.digest for one in await inventory.images()] == [IMAGE.root.digest, older.root.digest]
+    reported = [(one.digest, one.is_warm) for one in await inventory.images()]
+    assert reported == [(IMAGE.root.digest, False), (older.root.digest, True)]
 
 
 async def test_a_slow_store_is_read_over_several_calls(autojump_clock):

@@ -10,7 +10,7 @@ from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, wait_until
 from shell.membership.discovery import api_server as api
-from spegel_gossip.cli.untaint import remove_with_retries, wait_for_mirror
+from spegel_gossip.cli.untaint import remove_with_retries, wait_for_mirror, wait_for_warm_images
 from spegel_gossip.membership.discovery.taints import NodeTaints, TaintError
 from spegel_gossip.swim.address import Address
 
@@ -92,3 +92,4 @@ def test_the_wait_ends_only_when_the_mirror_has_found_a_peer(tmp_path, request):
     assert not wait_for_mirror(status, time.monotonic() + 2)
     start("seed", ports[3:], ports[1])
     assert wait_for_mirror(status, time.monotonic() + 60)
+    assert wait_for_warm_images(status, time.monotonic() + 60)

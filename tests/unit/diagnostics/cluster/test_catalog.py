@@ -21,6 +21,14 @@ def test_each_node_is_one_copy_under_whichever_names_it_has():
     assert [(row["name"][-2:], row["copies"]) for row in listed] == [("v1", 2), ("v2", 2)]
 
 
+def test_warm_copies_are_counted_even_without_their_base_layers():
+    warm = replace(AMD, is_warm=True)
+
+    (row,) = rows([AMD], [warm], [replace(warm, is_complete=False)])
+
+    assert (row["copies"], row["warm"]) == (2, 2)
+
+
 def test_a_tag_with_two_digests_has_two_rows():
     assert [row["copies"] for row in rows([AMD], [replace(AMD, digest=held_image(2).digest)])] == [1, 1]
 

@@ -34,7 +34,7 @@ def wire_forms(*extra):
         [["a", 6, 7, 8, *extra]],
         *extra,
     ]
-    return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], *extra]])
+    return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], False, *extra]])
 
 
 def test_the_field_order_is_fixed():

@@ -173,6 +173,24 @@ def test_slow_unpacking_is_not_blamed_on_a_source() -> None:
     assert (brief.level, "unpacked 2.0 s later" in brief.summary) == (Level.OK, True)
 
 
+@pytest.mark.parametrize(
+    ("version", "discards", "advised"),
+    [
+        ("1.6.20~ds1", False, {"unpigz"}),
+        ("v2.1.4-k3s1", False, {"igzip"}),
+        ("2.4.3", False, {"igzip", "max_concurrent_unpacks"}),
+        ("2.4.3", True, {"igzip", "max_concurrent_unpacks", "discard_unpacked_layers"}),
+    ],
+)
+def test_the_remedy_for_slow_unpacking_fits_the_node(version, discards, advised) -> None:
+    (finding,) = image_findings(
+        {**pulled(unpacking=20.0), "containerd": version, "discards_layers": discards}
+    )
+
+    words = ("unpigz", "igzip", "max_concurrent_unpacks", "discard_unpacked_layers")
+    assert {word for word in words if word in finding.remedy} == advised
+
+
 def test_concurrent_receivers_are_listed() -> None:
     shape = pulled(seconds=40.0)
     shape["parts"][0]["partials"] = [

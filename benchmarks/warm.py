@@ -1,0 +1,200 @@
+"""A DaemonSet's rolling update on three k3s nodes, with a private registry on an unlimited link.
+
+The parts are `no_mirror`, `built_in` (k3s's embedded Spegel) and `ours` (with `--warm-updates`). Run
+`no_mirror` first, because the target is relative to it. Run scripts/build-k3s and scripts/image beforehand:
+`ours` installs the image in dist/.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import re
+import statistics
+import tarfile
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness import RESULTS, Bench, run
+from kube.objects import daemon_set, is_rolled_out, pod
+from kube.release import IMAGE, Release
+from kubelab.archives import program_image, read_archive, with_note
+from kubelab.cluster import KubeCluster, holds_yet, missing_for_cluster
+from kubelab.node import KubeNode
+from kubelab.programs import program
+from kubelab.runtime import EMBEDDED
+from lab.built import image_archive
+from lab.images import CONFIG, LAYER, LAYER_GZIP, MANIFEST, Artifact, Blob
+from lab.process import wait_until
+from lab.registry import HOST
+from lab.tokens import LOGIN
+
+NODES = 3
+IMAGE_BYTES = 300_000_000
+UNPACKED_LAYER_BYTES = 100_000_000
+FILES = ("/usr/lib", "/usr/bin", "/usr/share")
+
+MIN_READY_SECONDS = 45
+"""Longer than one pull, even while all nodes share two cores."""
+
+ROLL_OUT_TIMEOUT = 600.0
+MAX_SHARE = 0.1
+MAX_SENT = 1.1
+LATER_PULLS = "later pulls, seconds"
+
+_PULLED = re.compile(r"Successfully pulled image \S+ in (\S+)")
+_UNITS = {"ms": 0.001, "s": 1, "m": 60}
+
+
+def _files() -> Iterator[Path]:
+    for directory in FILES:
+        yield from (
+            one for one in sorted(Path(directory).rglob("*")) if one.is_file() and not one.is_symlink()
+        )
+
+
+@cache
+def release_image(size: int) -> Artifact:
+    """`pause`, plus gzipped layers of this machine's files that add up to at least `size` bytes."""
+    config, *layers = program_image(program("pause")).blobs
+    settings, files = json.loads(config.head), _files()
+    while sum(layer.size for layer in layers) < size:
+        buffer = io.BytesIO()
+        with tarfile.open(fileobj=buffer, mode="w", dereference=True) as archive:
+            while buffer.tell() < min(size, UNPACKED_LAYER_BYTES):
+                archive.add(path := next(files), f"app{path}")
+        settings["rootfs"]["diff_ids"].append(Blob.of(LAYER, buffer.getvalue()).digest)
+        layers.append(Blob.of(LAYER_GZIP, gzip.compress(buffer.getvalue(), compresslevel=1)))
+    config = Blob.of(CONFIG, json.dumps(settings).encode())
+    manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config.descriptor()}
+    manifest["layers"] = [layer.descriptor() for layer in layers]
+    return Artifact((Blob.of(MANIFEST, json.dumps(manifest).encode()),), (config, *layers))
+
+
+def _with_secret(spec: dict[str, Any]) -> None:
+    spec["imagePullSecrets"] = [{"name": "login"}]
+
+
+def _application(reference: str) -> dict[str, Any]:
+    application = daemon_set("app", reference)
+    _with_secret(application["spec"]["template"]["spec"])
+    return application
+
+
+def _running(cluster: KubeCluster, reference: str) -> list[dict[str, Any]]:
+    """Return the running pods of an image, oldest first."""
+    pods = [
+        one
+        for one in cluster.get("pods")["items"]
+        if one["spec"]["containers"][0]["image"] == reference and one["status"]["phase"] == "Running"
+    ]
+    return sorted(pods, key=lambda one: one["metadata"]["creationTimestamp"])
+
+
+def _start_seconds(running: dict[str, Any]) -> float:
+    """Return the time from a pod's creation to its container's start. Kubernetes reports whole seconds."""
+    started_at = running["status"]["containerStatuses"][0]["state"]["running"]["startedAt"]
+    created_at = running["metadata"]["creationTimestamp"]
+    return (datetime.fromisoformat(started_at) - datetime.fromisoformat(created_at)).total_seconds()
+
+
+def _pull_seconds(cluster: KubeCluster, running: dict[str, Any]) -> float:
+    events = cluster.get("events", f"--field-selector=involvedObject.name={running['metadata']['name']}")
+    duration = next(found[1] for one in events["items"] if (found := _PULLED.match(one["message"])))
+    return sum(float(count) * _UNITS[unit] for count, unit in re.findall(r"([\d.]+)(ms|s|m)", duration))
+
+
+def _is_warm(node: KubeNode) -> bool:
+    return "spare.invalid/team/app/warm-" in node.ctr("images", "ls", "-q")
+
+
+def roll_out(bench: Bench, cluster: KubeCluster, image: Artifact, reference: str) -> list[float]:
+    """Update the DaemonSet, record its figures, and return the pull times after the first."""
+    size, updated = sum(blob.size for blob in image.blobs), _application(reference)
+    updated["spec"]["minReadySeconds"] = MIN_READY_SECONDS
+    cluster.registry.forget()
+    cluster.apply(updated)
+    deadline = time.monotonic() + ROLL_OUT_TIMEOUT
+    # Polled rarely, because kubectl would compete with the pulls for the CPU.
+    while not holds_yet(lambda: len(_running(cluster, reference)) == NODES):
+        if time.monotonic() > deadline:
+            raise TimeoutError(cluster.describe())
+        time.sleep(10)
+    pods = _running(cluster, reference)
+    first, *later = (_pull_seconds(cluster, one) for one in pods)
+    bench.figure("image, MB", size / 1e6)
+    bench.figure("creation to running, seconds", [_start_seconds(one) for one in pods])
+    bench.figure("first pull, seconds", first)
+    bench.figure(LATER_PULLS, later)
+    bench.at_most("registry copies", cluster.registry.blob_bytes(image) / size, MAX_SENT)
+    return later
+
+
+def check_secret(bench: Bench, cluster: KubeCluster, reference: str) -> None:
+    """Make the last node warm a further release, and start a pod there that has no pull secret."""
+    first, *_, last = cluster.nodes
+    wait_until(lambda: not _is_warm(last), what="the pulled image to be handed over")
+    allowed = pod("allowed", reference, node=first.name)
+    _with_secret(allowed["spec"])
+    cluster.apply(allowed)
+    wait_until(lambda: _is_warm(last), what="the image to be warm")
+    cluster.apply(pod("denied", reference, node=last.name))
+
+    def state() -> str:
+        status = cluster.get("pod", "denied")["status"]
+        waiting = [
+            one["state"].get("waiting", {}).get("reason") for one in status.get("containerStatuses", [])
+        ]
+        return next(filter(None, waiting), status["phase"])
+
+    wait_until(lambda: state() not in {"Pending", "ContainerCreating"}, what="the pod without a secret")
+    bench.figure("pod without the secret on a warm node", found := state())
+    bench.at_most("pods that start without the secret", found not in {"ErrImagePull", "ImagePullBackOff"}, 0)
+
+
+def measure_update(bench: Bench, part: str) -> None:
+    image = release_image(IMAGE_BYTES // (30 if bench.is_short else 1))
+    config = {"embedded-registry": part == "built_in"}
+    with KubeCluster(nodes=NODES, containerd=EMBEDDED, config=config) as cluster:
+        if part == "ours":
+            cluster.push(read_archive(image_archive()), "spegel-gossip", "dev")
+            Release(cluster, IMAGE).install("spegelGossip.warmUpdates=true")
+        old = cluster.push(program_image(program("pause"), note="v1"), "team/app", "v1")
+        new = cluster.push(image, "team/app", "v2")
+        further = cluster.push(with_note(image, "v3"), "team/app", "v3")
+        cluster.registry.start(is_private=True)
+        login = (f"--docker-server={HOST}", f"--docker-username={LOGIN[0]}", f"--docker-password={LOGIN[1]}")
+        cluster.kubectl("create", "secret", "docker-registry", "login", *login)
+        cluster.apply(_application(old))
+        wait_until(
+            lambda: holds_yet(lambda: is_rolled_out(cluster.get("daemonset", "app"), NODES)),
+            what="the first release",
+        )
+        later = roll_out(bench, cluster, image, new)
+        if part == "ours":
+            _compare(bench, later)
+            check_secret(bench, cluster, further)
+
+
+def _compare(bench: Bench, later: list[float]) -> None:
+    path = RESULTS / "warm.json"
+    baseline = json.loads(path.read_text()).get("no_mirror") if path.exists() else None
+    if baseline is not None and not bench.is_short:
+        share = max(later) / statistics.median(baseline["figures"][LATER_PULLS])
+        bench.at_most("slowest later pull, relative to no mirror", share, MAX_SHARE)
+
+
+def measure(bench: Bench) -> None:
+    if reason := missing_for_cluster(EMBEDDED):
+        raise SystemExit(f"not run: {reason}")
+    for part in ("no_mirror", "built_in", "ours"):
+        bench.run_part(part, measure_update, part)
+
+
+if __name__ == "__main__":
+    run("warm", __doc__ or "", measure)

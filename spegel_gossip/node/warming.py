@@ -1,0 +1,58 @@
+"""Sets up warm images. Every node reports its pulls; only those with a `--warm` setting store anything."""
+
+from __future__ import annotations
+
+import random
+import time
+from functools import partial
+
+import trio
+
+from spegel_gossip.diagnostics.explain import Explainer
+from spegel_gossip.interfaces.content import Emit
+from spegel_gossip.net.wire.response import WireError
+from spegel_gossip.node.assembly import Parts
+from spegel_gossip.replication.spares.latest import LATEST_PATH, LatestImages
+from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.warmer import Warmer
+
+
+def start_warming(
+    parts: Parts, receiver: Receiver, explainer: Explainer, nursery: trio.Nursery
+) -> list[Emit]:
+    """Start the tasks, and return the callbacks for the content store's events."""
+    config, filters = parts.config, parts.config.content_filter
+    latest = LatestImages(
+        store=receiver.store,
+        facts=parts.lookup.facts,
+        platform=str(parts.resolver.catalog.platform),
+        is_shared=lambda name: filters.allows(name.registry, name.repository, name.tag),
+        wall_clock=time.time,
+        rng=random.Random(),
+        peers=lambda: {one.name for one in parts.gossip.members() if one.is_live} - {config.node_name},
+        call=partial(_call, parts),
+    )
+    parts.peer_server.route(LATEST_PATH, latest.serve)
+    nursery.start_soon(latest.run_announcer)
+    if not config.warms_images:
+        return [latest.on_content]
+    warmer = Warmer(
+        store=receiver.store, room=receiver.room, receiver=receiver, latest=latest, is_wanted=config.warms
+    )
+    latest.on_heard = warmer.hear
+    explainer.warm_state = warmer.state
+    parts.diagnosis.add(warmer.findings)
+    nursery.start_soon(warmer.run)
+    return [latest.on_content, warmer.on_content]
+
+
+async def _call(parts: Parts, name: str, body: bytes | None) -> bytes | None:
+    if (peer := parts.lookup.peer(name)) is None:
+        return None
+    try:
+        response = await parts.peer_client.call(
+            peer, "GET" if body is None else "POST", LATEST_PATH, body=body
+        )
+    except WireError:
+        return None
+    return response.body if response.status == 200 else None

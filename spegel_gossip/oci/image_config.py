@@ -1,0 +1,29 @@
+"""Parses the parts of an image's config that are needed to unpack the image."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidDigestError
+from spegel_gossip.oci.manifest import Platform, parse_config_platform_untrusted
+
+
+@dataclass(frozen=True, slots=True)
+class ImageConfig:
+    platform: Platform
+
+    diff_ids: tuple[Digest, ...]
+    """The digest of each layer's uncompressed content."""
+
+
+def parse_image_config_untrusted(data: bytes) -> ImageConfig | None:
+    """Return None unless the data is a config that names a platform and lists its layers."""
+    if (platform := parse_config_platform_untrusted(data)) is None:
+        return None
+    try:
+        diff_ids = tuple(Digest.parse(str(text)) for text in json.loads(data)["rootfs"]["diff_ids"])
+    except (KeyError, TypeError, InvalidDigestError):
+        return None
+    return ImageConfig(platform, diff_ids)

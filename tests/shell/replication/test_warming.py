@@ -1,0 +1,260 @@
+"""Warmers that exchange their latest images, with a fake store and network."""
+
+import random
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from lab import images
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.config.values import Store, parse_image_patterns
+from spegel_gossip.errors import ConfigError, DecodeError
+from spegel_gossip.interfaces.content import ContentStoreError, ImageChanged
+from spegel_gossip.interfaces.spares import Image, LocalImage
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.replication.spares.latest import MAX_CALLS, SYNC_INTERVAL, LatestImages
+from spegel_gossip.replication.spares.room import Room
+from spegel_gossip.replication.spares.warmer import Warmer
+
+COPY_SECONDS = 3
+
+
+class Node:
+    """One node's store, receiver and view of the directory."""
+
+    def __init__(self, cluster, name, *, platform="linux/amd64", updates=False, warm=()):
+        self.cluster, self.images, self.copies, self.is_broken, self.paused = cluster, {}, [], False, False
+        config = NodeConfig(plaintext=True, warm_updates=updates, warm=parse_image_patterns(warm))
+        self.latest = LatestImages(
+            store=self,
+            facts=SimpleNamespace(publish=cluster.facts.__setitem__, lookup=self.lookup),
+            platform=platform,
+            is_shared=lambda image: "filtered" not in image.repository,
+            wall_clock=trio.current_time,
+            rng=random.Random(name),
+            peers=lambda: cluster.nodes.keys() - {name},
+            call=cluster.call,
+        )
+        self.room = Room(self)
+        self.warmer = Warmer(
+            store=self, room=self.room, receiver=self, latest=self.latest, is_wanted=config.warms
+        )
+        cluster.nodes[name] = self
+        cluster.nursery.start_soon(self.latest.run_announcer)
+        if config.warms_images:
+            self.latest.on_heard = self.warmer.hear
+            cluster.nursery.start_soon(self.warmer.run)
+
+    async def pull(self, name, *, wait=2 * COPY_SECONDS, skew=0):
+        await trio.sleep(0.01)
+        artifact = images.image(name)
+        self.cluster.manifests[artifact.root.digest] = artifact.root.head
+        manifest, *parts = (
+            Descriptor(Digest.parse(blob.digest), blob.size, blob.media_type)
+            for blob in (artifact.root, *artifact.blobs)
+        )
+        image = Image(
+            name=Reference.parse(f"r.example/{name}"),
+            manifests=(manifest,),
+            parts=tuple(parts),
+            updated_at=trio.current_time() + skew,
+        )
+        self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=False, is_used=True)
+        await self.latest.on_content(ImageChanged(image.name, manifest.digest, image.updated_at))
+        await trio.sleep(wait)
+        return image
+
+    def warm(self):
+        return sorted(str(image.name).removeprefix("r.example/") for image in self.warmer.warm_images())
+
+    async def lookup(self, key):
+        return self.cluster.facts.get(key)
+
+    async def refresh(self):
+        pass
+
+    async def is_native(self, image):
+        return True
+
+    def headroom(self, *added, without=(), reserved=0):
+        return 0
+
+    async def remove(self, image):
+        del self.images[image.key]
+
+    def is_paused(self):
+        return self.paused
+
+    async def read(self, blob, offset):
+        return self.cluster.manifests[str(blob.digest)]
+
+    async def copy(self, image, priority):
+        self.copies.append(image.name.tag)
+        await trio.sleep(COPY_SECONDS)
+        if self.is_broken:
+            raise ContentStoreError("broken")
+        self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=True, is_used=False)
+
+
+class Cluster:
+    def __init__(self, nursery):
+        self.nursery, self.nodes, self.facts, self.manifests = nursery, {}, {}, {}
+        self.requests, self.loses_announcements = [], False
+
+    def add(self, **settings):
+        return Node(self, f"n{len(self.nodes)}", **settings)
+
+    async def call(self, peer, body):
+        responses = []
+
+        async def respond(status, body=b"", sealed=False):
+            responses.append(body)
+
+        self.requests.append(method := "GET" if body is None else "POST")
+        await trio.sleep(0.001)
+        if method == "POST" and self.loses_announcements:
+            return None
+        request = SimpleNamespace(method=method, body=body)
+        await self.nodes[peer].latest.serve(request, SimpleNamespace(respond=respond))
+        return responses[0]
+
+
+@pytest.fixture
+async def cluster(nursery):
+    return Cluster(nursery)
+
+
+async def test_an_update_reaches_only_nodes_of_its_platform_that_use_or_select_its_repository(
+    cluster, autojump_clock
+):
+    puller, user, other = cluster.add(), cluster.add(updates=True), cluster.add(updates=True)
+    foreign, selecting = cluster.add(updates=True, platform="linux/arm64"), cluster.add(warm=["app$", "filt"])
+    for node in (user, foreign):
+        await node.pull("app:v1")
+
+    for name in ("app:v2", "application:v1", "filtered:v1"):
+        await puller.pull(name)
+
+    assert [node.warm() for node in (user, other, foreign, selecting)] == [["app:v2"], [], [], ["app:v2"]]
+
+
+async def test_only_the_first_pull_of_an_image_is_announced_and_only_if_some_node_warms(
+    cluster, autojump_clock
+):
+    nodes = [cluster.add() for _ in range(5)]
+    await nodes[0].pull("app:v1")
+    assert cluster.requests == []
+
+    cluster.add(warm=["."])
+    for node in nodes:
+        await node.pull("app:v2")
+
+    assert cluster.requests.count("POST") == 5
+
+
+async def test_a_starting_node_asks_a_bounded_number_of_members_and_then_settles(cluster, autojump_clock):
+    for node in [cluster.add() for _ in range(2 * MAX_CALLS)]:
+        await node.pull("app:v1", wait=0)
+    new = cluster.add(warm=["."])
+
+    while not new.warmer.is_settled:  # noqa: ASYNC110 - polls as `untaint` does
+        await trio.sleep(0.0005 if trio.current_time() < 1 else 0.1)
+
+    assert new.warm() == ["app:v1"]
+    assert cluster.requests.count("GET") == MAX_CALLS
+
+
+async def test_a_lost_announcement_is_repaired(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    cluster.loses_announcements = True
+    await trio.sleep(1)
+
+    await puller.pull("app:v1", wait=2 * SYNC_INTERVAL)
+
+    assert node.warm() == ["app:v1"]
+
+
+async def test_frequent_builds_keep_only_the_latest(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    await puller.pull("app:v1")
+    await puller.pull("app:v2", wait=1)
+    await puller.pull("app:v3", wait=1)
+    assert node.warm() == ["app:v1"]
+
+    await trio.sleep(COPY_SECONDS)
+
+    assert (node.warm(), node.copies) == (["app:v3"], ["v1", "v2", "v3"])
+
+
+async def test_a_pull_elsewhere_of_the_running_release_leaves_the_update_warm_until_it_is_pulled(
+    cluster, autojump_clock
+):
+    puller, node = cluster.add(), cluster.add(updates=True)
+    await node.pull("app:v1")
+    update = await puller.pull("app:v2")
+    await cluster.add().pull("app:v1", wait=5 * SYNC_INTERVAL)
+    assert (node.warm(), node.warmer.state(update.root.digest)) == (["app:v2"], "ready")
+
+    await node.pull("app:v2")
+
+    assert (node.warm(), node.warmer.state(update.root.digest)) == ([], "used")
+
+
+async def test_a_pull_ends_the_warming_of_its_image(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    image = await puller.pull("app:v1", wait=0.5)
+
+    await node.pull("app:v1")
+
+    assert (node.copies, node.warm(), node.warmer.state(image.root.digest)) == (["v1"], [], "")
+
+
+async def test_a_failing_image_is_retried_ever_more_rarely_and_the_earlier_one_stays(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    await puller.pull("app:v1")
+    node.is_broken = True
+
+    await puller.pull("app:v2", wait=600)
+
+    assert 3 <= node.copies.count("v2") <= 7
+    assert node.warm() == ["app:v1"]
+    assert [finding.level for finding in node.warmer.findings()] == ["warn"]
+
+
+async def test_nothing_is_warmed_during_a_pause(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    await puller.pull("app:v1", wait=0.5)
+    node.paused = True
+    await trio.sleep(2 * COPY_SECONDS)
+    assert node.warm() == []
+
+    node.paused = False
+    await trio.sleep(2 * COPY_SECONDS)
+
+    assert node.warm() == ["app:v1"]
+
+
+async def test_a_pull_dated_in_the_future_does_not_hide_later_ones(cluster, autojump_clock):
+    skewed, puller, node = cluster.add(), cluster.add(), cluster.add(warm=["."])
+
+    await skewed.pull("app:v1", skew=86_400)
+    await puller.pull("app:v2")
+
+    assert node.warm() == ["app:v2"]
+
+
+@pytest.mark.parametrize("body", [b"", b"\x92\xa0\x91\x90", b"\x92\xa0\x91\x94\xa1 \x90\x90\x00"])
+async def test_a_malformed_announcement_is_rejected(cluster, body):
+    cluster.add()
+
+    with pytest.raises(DecodeError):
+        await cluster.call("n0", body)
+
+
+def test_warming_needs_containerd():
+    with pytest.raises(ConfigError, match="--warm"):
+        replace(NodeConfig(plaintext=True, store=Store.LAYOUT), warm_updates=True)
