@@ -32,7 +32,7 @@ class DeclarationControl:
     def findings(self) -> Iterator[Finding]:
         if (pause := self._declarations.get(PAUSE)) is not None:
             yield Check.PAUSE.warn(
-                f"the mirror is paused, so pulls go to the registry (declared on {pause.issuer})",
+                f"the mirror is paused, so pulls go to the registry; declared on {pause.issuer}",
                 f"run `spegel-gossip resume` to use the mirror again{self._exceptions()}",
                 age=pause.age,
                 cause="the mirror is paused",
@@ -41,7 +41,7 @@ class DeclarationControl:
             registry, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
             yield Check.OUTAGE.warn(
                 f"an outage of {registry} is declared for another {minutes} min, so the cluster resolves the "
-                f"images that it holds, without checking logins (declared on {outage['declared_on']})",
+                f"images that it holds, without checking logins; declared on {outage['declared_on']}",
                 f"run `spegel-gossip outage stop {registry}` once the registry works{self._exceptions()}",
                 age=outage["age_s"],
                 cause=f"an outage of {registry} is declared",

@@ -44,7 +44,7 @@ def outage_of(registry: str) -> Topic:
     return Topic(OUTAGE, registry.removesuffix(":443"))
 
 
-class Declaration(WireStruct):
+class Declaration(WireStruct, frozen=True):
     """An operator's latest command on a topic."""
 
     topic: Topic
