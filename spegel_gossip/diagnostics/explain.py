@@ -39,12 +39,11 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import choose, platform_of_machine
-from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.registry.manifests import Tags
 from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.decision import RegistryState
-from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import ExcludedError, check_name
 from spegel_gossip.routing.lookup.views import HolderView, KeyView, digest_of, preview

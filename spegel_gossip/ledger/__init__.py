@@ -2,4 +2,5 @@
 
 downloads   which source sent which bytes of each blob
 pulls       which downloads belong to which image, and how far each pull is
+resolutions which digest the registry returned for a name, and when
 """

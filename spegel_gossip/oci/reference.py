@@ -167,3 +167,12 @@ class Reference:
         tag = "" if self.tag is None else f":{self.tag}"
         digest = "" if self.digest is None else f"@{self.digest}"
         return f"{self.registry}/{self.repository}{tag}{digest}"
+
+
+def repository_of(name: Reference) -> str:
+    return f"{name.registry}/{name.repository}"
+
+
+def pinned(name: Reference, digest: Digest) -> Reference:
+    """Return a reference to `digest` with the registry and repository of `name`, and no tag."""
+    return Reference(name.registry, name.repository, None, digest)

@@ -16,11 +16,10 @@ from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
-from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import DeferredToRegistryError
 from spegel_gossip.util.bounded import BoundedTable
 

@@ -9,13 +9,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
+from spegel_gossip.ledger.resolutions import DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.breaker import MEMORY, Progress
 from spegel_gossip.registry.resolve.decision import Action, Origin, decide
 from spegel_gossip.registry.resolve.dial import CONNECT_TIMEOUT
 from spegel_gossip.registry.resolve.probe import CHECK_PATIENCE, PATIENCE, Depth, Outcome, ProbeResult
-from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker
 from spegel_gossip.registry.resolve.upstreams import PROBE_WAIT, UNREACHABLE_INTERVAL, Upstreams
 
 NAME = Reference.parse("registry.test/app:v1")
@@ -73,7 +73,7 @@ def now_ms():
 class Node:
     def __init__(self, *, is_public):
         self.is_public, self.current, self.faults = is_public, None, 0
-        self.upstreams, self.pulls = Upstreams(self.probe, Facts(), now_ms, lambda _: False), PullTracker()
+        self.upstreams, self.pulls = Upstreams(self.probe, Facts(), now_ms, lambda _: False), Resolutions()
         self.requests = []
 
     async def probe(self, _name, depth=Depth.RESOLVE, **_):
@@ -131,7 +131,7 @@ class Node:
         await trio.sleep(PATIENCE if is_slow else 0.1)
         if pull.registry not in WORKING or not (pull.has_login or self.is_open_to_all(pull)):
             return None
-        self.pulls.manifest_requested(NAME, DIGEST)
+        self.pulls.manifest_requested(NAME, DIGEST, now_ms())
         self.pulls.finish(NAME, DIGEST, now_ms())
         self.upstreams.pull_succeeded(
             NAME, resolved_at_ms=deferred.resolved_at_ms, could_connect=not found.cannot_connect

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
 from spegel_gossip.ledger.pulls import Ledger, Pull
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import MAX_SIZE
+from spegel_gossip.oci.reference import repository_of
 
-MAX_PULLS = 32
+MAX_PULLS: Final = 32
 
 
 def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[PullProgress, ...]:
@@ -34,7 +36,7 @@ def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[P
 
 
 def _image(pulls: list[Pull]) -> str:
-    repository = f"{pulls[0].name.registry}/{pulls[0].name.repository}"
+    repository = repository_of(pulls[0].name)
     return repository + ", ".join(sorted(str(pull.name).removeprefix(repository) for pull in pulls))
 
 

@@ -7,6 +7,6 @@ content. While the registry is down, the cluster resolves the names of the image
 - `resolver`: collects the inputs of that decision for a request, and applies the result.
 - `breaker`, `upstreams`: determine whether the registry is up.
 - `probe`, `dial`: send the requests that this takes.
-- `catalog`, `pulls`: find the image, and determine whether it was pulled or imported.
+- `catalog`: finds the image, and determines whether it was pulled or imported.
 - `scope`: serves a manifest only under the repositories that it was pulled from.
 """

@@ -26,10 +26,9 @@ from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize
-from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.registry.resolve.candidates import PULLED_RANK, RETAGGED_RANK, Candidate, choose
 from spegel_gossip.registry.resolve.decision import Origin
-from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
 
 PullSources = Callable[[Digest], Awaitable[Collection[str]]]

@@ -23,10 +23,11 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
+from spegel_gossip.ledger.resolutions import DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform, parse_manifest_untrusted
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.registry import metrics
@@ -42,7 +43,6 @@ from spegel_gossip.registry.resolve.decision import (
     effective_policy,
 )
 from spegel_gossip.registry.resolve.probe import Probe
-from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker, pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.registry.responses import (
@@ -117,7 +117,7 @@ class Resolver:
             started_at_ms=self._unix_ms(),
             pull_sources=pull_sources,
         )
-        self._pulls = PullTracker()
+        self._pulls = Resolutions()
         self._confirmed_blobs: BoundedTable[Digest, str | None] = BoundedTable(MAX_TRACKED_BLOBS)
         self._images: dict[Reference, ImageChanged] = {}
         self._tag_counts: Counter[Reference] = Counter()
@@ -257,8 +257,7 @@ class Resolver:
             ForeignManifestError: no node holds the manifest for this repository.
             RoutingError: no node holds the manifest at all.
         """
-        self._pulls.manifest_requested(name, digest)
-        self.scope.requested(name, digest)
+        self._pulls.manifest_requested(name, digest, self._unix_ms())
         manifest = await manifests.get(digest, may_lease=True)
         if self.handles(name) and not await self.scope.allows_with_retries(name, digest):
             raise ForeignManifestError(name)
@@ -346,7 +345,9 @@ class Resolver:
     async def on_content(self, event: ContentEvent) -> None:
         match event:
             case BlobAdded(digest):
-                self.scope.blob_added(digest)
+                # Other nodes may be pulling the same image, so this does not wait for the layers.
+                if (requested := self._pulls.manifest_stored(digest, self._unix_ms())) is not None:
+                    self.scope.add(requested, digest)
             case BlobRemoved(digest):
                 self.scope.blob_removed(digest)
             case ImageChanged(name) if self._filters.allows(name.registry, name.repository, name.tag):

@@ -16,18 +16,11 @@ import trio
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Purpose, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.registry.manifests import Manifests
-from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.util.bounded import BoundedTable
 
-MAX_REQUESTED: Final = 4_096
-
-COMMIT_TIMEOUT: Final = 60.0
-"""Seconds for which to remember the repository from which containerd requested a manifest.
-
-If containerd stores the manifest within this time, the manifest is recorded as belonging to that repository.
-"""
+MAX_BLOB_LOOKUPS: Final = 4_096
 
 RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
 """Seconds between attempts to look up whether a manifest belongs to a repository.
@@ -70,30 +63,13 @@ class ManifestScope:
         self._router = router
         self._is_legacy = is_legacy
         self._published: dict[Digest, set[FactKey]] = {}
-        self._blob_lookups: BoundedTable[Digest, _BlobLookup] = BoundedTable(MAX_REQUESTED)
-        self._requested: BoundedTable[Digest, tuple[Reference, float]] = BoundedTable(MAX_REQUESTED)
+        self._blob_lookups: BoundedTable[Digest, _BlobLookup] = BoundedTable(MAX_BLOB_LOOKUPS)
 
     def add(self, name: Reference, digest: Digest) -> None:
         """Tell the cluster that the manifest `digest` belongs to the repository of the image `name`."""
         for key in (_key(pinned(name, digest)), _key(digest)):
             self._published.setdefault(digest, set()).add(key)
             self._facts.publish(key, Fact(0))
-
-    def requested(self, name: Reference, digest: Digest) -> None:
-        self._requested[digest] = name, trio.current_time()
-
-    def blob_added(self, digest: Digest) -> None:
-        """If the newly stored blob is a manifest, tell the cluster which repository it came from.
-
-        Other nodes may be pulling the same image, so the announcement does not wait for the layers.
-
-        containerd never fetches the same digest twice in parallel. Its latest request for `digest` therefore
-        names the right repository.
-        """
-        if (request := self._requested.pop(digest, None)) is not None:
-            name, requested_at = request
-            if trio.current_time() - requested_at < COMMIT_TIMEOUT:
-                self.add(name, digest)
 
     def blob_removed(self, digest: Digest) -> None:
         for key in self._published.pop(digest, ()):

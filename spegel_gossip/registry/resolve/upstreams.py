@@ -14,7 +14,7 @@ import trio
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.resolve.breaker import (
     MEMORY,
@@ -29,7 +29,6 @@ from spegel_gossip.registry.resolve.breaker import (
 )
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.probe import PATIENCE, Depth, Outcome, Probe, ProbeResult
-from spegel_gossip.registry.resolve.pulls import repository_of
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
 

@@ -20,6 +20,7 @@ import trio
 
 from spegel_gossip.interfaces.content import TagChanged
 from spegel_gossip.interfaces.keys import pack_key, unpack_key_untrusted
+from spegel_gossip.ledger.resolutions import MAX_PULL_MS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
@@ -32,12 +33,6 @@ from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.durable import StateFile
 
 log = structlog.get_logger(__name__)
-
-RESPONSE_TTL: Final = 1_800.0
-"""Seconds to remember the mirror's response to a tag request.
-
-The response is needed to timestamp the image when its pull finishes, so this must outlast a slow pull.
-"""
 
 MAX_CLOCK_LEAD: Final = 300.0
 """Maximum seconds by which a tag's timestamp may be in the future before it is treated as unknown."""
@@ -79,11 +74,6 @@ class TagAdvertiser:
         self._state_file = TagStateFile(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record the mirror's response to a tag request, so that the pulled image can be timestamped.
-
-        If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
-        returned that digest. Otherwise it is None.
-        """
         self._tags.answered(name, observed_at, unix_ms() / 1000)
 
     def observed_at(self, name: TagName, digest: Digest) -> float | None:
@@ -179,11 +169,7 @@ class TagObservations:
         self._observed: BoundedTable[TagName, tuple[Digest, float]] = BoundedTable(MAX_OBSERVED)
 
     def answered(self, name: TagName, observed_at: float | None, now: float) -> None:
-        """Record the mirror's response to a tag request, so that the pulled image can be timestamped.
-
-        If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
-        returned that digest. Otherwise it is None.
-        """
+        """Record the mirror's response to a tag request. See `Router.tag_answered`."""
         self._responses[name] = _TagResponse(now, observed_at)
 
     def observe(self, name: TagName, digest: Digest, now: float) -> float:
@@ -234,7 +220,7 @@ class TagObservations:
         return self._timestamp_of(self._responses.pop(name, None), now)
 
     def _timestamp_of(self, response: _TagResponse | None, now: float) -> float:
-        if response is None or now - response.sent_at > RESPONSE_TTL:
+        if response is None or now - response.sent_at > MAX_PULL_MS / 1000:
             return 0.0
         observed_at = response.sent_at if response.observed_at is None else response.observed_at
         return 0.0 if observed_at > now + MAX_CLOCK_LEAD else observed_at

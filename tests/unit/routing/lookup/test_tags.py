@@ -1,11 +1,11 @@
 from __future__ import annotations
 
+from spegel_gossip.ledger.resolutions import MAX_PULL_MS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.tags import (
     MAX_CLOCK_LEAD,
     MAX_RESPONSES,
-    RESPONSE_TTL,
     TagObservations,
     TagStateFile,
 )
@@ -50,7 +50,7 @@ def test_the_same_digest_told_again_keeps_its_observation() -> None:
 def test_an_answer_long_before_the_image_has_nothing_to_do_with_it() -> None:
     tags = TagObservations()
     tags.answered(TAG, None, NOW)
-    assert tags.observe(TAG, NEW, NOW + RESPONSE_TTL + 1) == 0.0
+    assert tags.observe(TAG, NEW, NOW + MAX_PULL_MS / 1000 + 1) == 0.0
 
 
 def test_an_observation_from_the_future_is_refused() -> None:

@@ -2,7 +2,8 @@
 
 When the mirror declines to resolve an image name, containerd asks the registry directly, and the mirror never
 sees the response. It does see the manifest requests that follow, and finally the image in the store. This
-module matches those events to the pull, and does no I/O.
+module matches those events to the request. Unlike `pulls`, it keeps each request apart, and uses Unix time,
+because the result is published to the cluster.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from spegel_gossip.ledger.pulls import PULL_TTL
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.resolve.breaker import MEMORY
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULL_MS: Final = 2 * 3_600_000
@@ -22,22 +23,17 @@ MAX_PULL_MS: Final = 2 * 3_600_000
 MAX_UNCHANGED_PULL_MS: Final = 30_000
 """The longest that a pull is assumed to take if the node already has the image and downloads nothing."""
 
+MAX_COMMIT_MS: Final = 60_000
+"""The longest that containerd is assumed to take to store a manifest that it has requested."""
+
 FAILING_AFTER: Final = 3
 """Unresolved pulls of one name at which they are reported as failing."""
 
 MAX_REPOSITORIES: Final = 1_024
+MAX_MANIFESTS: Final = 4_096
 
 MAX_PULLS: Final = 64
 """Maximum number of unfinished pulls tracked per repository, and of manifests tracked per pull."""
-
-
-def repository_of(name: Reference) -> str:
-    return f"{name.registry}/{name.repository}"
-
-
-def pinned(name: Reference, digest: Digest) -> Reference:
-    """Return a reference to `digest` with the registry and repository of `name`, and no tag."""
-    return Reference(name.registry, name.repository, None, digest)
 
 
 @dataclass(slots=True, eq=False)
@@ -75,9 +71,10 @@ class _Repository:
     """The start times (Unix ms) of running pulls that got their digest from the cluster, not the registry."""
 
 
-class PullTracker:
+class Resolutions:
     def __init__(self) -> None:
         self._repositories: BoundedTable[str, _Repository] = BoundedTable(MAX_REPOSITORIES)
+        self._manifests: BoundedTable[Digest, tuple[Reference, int]] = BoundedTable(MAX_MANIFESTS)
 
     def deferred(self, pull: DeferredPull) -> None:
         repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
@@ -110,7 +107,7 @@ class PullTracker:
         return [
             pull
             for pull in self._get(name).pulls
-            if pull.name == name and not pull.fetched and now_ms - pull.resolved_at_ms < MEMORY * 1000
+            if pull.name == name and not pull.fetched and now_ms - pull.resolved_at_ms < PULL_TTL * 1000
         ]
 
     def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
@@ -124,7 +121,16 @@ class PullTracker:
             now_ms - at > MAX_PULL_MS for at in repository.fallbacks.values()
         )
 
-    def manifest_requested(self, name: Reference, digest: Digest) -> None:
+    def manifest_stored(self, digest: Digest, now_ms: int) -> Reference | None:
+        """Return the name under which containerd requested a new blob, if it requested it as a manifest.
+
+        containerd never fetches one digest twice in parallel, so its latest request is the right one.
+        """
+        name, requested_at_ms = self._manifests.pop(digest, (None, 0))
+        return name if now_ms - requested_at_ms < MAX_COMMIT_MS else None
+
+    def manifest_requested(self, name: Reference, digest: Digest, now_ms: int) -> None:
+        self._manifests[digest] = name, now_ms
         if self._get(name).is_deferred:
             for pull in self._get(name).pulls:
                 if len(pull.fetched) < MAX_PULLS:
