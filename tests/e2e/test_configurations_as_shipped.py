@@ -121,7 +121,7 @@ def test_a_list_of_directories_is_read_once_doctors_remedy_is_applied(lab: Lab, 
     both = f"{node.directory / 'own'}:{node.directory / 'other'}"
     node.containerd.config_path = both
     start(node, both)
-    if lab.build.version.startswith("1."):
+    if not lab.build.has_transfer_service:
         assert pull(lab, node, 903)
         finding(node, "ok")
         return

@@ -36,7 +36,7 @@ def wait_changed(release, *nodes):
 
 
 def test_a_dry_run_changes_nothing(cluster, release):
-    assert "platform k3s" in install(cluster, "--dry-run --namespace=untouched")
+    assert "would push" in install(cluster, "--dry-run --namespace=untouched")
     assert "untouched" not in cluster.kubectl("get", "namespaces")
 
 
