@@ -1,0 +1,94 @@
+"""The effect of `pause` and `outage` on real pulls."""
+
+import pytest
+
+from e2e import herds
+from lab import images
+from lab.images import MIB
+from lab.process import CommandError, wait_until
+
+SINCE = "2.1.4"
+NODES = 2
+PARALLEL_RANGES = f"""
+[plugins."io.containerd.transfer.v1.local"]
+  concurrent_layer_fetch_buffer = {2 * MIB}
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _parallel_ranges(shared_lab):
+    for node in shared_lab.nodes:
+        node.containerd.stop()
+        node.containerd.more_config = PARALLEL_RANGES
+
+
+def pause_during_a_pull(lab, image, reference):
+    """Pause on one node while the other has layers in flight, and more layers to request."""
+    peer, node = lab.nodes
+    node.namespace.limit_bandwidth(16)
+    with herds.Herd(lab, image, reference) as herd:
+        herd.begin(node)
+        herd.wait_for(MIB)
+        assert peer.cli_json("pause")["told"] == 2
+        herds.lift(lab)
+        herd.wait_ended()
+        assert herd.result().failed == [], herd.pull_of(node).log.read_text()[-500:]
+
+
+def registry_bytes_of_a_new_pull(lab, image, reference):
+    node = lab.nodes[1]
+    node.containerd.remove(reference)
+    lab.registry.forget()
+    node.containerd.pull(reference)
+    return lab.registry.blob_bytes(image)
+
+
+def test_a_declared_outage_covers_a_registry_that_refuses_strangers(lab):
+    peer, node = lab.nodes
+    image = images.image(4000, [MIB])
+    covered, exempt = (lab.registry.push(image, f"declared/{name}", "v1") for name in ("app", "exempt"))
+    registry = covered.partition("/")[0]
+    lab.start_nodes("--resolve-policy=exempt=registry")
+    for reference in (covered, exempt):
+        peer.containerd.pull(reference)
+        node.wait_holders(reference, peer.name)
+    lab.registry.start(is_private=True)
+
+    node.namespace.set_link(up=False)
+    assert peer.cli_json("outage", "start", registry.upper())["unreachable"] == [node.name]
+    node.namespace.set_link(up=True)
+    wait_until(lambda: node.admin("/outages")["outages"], what="the declaration to reach the node")
+    node.wait_holders(covered, peer.name)
+
+    node.containerd.pull(covered)
+    with pytest.raises(CommandError):
+        node.containerd.pull(exempt)
+
+    node.cli("outage", "stop", registry)
+    with pytest.raises(CommandError):
+        node.containerd.pull(covered)
+
+
+def test_pulls_finish_and_later_ones_use_the_registry_until_resume(lab):
+    peer, node = lab.nodes
+    image = images.image(4300, [6 * MIB] * 5)
+    reference = lab.registry.push(image, "pause/app", "v1")
+    # The throttled link would otherwise make the peer count as slower than the registry.
+    lab.start_nodes("--no-bypass-slow-peers")
+    peer.containerd.pull(reference)
+    node.wait_holders(image.blobs[-1].digest, peer.name)
+
+    pause_during_a_pull(lab, image, reference)
+
+    assert registry_bytes_of_a_new_pull(lab, image, reference) >= 30 * MIB
+    problems = [one["check"] for one in node.cli_json("doctor")["findings"] if one["level"] != "ok"]
+    assert problems == ["pause"]
+    assert "the mirror is paused" in node.cli_json("explain", reference)["tag"]["decision"]["why"]
+
+    node.cli("resume")
+    assert registry_bytes_of_a_new_pull(lab, image, reference) == 0
+
+    # Without a registry, only the mirror can finish the pull.
+    node.containerd.remove(reference)
+    lab.registry.stop()
+    pause_during_a_pull(lab, image, reference)
