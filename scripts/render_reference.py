@@ -53,6 +53,8 @@ DOCUMENTS = {
     "Findings": "`doctor`",
     "Health": "`doctor --cluster`",
     "Catalog": "`images`",
+    "Declared": "`pause`, `resume`, `outage start`, `outage stop`",
+    "Outages": "`outage list`",
     "Log": "the log in `doctor --bundle`",
     "Activity": "`/api/activity.json`",
     "Images": "`/api/images.json`",
@@ -215,7 +217,7 @@ def json_keys() -> str:
             for word in re.findall(r"`(\w+)`", docstring):
                 if word in enums:
                     values += [member.name.lower() for member in enums[word] if member.value]
-                else:
+                elif word not in command_names:
                     values.append(word)
         return f"`{key}` ({'/'.join(dict.fromkeys(values))})" if len(set(values)) > 1 else f"`{key}`"
 
