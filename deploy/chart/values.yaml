@@ -31,6 +31,10 @@ serviceAccount:
 # kube-proxy, and can serve the CNI's own image. See docs/security.md before you disable this.
 hostNetwork: true
 
+# -- The node's resolv.conf, with which probes look up registries as containerd does. Needs hostNetwork. If empty,
+# probes use the cluster's DNS.
+nodeResolvConf: /etc/resolv.conf
+
 service:
   registry:
     # -- The mirror endpoint for containerd, on 127.0.0.1. PyTorch also defaults to 29500: see deploy/training-ports.yaml.

@@ -285,6 +285,9 @@ spec:
             - name: key
               mountPath: /etc/spegel-gossip
               readOnly: true
+            - name: resolver
+              mountPath: /host/etc/resolv.conf
+              readOnly: true
       volumes:
         - name: state
           hostPath:
@@ -307,6 +310,10 @@ spec:
             path: "/var/lib/containerd/io.containerd.content.v1.content"
             # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
+        - name: resolver
+          hostPath:
+            path: "/etc/resolv.conf"
+            type: File
         - name: key
           secret:
             secretName: "spegel-gossip-key"

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from spegel_gossip.hosts.endpoints import registry_endpoints
 from spegel_gossip.hosts.values import ConfigPath
-from spegel_gossip.registry.resolve.dial import RuntimeView
+from spegel_gossip.registry.resolve.dial import OWN_ROOT, RuntimeView
 from spegel_gossip.registry.resolve.probe import Prober
-from spegel_gossip.stores.containerd.config_toml import environment_of
+from spegel_gossip.stores.containerd.config_toml import NODE_ROOT, environment_of
 from spegel_gossip.swim.address import Address
 
 
@@ -19,6 +19,8 @@ def runtime_prober(hosts_dir: ConfigPath, mirror: Address, containerd_address: P
     def view_of(registry: str) -> RuntimeView:
         environment = environment_of(containerd_address)
         endpoints = registry_endpoints(hosts_dir.directories, mirror, registry)
-        return RuntimeView(endpoints, os.environ if environment is None else environment)
+        # The chart mounts the node's resolver configuration, because the pod's own names the cluster's DNS.
+        root = NODE_ROOT if os.access(NODE_ROOT / "etc/resolv.conf", os.R_OK) else OWN_ROOT
+        return RuntimeView(endpoints, os.environ if environment is None else environment, root)
 
     return Prober(view_of)

@@ -14,6 +14,7 @@ from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
+from spegel_gossip.stores.containerd.config_toml import NODE_ROOT
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
@@ -219,6 +220,13 @@ def test_on_gke_the_mirror_and_its_cleanup_each_get_a_quota(render: Render, argu
     quotas = [resource["metadata"] for resource in render(*arguments) if resource["kind"] == "ResourceQuota"]
 
     assert [quota.get("annotations", {}).get("helm.sh/hook") for quota in quotas] == hooks
+
+
+def test_on_the_host_network_probes_get_the_nodes_resolver(objects: Objects) -> None:
+    spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
+    mounts = {mount["mountPath"] for mount in spec["containers"][0]["volumeMounts"]}
+
+    assert (str(NODE_ROOT / "etc/resolv.conf") in mounts) == bool(spec.get("hostNetwork"))
 
 
 def test_only_the_containers_that_manage_the_link_can_write_containerds_directory(render: Render) -> None:

@@ -13,6 +13,7 @@
 {{- $history := include "spegel-gossip.hostsHistory" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . $history) | fromYaml }}
 {{- $content := printf "%s/io.containerd.content.v1.content" $settings.containerdRoot }}
+{{- $resolvConf := hasKey .Values "nodeResolvConf" | ternary .Values.nodeResolvConf "/etc/resolv.conf" }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -262,6 +263,11 @@ spec:
               mountPath: /etc/spegel-gossip
               readOnly: true
             {{- end }}
+            {{- if and .Values.hostNetwork $resolvConf }}
+            - name: resolver
+              mountPath: /host/etc/resolv.conf
+              readOnly: true
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -302,6 +308,12 @@ spec:
             path: {{ $content | quote }}
             # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
+        {{- if and .Values.hostNetwork $resolvConf }}
+        - name: resolver
+          hostPath:
+            path: {{ $resolvConf | quote }}
+            type: File
+        {{- end }}
         {{- if include "spegel-gossip.hasKey" . }}
         - name: key
           secret:

@@ -175,9 +175,10 @@ def _look_up_on_node(host: str, root: Path) -> list[str]:
     from dns.exception import DNSException
     from dns.resolver import Resolver
 
+    # The kubelet copies the node's hosts file into a pod on the host network.
     lines = (
         line.partition("#")[0].lower().split()
-        for text in _read_all([root / "etc/hosts"])
+        for text in _read_all([root / "etc/hosts", "/etc/hosts"])
         for line in text.splitlines()
     )
     if addresses := [fields[0] for fields in lines if host.lower() in fields[1:]]:
