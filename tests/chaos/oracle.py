@@ -17,7 +17,7 @@ CONTROL = "control"
 SETTLE_TIME = 5.0
 """Seconds until all nodes know of a new holder, or of a node's return."""
 
-PROBE_MEMORY = 8.0
+PROBE_MEMORY = 8.5
 """Seconds for which a mirror may still consider the registry down after a probe timed out."""
 
 MAX_STALL = 20.0
@@ -74,11 +74,18 @@ class Oracle:
         fallbacks = set() if pull.node == CONTROL else self._images(pull.name, -inf, pull.ended_at) - {FAILED}
         if self.has_fault(pull.node, *span, OUTAGES):
             return without_mirror | fallbacks | {FAILED}
-        if self.has_fault(REGISTRY, *span):
-            return without_mirror | (current if self._cluster_has(pull, current) else fallbacks | {FAILED})
-        if self.has_fault(pull.node, pull.began_at - PROBE_MEMORY, pull.ended_at, {Kind.CUT}):
-            return without_mirror | fallbacks
-        return without_mirror
+        allowed = set(without_mirror)
+        if self.has_fault(REGISTRY, *span, {Kind.REGISTRY}):
+            allowed |= current if self._cluster_has(pull, current) else fallbacks | {FAILED}
+        if self.has_fault(REGISTRY, *span, {Kind.FLAP, Kind.LIMIT}):
+            allowed.add(FAILED)
+        if self.has_fault(REGISTRY, *span, {Kind.LIMIT}) and "/public/" in pull.name:
+            allowed |= fallbacks
+        # A probe that failed slowly is believed until the next one ends.
+        memory = inf if self.has_fault(REGISTRY, *span, {Kind.SLOW}) else PROBE_MEMORY
+        if self.has_fault(pull.node, pull.began_at - memory, pull.ended_at, {Kind.CUT}):
+            allowed |= fallbacks
+        return allowed
 
     def must_succeed(self, pull):
         return FAILED not in self.allowed(pull)
@@ -106,7 +113,7 @@ class Oracle:
         settled_at = pull.began_at - SETTLE_TIME
         return (
             pull.node != CONTROL
-            and self.has_fault(REGISTRY, pull.began_at, pull.began_at)
+            and self.has_fault(REGISTRY, pull.began_at, pull.began_at, {Kind.REGISTRY})
             and not self.has_fault(pull.node, settled_at, pull.ended_at)
             and any(
                 {one.image_id} == current

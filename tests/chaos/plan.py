@@ -25,9 +25,14 @@ class Kind(StrEnum):
     CUT = "loses its network"
     CONTAINERD = "loses its containerd"
     REGISTRY = "is down"
+    SLOW = "is slow"
+    FLAP = "flaps"
+    LIMIT = "limits its rate"
 
 
-OUTAGES = frozenset({Kind.CUT, Kind.CONTAINERD, Kind.REGISTRY})
+REGISTRY_KINDS = (Kind.REGISTRY, Kind.SLOW, Kind.FLAP, Kind.LIMIT)
+
+OUTAGES = frozenset({Kind.CUT, Kind.CONTAINERD, Kind.REGISTRY, Kind.FLAP, Kind.LIMIT})
 """Faults that also fail a pull without a mirror."""
 
 
@@ -109,12 +114,12 @@ def draw_faults(rng, nodes, seconds):
     """Return faults that end within `seconds`, in order."""
     healthy_at = dict.fromkeys([*nodes, REGISTRY], 0.0)
     outage_budget = dict.fromkeys(healthy_at, MAX_OUTAGE_SHARE * seconds)
-    node_kinds = [kind for kind in Kind if kind is not Kind.REGISTRY]
+    node_kinds = [kind for kind in Kind if kind not in REGISTRY_KINDS]
     faults, now = [], FIRST_FAULT_AT
     while now < seconds - SHORTEST_FAULT:
         healthy = [one for one, at in healthy_at.items() if at <= now]
-        subject = rng.choice(healthy)
-        kind = Kind.REGISTRY if subject == REGISTRY else rng.choice(node_kinds)
+        subject = rng.choice(healthy + [REGISTRY] * (REGISTRY in healthy))  # twice as likely as a node
+        kind = rng.choice(REGISTRY_KINDS if subject == REGISTRY else node_kinds)
         length = min(rng.uniform(SHORTEST_FAULT, LONGEST_FAULT), seconds - now)
         if kind in OUTAGES:
             length = min(length, outage_budget[subject])

@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -17,6 +17,7 @@ from chaos.oracle import CONTROL, Holding, Oracle, Pull, Version
 from chaos.plan import OUTAGES, REGISTRY, Kind, Release, draw_faults, draw_releases, draw_setup
 from lab import kubelet
 from lab.containerd import containerd_build
+from lab.front import Front, delay, once_a_second, rate_limit
 from lab.process import wait_until
 from lab.registry import HOST
 from lab.tokens import LOGIN, TokenService
@@ -31,6 +32,7 @@ REGISTRY_MEGABITS = 50
 AGREEMENT_TIMEOUT = 60.0
 SAMPLE_INTERVAL = 0.2
 FAILURE_BACKOFF = 3.0
+SLOW_RESPONSE = 4.0
 
 
 class ChaosRun:
@@ -52,12 +54,13 @@ class ChaosRun:
         self._is_over = threading.Event()
         self._began_at = time.monotonic()
         self._tokens = TokenService(lab.registry.namespace, lab.directory)
+        self._front = Front(lab.registry)
         # A child process ends with the thread that started it, so these threads outlive the verdict.
         self._threads = ThreadPoolExecutor(3 * len(self._nodes))
 
     def run(self):
         """Return the violations."""
-        with closing(self._tokens), self._threads as threads:
+        with closing(self._tokens), closing(self._front), self._threads as threads:
             try:
                 self._set_up()
                 pullers = [threads.submit(self._keep_pulling, name) for name in self._nodes]
@@ -139,6 +142,9 @@ class ChaosRun:
         """Return the functions that begin and end a fault."""
         if fault.kind is Kind.REGISTRY:
             return self._lab.registry.stop, partial(self._lab.registry.start, tokens=self._tokens)
+        if fault.subject == REGISTRY:
+            stack = ExitStack()
+            return partial(stack.enter_context, self._front.intercepting(_rule(fault.kind))), stack.close
         node = self._nodes[fault.subject]
         send, set_link = node.process.signal, node.namespace.set_link
 
@@ -250,6 +256,18 @@ class ChaosRun:
                 if (found := {*node.holders(digest)} - {name}) != holders - {name}:
                     return f"{name} finds {sorted(found)} as holders of {digest}, not {sorted(holders)}"
         return None
+
+
+def _rule(kind):
+    is_due, slow = once_a_second(), delay(SLOW_RESPONSE)
+    return {
+        # Downloads are not delayed, because that would look like a stalled pull.
+        Kind.SLOW: lambda request: (
+            slow(request) if request.method == "HEAD" or request.path == "/v2/" else None
+        ),
+        Kind.FLAP: lambda request: 503 if is_due(request) else None,
+        Kind.LIMIT: rate_limit(),
+    }[kind]
 
 
 def _id(image):

@@ -38,6 +38,10 @@ CASES = {
     "outage with a holder": ([OUTAGE], HELD, {"new"}),
     "outage with a new holder": ([OUTAGE], {"holdings": {Holding("b", "new", 19)}}, ANY),
     "outage with a frozen holder": ([OUTAGE, Fault("b", Kind.FREEZE, 21, 30)], HELD, ANY),
+    "slow registry": ([replace(OUTAGE, kind=Kind.SLOW)], HELD, {"new"}),
+    "slow registry and no login": ([replace(OUTAGE, kind=Kind.SLOW)], {"is_authorized": False}, {FAILED}),
+    "flapping registry": ([replace(OUTAGE, kind=Kind.FLAP)], HELD, {"new", FAILED}),
+    "rate limit on a private image": ([replace(OUTAGE, kind=Kind.LIMIT)], HELD, {"new", FAILED}),
     "outage without a mirror": ([OUTAGE], {"node": CONTROL, **HELD}, {"new", FAILED}),
 }
 

@@ -27,6 +27,10 @@ class TokenService:
         self.failure = None
         """The status of every response while it is set."""
 
+        self.anonymous_failure = None
+        self.delay = 0.0
+        self.requests = 0
+
         self._key = rsa.generate_private_key(65537, 2048)
         name = x509.Name.from_rfc4514_string("CN=lab")
         now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
@@ -66,7 +70,8 @@ class _Handler(BaseHTTPRequestHandler):
         login = self.headers["Authorization"]
         wanted = [scope.split(":")[1] for scope in parse_qs(urlsplit(self.path).query).get("scope", [])]
         granted = [name for name in wanted if login == BASIC or name.startswith("public/")]
-        self._respond(200 if login in {None, BASIC} else 401, self.server.tokens.token(granted, ["pull"]))
+        status = {None: self.server.tokens.anonymous_failure or 200, BASIC: 200}.get(login, 401)
+        self._respond(status, self.server.tokens.token(granted, ["pull"]))
 
     def do_POST(self):
         # containerd tries OAuth first, and falls back to GET.
@@ -74,6 +79,8 @@ class _Handler(BaseHTTPRequestHandler):
         self._respond(404, "")
 
     def _respond(self, status, token):
+        self.server.tokens.requests += 1
+        time.sleep(self.server.tokens.delay)
         body = json.dumps({"token": token}).encode()
         self.send_response(self.server.tokens.failure or status)
         self.send_header("Content-Length", str(len(body)))

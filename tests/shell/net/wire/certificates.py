@@ -25,12 +25,12 @@ class Authority:
         )
         self.path.write_bytes(_pem(certificate.sign(self._key, hashes.SHA256())))
 
-    def issue(self, name: str) -> TlsFiles:
+    def issue(self, name: str, address: str = "127.0.0.1", *, is_expired: bool = False) -> TlsFiles:
         """Create a key and a certificate, replacing any earlier files for `name`."""
         key = ec.generate_private_key(ec.SECP256R1())
-        loopback = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
-        builder = _builder(_name(name), self._name, key.public_key())
-        certificate = builder.add_extension(loopback, critical=False).sign(self._key, hashes.SHA256())
+        names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address))])
+        builder = _builder(_name(name), self._name, key.public_key(), is_expired=is_expired)
+        certificate = builder.add_extension(names, critical=False).sign(self._key, hashes.SHA256())
         files = TlsFiles(self._directory / f"{name}.pem", self._directory / f"{name}.key", self.path)
         files.certificate.write_bytes(_pem(certificate))
         files.key.write_bytes(
@@ -44,9 +44,9 @@ class Authority:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, *, is_expired: bool = False
 ) -> x509.CertificateBuilder:
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=2 if is_expired else 0)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -1,0 +1,344 @@
+"""Registries between healthy and plainly down, pulled from through CRI beside a node without a mirror.
+
+`pytest -rP` shows the measurements.
+"""
+
+import itertools
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, closing, suppress
+
+import dns.message
+import dns.rrset
+import pytest
+
+from e2e.test_name_resolution import REFUSED, Scene, result
+from lab import node as lab_node
+from lab.front import WEB_PAGE, Front, delay, rate_limit
+from lab.kubelet import enable_cri, pull
+from lab.node import MIRROR_PORT
+from lab.process import wait_until
+from lab.registry import HOST, REGISTRY_PORT
+from lab.sites import remote_site
+from lab.tokens import LOGIN, TokenService
+from shell.net.wire.certificates import Authority
+
+pytestmark = pytest.mark.matrix
+
+ATTEMPTS = 3
+"""A pull and the kubelet's first two retries."""
+
+
+class Bench(Scene):
+    def __init__(self, lab, stack, monkeypatch, directory):
+        super().__init__(
+            lab, stack.enter_context(closing(TokenService(lab.registry.namespace, lab.directory)))
+        )
+        self._stack, self._monkeypatch, self.directory = stack, monkeypatch, directory
+        self.authority = Authority(directory)
+
+    def make_public(self):
+        self.repository = f"public/{self.repository}"
+
+    def front(self, tls=None):
+        return self._stack.enter_context(closing(Front(self.registry, tls)))
+
+    def tls(self, **options):
+        files = self.authority.issue("registry", self.registry.namespace.address, **options)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(files.certificate, files.key)
+        return context
+
+    def route(self, *urls, settings=""):
+        """Write hosts.toml on all nodes. The last URL is the server."""
+        for node in self.lab.nodes:
+            mirror = [] if node is self.control else [f'[host."http://127.0.0.1:{MIRROR_PORT}"]\n']
+            hosts = [f'[host."{url}"]\n{settings}\n' for url in urls[:-1]]
+            text = "".join([f'server = "{urls[-1]}"\n{settings}\n', *mirror, *hosts])
+            (node.hosts / HOST / "hosts.toml").write_text(text)
+
+    def start(self, *urls, settings="", arguments=()):
+        self.route(*urls, settings=settings)
+        self.restart_mirrors(*arguments)
+
+    def set_for_containerd_alone(self, **environment):
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in environment.items():
+                patch.setenv(name, str(value))
+            enable_cri(self.lab.nodes)
+        self._stack.callback(enable_cri, self.lab.nodes)
+        # Without capabilities, as in a pod or the systemd unit, containerd's environment is unreadable.
+        self._monkeypatch.setattr(lab_node, "_AS_IN_A_CONTAINER", ("setpriv", "--bounding-set=-all", "--"))
+
+    def wait_surveyed(self):
+        """Wait for the probe that follows the first pull from a repository, and its check."""
+        metric = "spegel_gossip_registry_probes_total"
+        wait_until(
+            lambda: self.holder.metrics().get(metric, 0) >= 2, what="the probe", logs=[self.holder.log]
+        )
+
+    def hold_then_move(self):
+        self.hold("v1")
+        self.wait_surveyed()
+        return self.push("v1")
+
+    def assert_covered(self, image):
+        assert pull(self.control, self.name("v1"), LOGIN) == REFUSED
+        outcomes = [REFUSED]
+        while outcomes[-1] == REFUSED and len(outcomes) <= ATTEMPTS:
+            outcomes.append(pull(self.puller, self.name("v1"), LOGIN))
+        print(f"attempts: {len(outcomes) - 1}")  # noqa: T201
+        assert outcomes[-1] == result(image), outcomes[-1].error
+
+
+@pytest.fixture(scope="module")
+def cri_lab(shared_lab):
+    enable_cri(shared_lab.nodes)
+    return shared_lab
+
+
+@pytest.fixture
+def bench(cri_lab, monkeypatch, tmp_path):
+    with ExitStack() as stack:
+        stack.callback(cri_lab.end_nodes)
+        bench = Bench(cri_lab, stack, monkeypatch, tmp_path)
+        cri_lab.registry.start(tokens=bench.tokens)
+        yield bench
+
+
+def test_a_single_503(bench):
+    front = bench.front()
+    bench.start(front.url)
+    new = bench.hold_then_move()
+
+    for node in (bench.puller, bench.control):
+        errors = iter([503])
+        front.rule = lambda _request, errors=errors: next(errors, None)
+        assert pull(node, bench.name("v1"), LOGIN) == result(new)
+
+
+def serve_names(server, address, lost):
+    with suppress(OSError):
+        while (received := server.recvfrom(512))[0]:
+            query = dns.message.from_wire(received[0])
+            response = dns.message.make_response(query)
+            if query.question[0].rdtype == dns.rdatatype.A:
+                response.answer.append(dns.rrset.from_text(query.question[0].name, 0, "IN", "A", address))
+            if not next(lost):
+                server.sendto(response.to_wire(), received[1])
+
+
+@pytest.fixture
+def losses(bench):
+    """Serve `registry.test` to resolvers that use `etc/resolv.conf`. Each item in the list drops a query."""
+    namespace, losses = bench.registry.namespace, []
+    (bench.directory / "etc").mkdir()
+    (bench.directory / "etc/resolv.conf").write_text(f"nameserver {namespace.address}\n")
+    namespace.run("iptables", "-A", "INPUT", "-p", "udp", "--dport", "53", "-j", "ACCEPT")
+    with namespace.datagram_socket() as server:
+        server.bind((namespace.address, 53))
+        lost = (bool(losses) and losses.pop() for _ in itertools.count())
+        threading.Thread(target=serve_names, args=(server, namespace.address, lost), daemon=True).start()
+        yield losses
+        with suppress(OSError):
+            server.shutdown(socket.SHUT_RDWR)
+
+
+def test_a_lost_dns_packet(bench, losses, monkeypatch):
+    # Only the mirrors know the registry by its name.
+    hosts = bench.directory / "hosts"
+    (hosts / HOST).mkdir(parents=True)
+    (hosts / HOST / "hosts.toml").write_text(f'server = "http://registry.test:{REGISTRY_PORT}"\n')
+    script = f'mount --bind {bench.directory}/etc/resolv.conf /etc/resolv.conf && exec "$@"'
+    monkeypatch.setattr(lab_node, "_AS_IN_A_CONTAINER", ("unshare", "--mount", "sh", "-c", script, "sh"))
+    bench.start(bench.registry.url, arguments=[f"--hosts-dir={hosts}"])
+    new = bench.hold_then_move()
+    losses.append(True)
+
+    assert bench.compare("v1") == result(new)
+    assert losses == []
+    bench.registry.stop()
+    bench.assert_covered(new)
+
+
+PROBE = """
+import pathlib, sys, trio
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve import dial, probe
+
+view = dial.RuntimeView([RegistryEndpoint(sys.argv[1])], {}, pathlib.Path(sys.argv[2]))
+print(trio.run(probe.Prober(lambda _: view).probe, Reference.parse("registry.lab/app:v1")).detail)
+"""
+
+
+def test_a_probe_asks_the_resolver_that_is_mounted_from_the_node(bench, losses):
+    losses.append(True)
+    arguments = f"http://registry.test:{REGISTRY_PORT}/v2", str(bench.directory)
+
+    assert "HTTP 401" in bench.puller.namespace.run(sys.executable, "-c", PROBE, *arguments)
+
+
+@pytest.mark.parametrize("slow", ["registry", "token service"])
+def test_slow_responses(bench, slow):
+    front = bench.front()
+    bench.start(front.url)
+    new = bench.hold_then_move()
+    if slow == "registry":
+        front.rule = delay(4)
+    else:
+        bench.tokens.delay = 3
+
+    assert [pull(bench.puller, bench.name("v1")) for _ in range(ATTEMPTS)] == [REFUSED] * ATTEMPTS
+    assert pull(bench.puller, bench.name("v1"), LOGIN) == result(new)
+
+
+def test_429_for_anonymous_requests_only(bench):
+    bench.make_public()
+    bench.start(bench.registry.url)
+    new = bench.hold_then_move()
+    bench.tokens.anonymous_failure = 429
+
+    assert bench.compare("v1") == result(new)
+    assert pull(bench.puller, bench.name("v1"), LOGIN) == result(new)
+
+
+def test_a_proxy_that_only_containerd_has(bench):
+    bench.registry.start(is_private=True)
+    bench.set_for_containerd_alone(HTTP_PROXY=bench.front().url)
+    bench.route(f"http://{bench.registry.namespace.address}:{REGISTRY_PORT + 999}")  # dropped by its firewall
+    old = bench.push("v1")
+    assert pull(bench.holder, bench.name("v1"), LOGIN) == result(old)
+    bench.restart_mirrors()
+    bench.wait_known(bench.name("v1"), old)
+    new = bench.push("v1")
+
+    assert [bench.compare("v1", None) for _ in range(ATTEMPTS)] == [REFUSED] * ATTEMPTS
+    assert "no outage cover" in bench.findings(bench.puller)
+    assert bench.compare("v1") == result(new)
+    assert bench.compare("v1", None) == REFUSED
+
+
+def test_a_client_certificate(bench):
+    tls, client = bench.tls(), bench.authority.issue("client")
+    tls.verify_mode = ssl.CERT_REQUIRED
+    tls.load_verify_locations(bench.authority.path)
+    front = bench.front(tls)
+    bench.registry.start(is_private=True)
+    bench.start(
+        front.url, settings=f'ca = "{client.authority}"\nclient = [["{client.certificate}", "{client.key}"]]'
+    )
+    new = bench.hold_then_move()
+
+    assert [bench.compare("v1", None) for _ in range(ATTEMPTS)] == [REFUSED] * ATTEMPTS
+    assert bench.compare("v1") == result(new)
+    front.close()
+    bench.assert_covered(new)
+
+
+def test_one_manifest_request_a_second(bench):
+    bench.registry.start()
+    front = bench.front()
+    bench.start(front.url)
+    image = bench.hold("v1")
+    bench.wait_surveyed()
+    front.rule = rate_limit()
+
+    for _ in range(5):
+        time.sleep(1.1)  # noqa: TID251 - the pace of the pulls is the test
+        assert pull(bench.puller, bench.name("v1")) == result(image)
+
+
+def test_a_distant_registry_with_tokens(bench):
+    front = bench.front(bench.tls())
+    bench.make_public()
+    bench.start(front.url, settings=f'ca = "{bench.authority.path}"')
+    image = bench.hold("v1")
+    bench.wait_surveyed()
+    assert pull(bench.control, bench.name("v1")) == result(image)
+
+    seconds, requests = Counter(), Counter()
+    with remote_site(bench.lab, bench.lab.nodes, megabits=100, round_trip=0.125):
+        for _, node in itertools.product(range(10), (bench.control, bench.holder)):
+            began_at, before = time.monotonic(), len(front.requests) + bench.tokens.requests
+            assert pull(node, bench.name("v1")) == result(image)
+            seconds[node.name] += time.monotonic() - began_at
+            requests[node.name] += len(front.requests) + bench.tokens.requests - before
+
+    print(f"ten pulls: {seconds} seconds, {requests} requests")  # noqa: T201
+    assert requests[bench.holder.name] <= 1.1 * requests[bench.control.name]
+
+
+@pytest.mark.parametrize("symptom", ["slow", "flapping"])
+def test_one_pull_succeeds_and_then_the_registry_dies(bench, symptom):
+    bench.registry.start()
+    front, errors = bench.front(), iter([503] * 4)
+    front.rule = delay(4) if symptom == "slow" else lambda _request: next(errors, None)
+    bench.start(front.url)
+    image = bench.push("v1")
+    assert result(image) in (pull(bench.holder, bench.name("v1")) for _ in range(ATTEMPTS))
+    bench.wait_known(bench.name("v1"), image)
+    front.close()
+
+    bench.assert_covered(image)
+    for node in (bench.holder, bench.puller):
+        node.restart()
+    bench.assert_covered(image)
+
+
+def test_a_maintenance_page_and_then_nothing(bench):
+    front = bench.front()
+    bench.start(front.url)
+    image = bench.hold("v1")
+    bench.wait_surveyed()
+    front.rule = lambda request: WEB_PAGE if request.is_manifest else None
+
+    bench.assert_covered(image)
+    front.close()
+    bench.assert_covered(image)
+
+
+def test_503_behind_a_ca_that_only_containerd_has(bench):
+    bench.registry.start()
+    bench.set_for_containerd_alone(SSL_CERT_FILE=bench.authority.path)
+    front = bench.front(bench.tls())
+    bench.start(front.url)
+    image = bench.hold("v1")
+    front.rule = lambda _request: 503
+
+    bench.assert_covered(image)
+
+
+def test_a_server_that_is_a_web_site(bench):
+    registry, site = bench.front(), bench.front()
+    site.rule = lambda _request: WEB_PAGE
+    bench.start(registry.url, site.url)
+    image = bench.hold("v1")
+    registry.close()
+
+    bench.assert_covered(image)
+
+
+def test_a_cache_that_answers_404_while_the_registry_is_down(bench):
+    cache, registry = bench.front(), bench.front()
+    bench.start(cache.url, registry.url)
+    image = bench.hold("v1")
+    wait_until(lambda: registry.requests, what="the check of the registry behind the cache")
+    cache.rule = lambda request: 404 if request.is_manifest else None
+    registry.close()
+
+    bench.assert_covered(image)
+
+
+def test_an_expired_certificate_is_named(bench):
+    front = bench.front(bench.tls())
+    bench.start(front.url, settings=f'ca = "{bench.authority.path}"')
+    bench.hold("v1")
+    front.tls = bench.tls(is_expired=True)
+
+    for node in (bench.control, bench.puller, bench.puller):
+        assert "certificate has expired" in pull(node, bench.name("v1"), LOGIN).error

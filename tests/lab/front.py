@@ -1,0 +1,130 @@
+"""An HTTP server in front of the lab's registry that delays, limits or replaces responses."""
+
+import http.client
+import socket
+import sys
+import threading
+import time
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urlsplit
+
+from lab.registry import REGISTRY_PORT
+
+WEB_PAGE = "web page"
+"""A rule's result that stands for a maintenance page with status 200."""
+
+_PAGE = b"<html><body>We will be back soon.</body></html>"
+
+
+@dataclass(frozen=True)
+class Request:
+    client: str
+    method: str
+    path: str
+
+    @property
+    def is_manifest(self):
+        return "/manifests/" in self.path
+
+
+def delay(seconds):
+    return lambda _request: time.sleep(seconds)
+
+
+def once_a_second():
+    """Return a predicate that holds for at most one request of each client in a second."""
+    next_at = {}
+
+    def is_due(request):
+        if (now := time.monotonic()) < next_at.get(request.client, 0):
+            return False
+        next_at[request.client] = now + 1
+        return True
+
+    return is_due
+
+
+def rate_limit():
+    is_due = once_a_second()
+    return lambda request: 429 if request.is_manifest and not is_due(request) else None
+
+
+class Front(ThreadingHTTPServer):
+    """Forwards requests to the registry. It also works as an HTTP proxy for any host."""
+
+    block_on_close = False
+
+    def __init__(self, registry, tls=None):
+        super().__init__(("", 0), _Handler, bind_and_activate=False)
+        self.socket.close()
+        self.namespace, self.tls = registry.namespace, tls
+        self.socket = self.namespace.listen(0)
+        self.port = self.socket.getsockname()[1]
+        self.url = f"{'https' if tls else 'http'}://{self.namespace.address}:{self.port}"
+        self.requests = []
+        self.rule = lambda _request: None
+        """Returns a status or `WEB_PAGE` to respond with, or None to forward the request."""
+        self.namespace.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(self.port), "-j", "ACCEPT")
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+
+    def close(self):
+        """Refuse further connections."""
+        self.shutdown()
+        self.server_close()
+
+    @contextmanager
+    def intercepting(self, rule):
+        """Apply `rule` to the new connections that other namespaces make to the registry's own port."""
+        redirect = f"PREROUTING -p tcp --dport {REGISTRY_PORT} -j REDIRECT --to-ports {self.port}".split()
+        self.rule = rule
+        self.namespace.run("iptables", "-t", "nat", "-I", *redirect)
+        try:
+            yield
+        finally:
+            self.namespace.run("iptables", "-t", "nat", "-D", *redirect)
+            self.rule = lambda _request: None
+
+    def finish_request(self, request, client_address):
+        request.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with self.tls.wrap_socket(request, server_side=True) if self.tls else request as connection:
+            super().finish_request(connection, client_address)
+
+    def handle_error(self, request, client_address):
+        if not isinstance(sys.exception(), OSError | http.client.HTTPException):
+            super().handle_error(request, client_address)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        path = urlsplit(self.path).path
+        request = Request(self.client_address[0], self.command, path)
+        self.server.requests.append(request)
+        if (verdict := self.server.rule(request)) is None:
+            self._forward(path)
+            return
+        self.send_response(200 if verdict == WEB_PAGE else verdict)
+        self.send_header("Content-Type", "text/html")
+        self.send_header("Content-Length", str(len(_PAGE)))
+        self.end_headers()
+        self.wfile.write(b"" if self.command == "HEAD" else _PAGE)
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def _forward(self, path):
+        namespace = self.server.namespace
+        with closing(namespace.http(namespace.address, REGISTRY_PORT)) as upstream:
+            upstream.request(self.command, path, headers=dict(self.headers))
+            response = upstream.getresponse()
+            self.send_response_only(response.status)
+            for name, value in response.getheaders():
+                self.send_header(name, value)
+            self.end_headers()
+            while chunk := response.read(65_536):
+                self.wfile.write(chunk)
+
+    def log_message(self, *_):
+        pass
