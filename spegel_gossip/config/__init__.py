@@ -415,8 +415,8 @@ class NodeConfig:
         "bypass-slow-peers",
         None,
         "",
-        "Fetch a blob from the registry when every peer that has it is more than three times slower than "
-        "the registry. Turn this off if the link to the registry is metered.",
+        "Fetch a blob from the registry when this node could receive it at least twice as fast as its peers "
+        "can send it. Turn this off if the link to the registry is metered.",
         default=True,
         has_negative=True,
     )
@@ -433,7 +433,7 @@ class NodeConfig:
         values.parse_count,
         "COUNT",
         "Maximum number of concurrent uploads of blobs that this node is still downloading. Further "
-        "requests are referred to other nodes.",
+        "requests are refused, and the requesting node tries again.",
         default=_TRANSFER.max_partial_uploads,
     )
     upload_limit: int | None = setting.define(

@@ -287,7 +287,7 @@ class Explainer:
             return {"source": "local", "members": [], "why": "stored on this node"}
         advice = view.advice if parts.config.swarm else None
         try:
-            advice = await preview(digest, advice, parts.lookup, can_reach=parts.lookup.fetches.can_reach)
+            advice = await preview(digest, advice, parts.lookup, can_reach=parts.lookup.can_reach)
         except RoutingError as exc:
             return self._not_found(exc, view)
         source = "peer" if advice.sources else "wait" if advice.must_wait else "upstream"

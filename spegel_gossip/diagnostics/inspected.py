@@ -14,7 +14,7 @@ from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.server import TransferServer
+from spegel_gossip.transfer.swarm import Swarm
 from spegel_gossip.util.findings import Diagnosis
 
 
@@ -33,7 +33,7 @@ class InspectedParts:
     readiness: Readiness
     fetcher: PeerBlobFetcher
     ledger: Ledger
-    transfer_server: TransferServer
+    swarm: Swarm
     reach: Reach
     diagnosis: Diagnosis
     """Collects the health check results of all components."""

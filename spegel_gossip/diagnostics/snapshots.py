@@ -157,21 +157,21 @@ class Snapshots:
 
         A lease permits one node to fetch a blob from the upstream registry for the whole cluster.
         """
-        fetches = self._parts.lookup.fetches
-        leases = fetches.node.owner
+        engine, now = self._parts.swarm.engine, trio.current_time()
+        leases = engine.owner
         return {
             "granted": [
                 {
-                    "digest": _format_key(view.key),
-                    "holder": view.holder,
-                    "offset": view.offset,
-                    "total": view.total,
-                    "age": view.age,
-                    "receivers": view.receivers,
+                    "digest": _format_key(rollout.key),
+                    "holder": holder.name,
+                    "offset": holder.report.offset,
+                    "total": holder.report.size,
+                    "age": now - holder.leased_at,
+                    "receivers": len(rollout.downloading()),
                 }
-                for view in leases.views(trio.current_time())
+                for rollout, holder in leases.leases()
             ],
-            "fetching": [str(lease.digest) for lease in fetches.node.downloads.leases()],
+            "fetching": [str(lease.fetch.digest) for lease in engine.leases()],
             "waiting": leases.waiting(),
             "counts": {
                 "granted": leases.counts["granted"],
@@ -181,8 +181,11 @@ class Snapshots:
                 "refused": leases.counts["refused"],
                 "lost": {why: leases.counts[f"lost_{why}"] for why in ("stalled", "silent", "ended")},
             },
-            "held": {"now": fetches.node.waiting(), "total": fetches.node.verdicts["wait"]},
-            "yields": fetches.node.slots.yields,
+            "held": {
+                "now": sum(not fetch.sources for fetch in engine.fetches.values()),
+                "total": engine.verdicts["wait"],
+            },
+            "yields": engine.slots.yields,
             "bytes": self._received_bytes(),
         }
 
@@ -281,20 +284,19 @@ class Snapshots:
 
     def _transfers(self) -> Iterator[TransferShape]:
         parts = self._parts
-        own, fetches = parts.config.node_name, parts.lookup.fetches
+        own = parts.config.node_name
         # Leases come first, so that the more precise local entries below replace them.
-        for view in fetches.node.owner.views(trio.current_time()):
+        for rollout, holder in parts.swarm.engine.owner.leases():
             try:
-                digest = str(unpack_key_untrusted(view.key))
+                digest = str(unpack_key_untrusted(rollout.key))
             except DecodeError:
                 continue
-            yield _transfer(digest, "registry", "", view.holder, view.offset, view.total)
-        for text, readers in parts.transfer_server.readers().items():
-            served = Digest.parse(text)
+            yield _transfer(digest, "registry", "", holder.name, holder.report.offset, holder.report.size)
+        for served, uploads in parts.swarm.uploads.by_blob.items():
             partial = parts.store.partials().get(served)
             total = parts.store.blobs().get(served, 0) if partial is None else partial.total
-            for reader in readers:
-                yield _transfer(text, "node", own, reader, None, total)
+            for reader in dict.fromkeys(upload.reader for upload in uploads):
+                yield _transfer(str(served), "node", own, reader, None, total)
         for blob, status in parts.store.partials().items():
             download = parts.ledger.downloads.get(blob)
             source = None if download is None else download.latest_source

@@ -238,9 +238,6 @@ class PartialBlob(Protocol):
         Once the blob is committed, `offset` equals `total`.
         """
 
-    async def change(self) -> None:
-        """Wait until the download advances or ends. Changes can be missed, so callers must also poll."""
-
     async def aclose(self) -> None:
         """Close the reader. Calling this twice is safe."""
 

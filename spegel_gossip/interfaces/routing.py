@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol
@@ -161,9 +161,6 @@ class Router(Protocol):
             NoHolderError: no reachable node has a complete image with the tag.
             OwnersUnreachableError: the tag's ring owners did not respond.
         """
-
-    def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        """Record which blobs a new image pull will download. `parts` maps digests to sizes in bytes."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         """Record how the mirror answered a tag request, in order to track the age of the tag's digest.

@@ -27,11 +27,7 @@ class SlotYieldedError(SpegelGossipError):
 
 
 class Segment(Protocol):
-    """A byte range of a blob that one source has started to send. Implemented by `PeerSegment`."""
-
-    @property
-    def source(self) -> str:
-        """The name of the sending member."""
+    """A byte range of a blob that one source has started to send. Implemented by `Stream`."""
 
     @property
     def head(self) -> bytes:
@@ -51,16 +47,19 @@ class Segment(Protocol):
     def set_low_watermark(self, count: int) -> None:
         """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
 
-    def check_progress(self, *, waited: float, moved: int) -> bool:
-        """Record the download's progress, and return whether to keep downloading from this peer.
+    @property
+    def is_wanted(self) -> bool:
+        """Whether to keep reading from this source."""
 
-        `moved` is the number of bytes read, and `waited` is the seconds spent waiting for data. Both are
-        counted since the last call.
-        """
+    def on_waiting(self) -> None:
+        """Record that the caller is about to wait for the source."""
+
+    def on_received(self, count: int, *, waited: float) -> None:
+        """Record that the caller has read `count` bytes, after waiting `waited` seconds for them."""
 
 
 class BlobStream(Protocol):
-    """The bytes `[start, stop)` of a blob, with failover between sources. See `PeerBlobStream`."""
+    """The bytes `[start, stop)` of a blob, with failover between sources. Implemented by `Download`."""
 
     @property
     def digest(self) -> Digest:
@@ -80,20 +79,19 @@ class BlobStream(Protocol):
 
     @property
     def source(self) -> str:
-        """The name of the peer that is sending the blob, or that sent it most recently."""
+        """The name of the peer that streams the blob, or `peer` if it arrives in pieces."""
 
     @property
     def head(self) -> bytes:
-        """The body bytes that arrived with the first source's response headers."""
+        """The first bytes, if they are in memory already."""
 
-    async def next_segment(self, offset: int) -> Segment:
-        """Return a peer's response that carries the blob's bytes from `offset` onwards.
+    async def next_segment(self, offset: int) -> Segment | bytes:
+        """Return the blob's next bytes from `offset`, or a peer's response that carries them.
 
-        The first call returns the response with which the stream was opened. If that response ends early,
-        call this again to resume the download.
+        Call this again when the bytes have been sent, or the response has ended early.
 
         Raises:
-            AllHoldersFailedError: no peer is left to try. The caller must truncate its own response.
+            RoutingError, SlotYieldedError: the caller must end its own response early.
         """
 
     async def aclose(self, *, delivered: int) -> None:
@@ -115,6 +113,9 @@ class BlobFetcher(Protocol):
             InvalidRangeError: the blob is shorter than `start`.
             SlotYieldedError: the client should download a more urgent blob first, and then retry.
         """
+
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
+        """Read a range from a complete copy into memory, and return it with the blob's size. See `open`."""
 
     async def size(self, digest: Digest) -> int:
         """Return a blob's size in bytes, without downloading the blob from the peer that has it.

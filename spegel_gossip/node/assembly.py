@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import math
 import random
 import socket
 import time
@@ -41,7 +40,8 @@ from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.listeners import listen, listen_for_status
-from spegel_gossip.node.resolution import is_legacy, make_prober, make_resolver
+from spegel_gossip.node.resolution import make_prober, make_resolver
+from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.clients import Client
@@ -49,7 +49,6 @@ from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
-from spegel_gossip.routing.lookup.sessions import HolderSessions, SwarmSessions
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
@@ -59,10 +58,6 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
-from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.server import TransferServer
-from spegel_gossip.transfer.speed_test import PeerSpeedTester
 from spegel_gossip.util.findings import Diagnosis
 from spegel_gossip.version import __version__
 
@@ -148,8 +143,6 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         config=LookupConfig(
             state_dir=config.state_dir,
             advertises_reached_only=config.content_filter.is_set,
-            # `pull` treats an empty response as a mirror failure.
-            can_yield=config.store is Store.CONTAINERD,
         ),
     )
 
@@ -187,37 +180,18 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         repository_scope=config.repository_scope,
     )
     resolver = make_resolver(config, registry_config, store, lookup, gossip, declarations.has_outage)
-    transfer = TransferConfig(
-        max_uploads=config.max_uploads,
-        max_partial_uploads=config.max_partial_uploads,
-        upload_rate=config.upload_limit,
-    )
-    transfer_server = TransferServer(
-        store,
-        peer_server,
-        transfer,
+    fetcher, swarm = make_transfers(
+        config,
+        store=store,
+        lookup=lookup,
+        gossip=gossip,
+        resolver=resolver,
+        downloads=ledger.downloads,
+        client=peer_client,
+        server=peer_server,
         pump=pump,
-        position_of=lookup.fetches.node.downloads.position_of if config.swarm else None,
-        is_abandoned=lookup.fetches.node.downloads.is_abandoned,
-        measuring=lookup.fetches.measuring,
+        rng=rng,
     )
-    lookup.fetches.speed_tester = PeerSpeedTester(
-        peer_client,
-        peer_server,
-        find_peer=lambda name: None if is_legacy(gossip, name) else lookup.peer(name),
-        max_rate=lambda: min(config.upload_limit or math.inf, lookup.fetches.ingest_limit()),
-    )
-    swarm = SwarmSessions(
-        lookup,
-        lookup.fetches,
-        store,
-        is_read=transfer_server.is_read,
-        fallback_registry=lambda blob: (
-            resolver.confirming_registry(blob) if config.bypass_slow_peers else None
-        ),
-    )
-    sessions = swarm if config.swarm else HolderSessions(lookup)
-    fetcher = PeerBlobFetcher(sessions, peer_client, transfer, zone=config.zone, downloads=ledger.downloads)
     readiness = Readiness(
         store=store,
         needs_seed=partial(_needs_seed, config, gossip, selector),
@@ -268,7 +242,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         readiness=readiness,
         fetcher=fetcher,
         ledger=ledger,
-        transfer_server=transfer_server,
+        swarm=swarm,
         seeds=seeds,
         puller=make_puller(config, store),
         reach=reach,

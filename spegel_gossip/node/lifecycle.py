@@ -130,6 +130,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     listeners: list[Emit] = [
         parts.resolver.on_content,
         parts.lookup.on_content,
+        parts.swarm.on_content,
         prefetching.jobs.on_content,
         pulls.on_content,
         reporter.inventory.on_content,
@@ -153,6 +154,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     nursery.start_soon(cluster.run)
     if parts.peer_tls is not None:
         await nursery.start(parts.peer_tls.run)
+    await nursery.start(parts.swarm.run)
     await nursery.start(parts.datagrams.run)
     await nursery.start(parts.peer_server.run)
     await nursery.start(parts.lookup.run)

@@ -24,13 +24,13 @@ from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.ring.ring import MAX_MEMBERS
-from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.transfer.config import BACKGROUND_CONFIG
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
@@ -94,9 +94,7 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster) -
     )
     room: Room = Room(spares)
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
-    fetcher = PeerBlobFetcher(
-        HolderSessions(parts.lookup), parts.peer_client, BACKGROUND_CONFIG, zone=config.zone
-    )
+    fetcher = PeerBlobFetcher(Peers(parts.lookup, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone))
     return Receiver(
         store=spares,
         room=room,

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import islice
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import ContentStore
@@ -38,15 +37,6 @@ from spegel_gossip.registry.rules import RegistryConfig, check_name
 from spegel_gossip.registry.sticky import StickyPulls
 from spegel_gossip.util.bounded import BoundedTable
 
-MAX_MISSING = 256
-"""Maximum number of missing blobs to report to the router when a pull starts. Real images have fewer."""
-
-MAX_UNSERVED_MANIFESTS = 16
-"""Maximum number of digests to remember for manifests that the mirror could not serve.
-
-Once containerd has fetched such a manifest from the registry, the mirror reads it to learn the image's blobs.
-"""
-
 MAX_CACHED_RESPONSES = 256
 """Maximum number of entries in the cache of manifest responses."""
 
@@ -75,7 +65,6 @@ class Mirror:
         wall_clock: Callable[[], float],
     ) -> None:
         self._store = store
-        self._router = router
         self._fetcher = fetcher
         self._filters = filters
         self._config = config
@@ -85,7 +74,6 @@ class Mirror:
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._sticky = StickyPulls(self._manifests, self._blobs)
-        self._unserved_manifests: BoundedTable[Digest, None] = BoundedTable(MAX_UNSERVED_MANIFESTS)
         self._tags = Tags(store=store, router=router)
         self._responses: BoundedTable[str, tuple[VerifiedManifest, RegistryResponse]] = BoundedTable(
             MAX_CACHED_RESPONSES
@@ -139,9 +127,6 @@ class Mirror:
         if isinstance(request, BlobRequest):
             response = await self._blob(request, client, is_head=is_head, range_header=range_header)
             return response.with_decision(_BY_DIGEST[response.outcome])
-        starts_pull = not is_head and not client.is_sticky
-        if starts_pull and isinstance(reference, Digest):
-            self._unserved_manifests[reference] = None
         if resolver is None:
             manifest, why = await self._manifest(request.reference, is_head=is_head)
         elif client.is_sticky:
@@ -149,9 +134,6 @@ class Mirror:
         else:
             manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
         self._record_references(request, (manifest.digest, *manifest.children))
-        if starts_pull:
-            self._unserved_manifests.pop(manifest.digest, None)
-            self._report_missing(manifest)
         return _manifest_response(manifest).with_decision(why)
 
     async def _manifest_for_runtime(
@@ -216,7 +198,6 @@ class Mirror:
             await resolver.admit_blob(name, digest, self._manifests, is_head=is_head)
         if is_head:
             return await self._blobs.head(digest)
-        await self._report_unserved_manifests()
         try:
             return await self._blobs.get(digest, requested)
         except RoutingError:
@@ -260,24 +241,6 @@ class Mirror:
                 self._tags.report(name, candidate)
                 return manifest, policy.reason(candidate.confirmed_at, now)
         raise failures[-1]
-
-    async def _report_unserved_manifests(self) -> None:
-        """Tell the router which blobs are needed by manifests that containerd fetched from the registry.
-
-        These manifests did not pass through the mirror, so they are read from containerd's store.
-        """
-        for digest in [digest for digest in self._unserved_manifests if digest in self._store.blobs()]:
-            with suppress(SpegelGossipError):
-                manifest = await self._manifests.get(digest, may_lease=False)
-                if digest in self._unserved_manifests:  # a concurrent request may have reported it
-                    self._report_missing(manifest)
-            self._unserved_manifests.pop(digest, None)
-
-    def _report_missing(self, manifest: VerifiedManifest) -> None:
-        held = self._store.blobs()
-        missing = ((child, size) for child, size in manifest.children.items() if child not in held)
-        if parts := dict(islice(missing, MAX_MISSING)):
-            self._router.pull_started(parts)
 
 
 def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from spegel_gossip.interfaces.routing import Holders, Purpose, TagHolders
 from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.oci.digest import Digest
@@ -19,9 +17,6 @@ class NoPeers:
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         raise NotInRegistryError(name)
-
-    def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        """Do nothing: there are no peers to fetch missing blobs from."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         """Do nothing: a standalone registry does not advertise tags."""
@@ -45,6 +40,9 @@ class NoPeers:
         start: int = 0,  # noqa: ARG002
         stop: int | None = None,  # noqa: ARG002
     ) -> BlobStream:
+        raise NotInRegistryError(digest)
+
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:  # noqa: ARG002
         raise NotInRegistryError(digest)
 
     async def size(self, digest: Digest) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -119,7 +119,7 @@ class Ingests:
         raise ContentNotFoundError(digest)
 
     def _open_file(self, root: ContentRoot, digest: Digest, path: str | Path, *, total: int) -> GrowingFile:
-        return GrowingFile(root, digest, path, total=total, change=self._inventory.partial_change)
+        return GrowingFile(root, digest, path, total=total)
 
     def refresh(self, root: ContentRoot, ingest_id: str) -> None:
         """Reread one download's progress from disk, ignoring read errors."""
@@ -275,19 +275,15 @@ class GrowingFile(OpenFile):
         path: str | Path,
         *,
         total: int,
-        change: Callable[[Digest], Awaitable[None]],
     ) -> None:
         """Open `path`, the file of a blob that is being downloaded or has just been completed.
 
-        `total` is the blob's size in bytes, or 0 if unknown. `change` is an async callback that returns when
-        the download has made progress.
+        `total` is the blob's size in bytes, or 0 if unknown.
 
         Raises:
             OSError: the file no longer exists.
         """
         super().__init__(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-        self._digest = digest
-        self._change = change
         self._blob_path = Path(root.blob_path(digest))
         self._total = total
         self._is_committed = False
@@ -306,9 +302,6 @@ class GrowingFile(OpenFile):
         if self._is_committed:
             self._total = status.st_size
         return PartialStatus(status.st_size, self._total)
-
-    async def change(self) -> None:
-        await self._change(self._digest)
 
     def _is_blob(self, status: os.stat_result) -> bool:
         try:

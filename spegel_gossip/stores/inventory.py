@@ -118,7 +118,6 @@ class Inventory:
         self.tags: dict[TagName, TagChanged] = {}
         self.partials: dict[Digest, PartialStatus] = {}
         self.images: dict[Reference, ImageChanged] = {}
-        self._progress_waiters: dict[Digest, trio.Event] = {}
         self.availability = availability
         self._events: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
         self._wakeup = trio.Event()
@@ -168,18 +167,12 @@ class Inventory:
         """Record a blob's download progress. A `status` of None means that the download has ended."""
         if self.partials.get(digest) == status:
             return
-        if digest in self._progress_waiters:
-            self._progress_waiters.pop(digest).set()
         if status is not None:
             self.partials[digest] = status
             self._emit(PartialChanged(digest, status))
         elif self.partials.pop(digest, None) is not None:
             self._emit(PartialRemoved(digest))
         metrics.PARTIALS.set(len(self.partials))
-
-    async def partial_change(self, digest: Digest) -> None:
-        """Wait for the next change in a blob's download progress."""
-        await self._progress_waiters.setdefault(digest, trio.Event()).wait()
 
     def abandon_partial(self, digest: Digest) -> None:
         """Emit an event to report that a blob's download was interrupted."""

@@ -1,18 +1,21 @@
-"""Transfers blobs and manifests between nodes.
+"""Moves blobs and manifests between nodes.
 
-The modules, in the order that an image pull uses them:
+Downloading, in the order in which a request passes through:
 
-    interface   the download API that the mirror's registry endpoint calls
-    fetcher     implements that API
-    sources     tries each peer that the router suggests
-    holder      sends one request to one peer
-    stream      streams a blob, resuming from another peer after a failure
-    watchdog    detects a peer that has almost stopped sending
-    manifests   fetches and verifies manifests, merging duplicate requests
-    server      serves this node's content to peers
+    fetcher     the API that the registry endpoint calls
+    download    the loop that reads one blob, from whichever source is next
+    reader      the sources of containerd's requests, which the swarm deals
+    links       one link to a source of pieces
+    holders     the sources of all other requests: complete copies, one after another
+    holder      one HTTP request to a peer
+    manifests   verifies manifests, and merges duplicate requests
+    peers       what all downloads share, and `suspects`, the senders of corrupt blobs
+
+Uploading:
+
+    server      the routes, and their limits
+    uploads     the active uploads, and the source's end of a link
     priority    delays background uploads while pulls are served
-    speed_test  tests the bandwidth between two nodes
-    history     remembers banned peers and transfer rates across requests
-    config      timeouts and upload limits
-    metrics     Prometheus metrics
+
+`swarm` drives the engine of `routing/swarm`, and `link_test` measures this node's link for it.
 """

@@ -23,32 +23,16 @@ class TransferConfig:
     """Seconds without data from a peer that has the whole blob, after which the next peer is tried."""
 
     search_timeout: float = 20.0
-    """Seconds to search for a peer that sends a blob, before containerd must retry or use the registry.
+    """Seconds that a request outside the swarm searches for a holder that sends the blob.
 
     This is well below containerd's own timeout (1 to 5 minutes; none in 1.6).
     """
 
     slow_timeout: float = 10.0
-    """Seconds that a download may stay slower than `min_rate` before it is aborted.
-
-    The download is aborted even if no other peer has the blob. This value is also the timeout for retrying a
-    peer that was busy.
-    """
-
-    slow_fraction: float = 0.125
-    """A peer counts as slow if its rate is below this fraction of the median rate of recent transfers.
-
-    If a peer stays slow for `slow_timeout` seconds, another peer is tried.
-    """
-
-    min_rate: int = 16 << 10
-    """The minimum acceptable download rate from a peer, in bytes per second.
-
-    Another peer is tried once a download has taken `stall_timeout` seconds longer than it would at this rate.
-    """
+    """Seconds that a stream may take for the smallest piece's worth of bytes before its peer is given up."""
 
     max_sources: int = 5
-    """The maximum number of peers tried per request before containerd must retry or use the registry."""
+    """The maximum number of peers tried per request outside the swarm."""
 
     max_uploads: int = 256
     """Maximum number of concurrent uploads. Further requests get a 503."""
@@ -65,8 +49,8 @@ class TransferConfig:
     min_upload_rate: int = 64 << 10
     """The minimum bandwidth per upload, in bytes/s.
 
-    If `upload_rate` is set, concurrent uploads are limited so that each gets at least this rate. The default
-    is four times `min_rate`, so that peers do not mistake a throttled upload for a stall.
+    If `upload_rate` is set, concurrent uploads are limited so that each gets at least this rate. Peers would
+    otherwise mistake a throttled upload for a stall.
     """
 
     is_background: bool = False
@@ -90,10 +74,6 @@ class TransferConfig:
                 f"an upload limit of {self.upload_rate} bytes per second is so low that peers would "
                 f"time out: set at least {self.min_upload_rate >> 10}KiB"
             )
-        if not 0 <= self.slow_fraction < 1:
-            raise ConfigError(f"slow_fraction must be in [0, 1), got {self.slow_fraction}")
-        if self.min_rate < 0:
-            raise ConfigError(f"min_rate must not be negative, got {self.min_rate}")
         for name in ("max_sources", "max_uploads", "max_partial_uploads"):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be at least 1, got {getattr(self, name)}")

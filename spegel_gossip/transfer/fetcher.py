@@ -1,103 +1,122 @@
-"""Gets blobs and manifests from the nodes that have them (`BlobFetcher`)."""
+"""Gets blobs and manifests from other nodes (`BlobFetcher`)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import structlog
 import trio
 
-from spegel_gossip.interfaces.routing import AllHoldersFailedError, Purpose
-from spegel_gossip.ledger.downloads import Downloads
-from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.interfaces.keys import pack_key
+from spegel_gossip.interfaces.routing import Peer, Purpose, RoutingError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import BlobQuery, SourceRouter
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
+from spegel_gossip.transfer.download import Download, Stream
 from spegel_gossip.transfer.holder import BLOBS_PATH, BlobRange, send_request
+from spegel_gossip.transfer.holders import Holders
 from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
-from spegel_gossip.transfer.sources import Candidate, Sources
-from spegel_gossip.transfer.stream import PeerBlobStream
+from spegel_gossip.transfer.peers import Peers
+from spegel_gossip.transfer.reader import Reader
+from spegel_gossip.transfer.suspects import BAN_TIMEOUT
+from spegel_gossip.transfer.swarm import Swarm
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 
 log = structlog.get_logger(__name__)
 
 
 class PeerBlobFetcher:
-    """Fetches blobs and manifests from the peers that the router selects."""
-
-    def __init__(
-        self,
-        router: SourceRouter,
-        client: PeerClient,
-        config: TransferConfig,
-        *,
-        zone: str = "",
-        downloads: Downloads | None = None,
-    ) -> None:
-        self._router = router
-        self._client = client
-        self._config = config
-        self._history = TransferHistory(zone, downloads or Downloads())
+    def __init__(self, peers: Peers, swarm: Swarm | None = None) -> None:
+        """Without `swarm`, only complete copies are read, and no lease is taken."""
+        self._peers = peers
+        self._swarm = swarm
         self._manifests = SingleFlight(self._fetch_manifest)
 
-    async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerBlobStream:
-        """Start downloading a blob from a peer, and return the stream once its first byte has arrived.
-
-        Raises:
-            RoutingError: no peer has the blob, the lookup got no response, or every peer failed.
-            InvalidRangeError: the blob is shorter than `start`.
-            SlotYieldedError: containerd should download a more urgent blob first, and then retry.
-        """
-        history, started_at = self._history, trio.current_time()
-        if history.empty_responses.is_limit_reached(digest, started_at):
-            raise AllHoldersFailedError(
-                digest, ["peers sent no data in earlier attempts to download this blob"]
-            )
-        sources = await self._sources(digest, Purpose.FETCH)
-        stream = PeerBlobStream(
-            BlobRange(digest, start, stop, is_background=self._config.is_background),
-            sources,
-            client=self._client,
-            history=history,
-            config=self._config,
-        )
+    async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> Download:
+        started_at = trio.current_time()
+        reader = None if stop is not None else await self._join_swarm(digest, start=start)
+        sources = reader or Holders(digest, Purpose.FETCH, self._peers)
+        size = None if reader is None else reader.size
+        wanted = BlobRange(digest, start, stop, size, is_background=self._peers.config.is_background)
+        download = Download(wanted, sources, self._peers)
         try:
-            with metrics.HELD.track_inprogress(), self._search_deadline(sources, may_yield=True):
-                await sources.session.begin(stream.fetch_first_byte)
+            with metrics.HELD.track_inprogress(), self._search_deadline(sources):
+                await download.begin()
         except BaseException:
-            # The stream may have opened just as the client left.
-            await stream.aclose(delivered=0)
+            await download.aclose(delivered=0)
             raise
         metrics.FIRST_BYTE_SECONDS.labels("blob").observe(trio.current_time() - started_at)
-        return stream
+        return download
+
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
+        data = b""
+        download = await self.open(digest, start=start, stop=stop)
+        try:
+            while start + len(data) < download.stop:
+                segment = await download.next_segment(start + len(data))
+                data += await segment.read() if isinstance(segment, Stream) else segment
+        finally:
+            await download.aclose(delivered=len(data))
+        return data, download.size
+
+    async def size(self, digest: Digest) -> int:
+        async def ask(holder: Peer, time_limit: float) -> int:
+            path = f"{BLOBS_PATH}{digest}"
+            response = await send_request(
+                self._peers.client, holder, "HEAD", path, headers={}, time_limit=time_limit
+            )
+            await response.aclose(drained=True)
+            return response.content_length
+
+        sources = Holders(digest, Purpose.READ, self._peers)
+        with self._search_deadline(sources):
+            _, size = await sources.first(ask)
+        return size
+
+    async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
+        return await self._manifests.get(digest, may_lease=may_lease)
+
+    async def _fetch_manifest(self, digest: Digest, may_lease: bool) -> bytes:
+        started_at, data = trio.current_time(), b""
+        reader = await self._join_swarm(digest, start=0, is_manifest=True) if may_lease else None
+        sources = reader or Holders(digest, Purpose.FETCH if may_lease else Purpose.READ, self._peers)
+        try:
+            with metrics.HELD.track_inprogress(), self._search_deadline(sources):
+                holder, data = await sources.first(partial(manifest_from, digest, self._peers.client))
+        finally:
+            sources.close(len(data))
+        metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - started_at)
+        self._peers.received(digest, holder, len(data))
+        return data
+
+    async def _join_swarm(self, digest: Digest, *, start: int, is_manifest: bool = False) -> Reader | None:
+        swarm = self._swarm
+        # After a corrupt download, any relay might pass on the same bytes again.
+        if swarm is None or self._peers.suspects.of(digest):
+            return None
+        if not swarm.engine.owners_of(pack_key(digest)):
+            # Only the blob's owners know its holders, and they all run an older release.
+            with suppress(RoutingError):
+                await self._peers.router.lookup(digest, Purpose.READ)
+                return None
+        return await swarm.begin(digest, start=start, is_manifest=is_manifest)
 
     @contextmanager
-    def _search_deadline(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
-        """Limit the enclosed search for a peer to `search_timeout` seconds.
-
-        A timeout raises `AllHoldersFailedError`. If `may_yield` is True and containerd has retries left, it
-        raises `SlotYieldedError` instead. The request then yields its download slot, and containerd retries.
-        """
-        timeout = self._config.search_timeout
-        try:
-            with trio.fail_after(timeout):
-                yield
-        except trio.TooSlowError:
-            if may_yield:
-                sources.session.timed_out()
-            attempts = [*sources.attempts, f"no peer started sending within {timeout:g} s"]
-            raise AllHoldersFailedError(sources.digest, attempts) from None
+    def _search_deadline(self, sources: Holders) -> Iterator[None]:
+        """Limit the search for a holder. In the swarm, the engine decides how long a request waits."""
+        timeout = self._peers.config.search_timeout
+        with trio.move_on_after(float("inf") if isinstance(sources, Reader) else timeout) as scope:
+            yield
+        if scope.cancelled_caught:
+            raise sources.failure(f"no peer started sending within {timeout:g} s")
 
     def reject(self, digest: Digest) -> None:
-        """Temporarily stop requesting a blob from the peers that sent a copy with the wrong digest."""
-        for holder in self._history.bans.ban_senders(digest):
+        """Record that the latest download of a blob did not match its digest."""
+        for holder in self._peers.suspects.accuse_senders(digest):
             metrics.BANS.inc()
             log.warning(
-                "a downloaded blob was corrupt, so a peer that sent part of it is banned for this blob; "
+                "a downloaded blob was corrupt, so a peer that sent part of it is avoided for this blob; "
                 "check that node's disk",
                 digest=str(digest),
                 holder=holder,
@@ -106,7 +125,7 @@ class PeerBlobFetcher:
 
     def findings(self) -> Iterator[Finding]:
         """Report the peers that recently sent corrupt data."""
-        banned = self._history.bans.banned()
+        banned = self._peers.suspects.names()
         if not banned:
             yield Finding(
                 check=Check.WRONG_BLOBS, level=Level.OK, summary="no corrupt blobs received recently"
@@ -120,53 +139,3 @@ class PeerBlobFetcher:
             remedy="check the disk of the node that sent the corrupt blob, "
             "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log",
         )
-
-    async def size(self, digest: Digest) -> int:
-        """Return the size of a blob that another node has.
-
-        Raises:
-            RoutingError: no peer with the blob could be found or reached.
-        """
-        sources = await self._sources(digest, Purpose.READ)
-        with self._search_deadline(sources):
-            _, size = await sources.first(partial(self._size_from, digest))
-        return size
-
-    async def _size_from(self, digest: Digest, holder: Candidate) -> int:
-        timeout = holder.first_byte_timeout
-        path = f"{BLOBS_PATH}{digest}"
-        response = await send_request(self._client, holder.peer, "HEAD", path, headers={}, time_limit=timeout)
-        await response.aclose(drained=True)
-        return response.content_length
-
-    async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
-        """Return a manifest from another node, verified against its digest.
-
-        If `may_lease` is True, this node may be chosen to fetch the manifest from the registry instead.
-
-        Raises:
-            RoutingError: no peer was found, or none sent a manifest with the right digest.
-        """
-        return await self._manifests.get(digest, may_lease=may_lease)
-
-    async def _sources(self, digest: Digest, purpose: Purpose) -> Sources:
-        query = BlobQuery(
-            digest=digest,
-            purpose=purpose,
-            is_banned=partial(self._history.bans.is_banned, digest),
-            max_holders=self._config.max_sources,
-        )
-        session = await self._router.open(query)
-        return Sources(session, query, config=self._config, active_at=self._history.active_at)
-
-    async def _fetch_manifest(self, digest: Digest, may_lease: bool) -> bytes:
-        sources = await self._sources(digest, Purpose.FETCH if may_lease else Purpose.READ)
-        started_at = trio.current_time()
-        try:
-            with metrics.HELD.track_inprogress(), self._search_deadline(sources):
-                holder, data = await sources.first(partial(manifest_from, digest, self._client))
-        finally:
-            sources.session.close(is_abandoned=False)
-        metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - started_at)
-        self._history.received(digest, holder, len(data))
-        return data

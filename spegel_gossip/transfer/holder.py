@@ -4,32 +4,21 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 
 import trio
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.interfaces.content import PartialStatus
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerRefusedError, PeerResponse, PeerUnreachableError, WireError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing.swarm.request import Fault
 
-TAIL_HEADER = "Spegel-Gossip-Tail"
-"""The request header that asks a peer to stream a blob that it is still downloading. See `TailRequest`."""
-
-BEHIND_HEADER = "Spegel-Gossip-Behind"
-"""Marks a 503 response from a peer that has downloaded no more of the blob than the requester."""
-
-PositionOf = Callable[[Digest], tuple[int, int]]
-"""A callback that returns this node's progress on a blob, as (bytes downloaded, sequence number).
-
-If two nodes have the same number of bytes, the one with the lower sequence number counts as ahead.
-"""
+VERIFY_HEADER = "Spegel-Gossip-Verify"
+"""Asks a holder to check its copy against the digest first, and to respond with 404 if it is corrupt."""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
 """Marks a 503 response from a peer that has reached its limit of concurrent uploads."""
@@ -40,6 +29,8 @@ BACKGROUND_HEADER = "Spegel-Gossip-Background"
 BLOBS_PATH = "/blobs/"
 
 MANIFESTS_PATH = "/manifests/"
+
+PIECES_PATH = "/pieces/"
 
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,19})-([0-9]{1,19})/([0-9]{1,19})")
 
@@ -71,44 +62,16 @@ class Reason(Enum):
     """The connection stayed open, but no data arrived within the stall timeout."""
 
     SLOW = "slow"
-    """The peer sent data far more slowly than the median rate of recent transfers."""
+    """The peer sent almost no data."""
 
     REROUTED = "rerouted"
-    """The download was interrupted to switch to another peer, because this node or its peer is slow."""
-
-    BANNED = "banned"
-    """The peer is skipped, because it may have sent corrupt data for this blob earlier."""
+    """The swarm dealt other sources, or ended the request."""
 
     EMPTY = "empty"
     """The peer closed the connection after the headers, for example because its own download stopped."""
 
     ENDED = "ended"
     """The connection ended before the last byte."""
-
-
-UNEXPECTED_FAILURES = frozenset(
-    {
-        Reason.UNAVAILABLE,
-        Reason.UNREACHABLE,
-        Reason.REFUSED,
-        Reason.WRONG_ANSWER,
-        Reason.STALLED,
-        Reason.ENDED,
-    }
-)
-"""Failures worth logging at info level. The others occur in normal operation."""
-
-
-def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
-    """Map a download failure to a `Fault`, which determines whether the peer is tried again.
-
-    `is_growing` is True if the peer was still downloading the blob itself.
-    """
-    if reason in {Reason.BUSY, Reason.REROUTED}:
-        return Fault.NONE
-    if reason is Reason.STALLED or (is_growing and reason in {Reason.SLOW, Reason.MISS, Reason.EMPTY}):
-        return Fault.SILENT  # a partial source may itself be waiting
-    return {Reason.UNREACHABLE: Fault.UNREACHABLE, Reason.MISS: Fault.MISSING}.get(reason, Fault.USELESS)
 
 
 class HolderFailedError(SpegelGossipError):
@@ -130,6 +93,7 @@ class BlobRange:
     """The blob's size in bytes as reported by the first peer. Later peers must report the same size."""
 
     is_background: bool = False
+    must_verify: bool = False
 
     @property
     def range_header(self) -> str | None:
@@ -150,13 +114,8 @@ class BlobResponse:
     """The blob's full size in bytes, as reported by this holder."""
 
 
-async def open_blob(
-    client: PeerClient, peer: Peer, wanted: BlobRange, *, time_limit: float, tail: TailRequest | None = None
-) -> BlobResponse:
-    """Request a blob or a byte range from a peer.
-
-    `time_limit` is the first-byte timeout in seconds. Pass `tail` to stream a blob that the peer itself is
-    still downloading.
+async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_limit: float) -> BlobResponse:
+    """Request a blob or a byte range from a peer, and wait `time_limit` seconds for its first byte.
 
     Raises:
         HolderFailedError: `send_request` failed, or the response does not match the request.
@@ -164,8 +123,8 @@ async def open_blob(
     """
     range_header = wanted.range_header
     headers = {} if range_header is None else {"Range": range_header}
-    if tail is not None:
-        headers[TAIL_HEADER] = tail.header()
+    if wanted.must_verify:
+        headers[VERIFY_HEADER] = "1"
     if wanted.is_background:
         headers[BACKGROUND_HEADER] = "1"
     give_up_at = trio.current_time() + time_limit
@@ -271,43 +230,8 @@ def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailed
         return InvalidRangeError(headers.get("Range", ""), int(match[1]))
     if status == 503 and BUSY_HEADER.lower() in response.headers:
         return HolderFailedError(Reason.BUSY, "the peer is at its limit of concurrent uploads")
-    if status == 503 and BEHIND_HEADER.lower() in response.headers:
-        return HolderFailedError(
-            Reason.STALLED, "the peer is still downloading the blob and has no new data yet"
-        )
+    if status == 409:
+        return HolderFailedError(Reason.WRONG_ANSWER, "the peer's copy has another size")
     if status >= 500:
         return HolderFailedError(Reason.UNAVAILABLE, f"the peer responded with HTTP {status}")
     return HolderFailedError(Reason.WRONG_ANSWER, f"the peer responded with HTTP {status}")
-
-
-@dataclass(frozen=True, slots=True)
-class TailRequest:
-    """A request to stream a blob from a peer that is still downloading it.
-
-    The peer accepts only if its download is ahead of the requester's. `offset` is the number of bytes that
-    the requester has. `stamp` is a sequence number that breaks ties: the lower one counts as ahead.
-    """
-
-    offset: int
-    stamp: int
-
-    def header(self) -> str:
-        """Encode this request as the value of the `Spegel-Gossip-Tail` header."""
-        return f"{self.offset} {self.stamp}"
-
-
-def parse_tail_untrusted(value: str | None) -> TailRequest | None:
-    """Parse the value of `TAIL_HEADER`. Return None if it is missing or malformed."""
-    parts = (value or "").split(" ")
-    if len(parts) != 2 or not all(part.isascii() and part.isdigit() and len(part) < 20 for part in parts):
-        return None
-    return TailRequest(int(parts[0]), int(parts[1]))
-
-
-def is_ahead(status: PartialStatus, stamp: int, child: TailRequest) -> bool:
-    """Return whether this node has downloaded more of a blob than the requesting peer, `child`.
-
-    Only a node that is ahead may send the blob, so two nodes never wait for each other's data. If both have
-    the same number of bytes, the node with the lower `stamp` (a sequence number) counts as ahead.
-    """
-    return status.offset > child.offset or (status.offset == child.offset and stamp < child.stamp)

@@ -6,14 +6,13 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from spegel_gossip.interfaces.routing import RoutingError
+from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.holder import MANIFESTS_PATH, TAIL_HEADER, HolderFailedError, Reason, send_request
-from spegel_gossip.transfer.sources import Candidate
+from spegel_gossip.transfer.holder import MANIFESTS_PATH, HolderFailedError, Reason, send_request
 
 
 class _Flight:
@@ -74,19 +73,17 @@ class SingleFlight:
             flight.done.set()
 
 
-async def manifest_from(digest: Digest, client: PeerClient, holder: Candidate) -> bytes:
+async def manifest_from(digest: Digest, client: PeerClient, holder: Peer, time_limit: float) -> bytes:
     """Fetch a manifest from the peer `holder`, and verify it against `digest`.
 
     Raises:
         HolderFailedError: the peer does not respond, or the digest does not match.
     """
-    tail, time_limit = holder.tail_request(0), holder.first_byte_timeout
-    headers = {} if tail is None else {TAIL_HEADER: tail.header()}
     path = f"{MANIFESTS_PATH}{digest}"
-    response = await send_request(client, holder.peer, "GET", path, headers=headers, time_limit=time_limit)
+    response = await send_request(client, holder, "GET", path, headers={}, time_limit=time_limit)
     data = None
     try:
-        data = await _read(response, holder.stall_timeout)
+        data = await _read(response, time_limit)
     finally:
         await response.aclose(drained=data is not None)
     if not digest.matches(data):

@@ -72,3 +72,33 @@ BANS = Counter(
     "spegel_gossip_transfer_bans",
     "Times that a peer was banned for sending part of a blob that failed verification.",
 )
+
+RECEIVED_BYTES = BYTES.labels("received", "peer")
+
+FETCHES = Counter(
+    "spegel_gossip_lookup_fetches",
+    "Responses that told this node where to download a blob from, by verdict.",
+    ["verdict"],
+)
+
+LEASES = Counter(
+    "spegel_gossip_lookup_leases",
+    "Download coordination events on this node, by type, such as granting a lease to fetch a blob from the "
+    "upstream registry or assigning a peer as a source.",
+    ["what"],
+)
+
+LEASES_HELD = Gauge(
+    "spegel_gossip_lookup_leases_held",
+    "Active fetch leases (downloads from upstream registries) that this node tracks as a ring owner.",
+)
+
+REQUESTS_WAITING = Gauge(
+    "spegel_gossip_lookup_fetches_waiting",
+    "Blob download requests that are waiting for this node to assign them a source.",
+)
+
+YIELDS = Counter(
+    "spegel_gossip_transfer_yields",
+    "Blob responses ended early so that containerd could start a more urgent download from the registry.",
+)

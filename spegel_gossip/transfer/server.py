@@ -1,56 +1,58 @@
-"""Serves this node's content to peers at `/blobs/<digest>` and `/manifests/<digest>`.
+"""Serves this node's content to peers: whole at `/blobs/` and `/manifests/`, and in pieces at `/pieces/`.
 
-Both return the raw bytes. Manifests are exempt from the upload limit, because every pull starts with one.
+Manifests are exempt from the limit on concurrent uploads, because every pull starts with one.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+import hashlib
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
 from functools import partial
+from typing import Final
 
 import structlog
+import trio
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import (
     BlobReader,
     ContentNotFoundError,
     ContentStore,
+    ContentStoreError,
     ContentStoreUnavailableError,
     PartialBlob,
-    PartialStatus,
     is_committed,
 )
 from spegel_gossip.net.http.head import NO_HEADERS
-from spegel_gossip.net.splice.delivery import BodyWriter, EndReason, Throttle
-from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.net.splice.delivery import Delivery, EndReason, Throttle
+from spegel_gossip.net.splice.pump import READ_CHUNK, Pump
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
-from spegel_gossip.routing.swarm.uplink import Upload
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import (
     BACKGROUND_HEADER,
-    BEHIND_HEADER,
     BLOBS_PATH,
     BUSY_HEADER,
     MANIFESTS_PATH,
-    TAIL_HEADER,
-    PositionOf,
-    TailRequest,
-    is_ahead,
-    parse_tail_untrusted,
+    PIECES_PATH,
+    VERIFY_HEADER,
 )
 from spegel_gossip.transfer.priority import UploadPriority
+from spegel_gossip.transfer.swarm import Swarm
+from spegel_gossip.transfer.uploads import SourceLink, Uploads
+from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
-GROWING = "partial"
-"""The metric label for bytes served from a blob that this node is still downloading."""
+VERDICT_TTL: Final = 60.0
+"""Seconds for which the check of a copy is valid. After a corrupt download, a whole herd asks for one."""
+
+MAX_VERDICTS: Final = 256
 
 
 class _RefusedError(SpegelGossipError):
@@ -73,71 +75,60 @@ class TransferServer:
         config: TransferConfig,
         *,
         pump: Pump,
-        position_of: PositionOf | None = None,
-        is_abandoned: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
-        measuring: Callable[[Upload], AbstractContextManager[object]] = nullcontext,
+        throttle: Throttle | None = None,
+        swarm: Swarm | None = None,
     ) -> None:
-        """Register the HTTP routes for blobs and manifests.
-
-        Args:
-            store: the local content store
-            server: receives requests from peers
-            config: the limits on concurrent uploads and on bandwidth
-            pump: sends the response bodies; shared by the whole process
-            position_of: returns the progress of this node's own download of a blob. If omitted, only
-                complete blobs are served.
-            is_abandoned: returns whether the local download of a blob has stopped at the given offset
-            measuring: returns a context manager that samples an upload's rate
-        """
-        self._measuring = measuring
-        self._readers = Readers(config.max_partial_uploads)
+        """Register the routes. Without `swarm`, only complete blobs are served."""
         self._store = store
-        self._position_of = position_of
-        self._is_abandoned = is_abandoned
-        self._max_uploads = config.upload_concurrency
+        self._config = config
         self._pump = pump
-        self._throttle = None if config.upload_rate is None else Throttle(config.upload_rate)
-        self._uploads = 0
+        self._throttle = throttle
+        self._swarm = swarm
+        self._active = self._partial = 0
         self._priority = UploadPriority()
-        for path in (BLOBS_PATH, MANIFESTS_PATH):
+        self._verifying = trio.Lock()
+        self._verdicts: BoundedTable[Digest, tuple[float, bool]] = BoundedTable(MAX_VERDICTS)
+        self.uploads = Uploads() if swarm is None else swarm.uploads
+        for path in (BLOBS_PATH, MANIFESTS_PATH, PIECES_PATH):
             server.route(path, partial(self._serve, path))
-
-    def readers(self) -> dict[str, list[str]]:
-        """Return the nodes that are downloading from this node, by digest."""
-        return self._readers.by_blob()
-
-    def is_read(self, digest: Digest) -> bool:
-        """Return whether a peer is downloading the blob from this node."""
-        return str(digest) in self._readers
 
     async def _serve(self, path: str, request: PeerRequest, exchange: PeerExchange) -> None:
         if is_background := BACKGROUND_HEADER.lower() in request.headers:
             await self._priority.wait_until_idle()
         try:
             with nullcontext() if is_background else self._priority.foreground():
-                await self._upload(self._check(path, request), request, exchange)
+                await self._upload(path, self._check(path, request), request, exchange)
         except _RefusedError as exc:
             metrics.UPLOADS.labels(exc.outcome).inc()
             await exchange.respond(exc.status, headers=exc.headers)
 
-    async def _upload(self, digest: Digest, request: PeerRequest, exchange: PeerExchange) -> None:
-        self._uploads += 1
+    async def _upload(self, path: str, digest: Digest, request: PeerRequest, exchange: PeerExchange) -> None:
+        self._active += 1
         metrics.IN_FLIGHT.labels("sent").inc()
         try:
-            source = await self._open(digest, request)
+            source = await self._open(digest, may_be_partial=path == PIECES_PATH)
             try:
-                await self._respond(request, exchange, digest, source)
+                if self._swarm is not None and path == PIECES_PATH:
+                    await self._serve_link(self._swarm, request, exchange, digest, source)
+                elif is_committed(source) and path != PIECES_PATH:
+                    await self._respond(request, exchange, digest, source)
+                else:
+                    raise _RefusedError(404, "miss")
             finally:
                 await source.aclose()
         finally:
-            self._uploads -= 1
+            self._active -= 1
             metrics.IN_FLIGHT.labels("sent").dec()
 
     def _check(self, path: str, request: PeerRequest) -> Digest:
         """Validate a peer's request, and return the digest of the requested content."""
         if request.method not in {"GET", "HEAD"}:
             raise _RefusedError(405, "refused", {"Allow": "GET, HEAD"})
-        if path == BLOBS_PATH and request.method == "GET" and self._uploads >= self._max_uploads:
+        if (
+            path != MANIFESTS_PATH
+            and request.method == "GET"
+            and self._active >= self._config.upload_concurrency
+        ):
             raise self._busy()
         try:
             return Digest.parse(request.path.removeprefix(path))
@@ -145,13 +136,14 @@ class TransferServer:
             raise _RefusedError(400, "refused") from None
 
     def _busy(self) -> _RefusedError:
-        return _RefusedError(503, "busy", {BUSY_HEADER: str(self._uploads)})
+        return _RefusedError(503, "busy", {BUSY_HEADER: str(self._active)})
 
-    async def _open(self, digest: Digest, request: PeerRequest) -> BlobReader | PartialBlob:
+    async def _open(self, digest: Digest, *, may_be_partial: bool) -> BlobReader | PartialBlob:
         try:
-            with suppress(ContentNotFoundError):
-                return await self._store.open(digest)
-            return await self._open_growing(digest, request)
+            if may_be_partial and digest not in self._store.blobs():
+                with suppress(ContentNotFoundError):
+                    return await self._store.open_partial(digest)
+            return await self._store.open(digest)
         except ContentNotFoundError:
             raise _RefusedError(404, "miss") from None
         except ContentStoreUnavailableError as exc:
@@ -162,56 +154,52 @@ class TransferServer:
             )
             raise _RefusedError(503, "unavailable") from exc
 
-    async def _open_growing(self, digest: Digest, request: PeerRequest) -> PartialBlob:
-        """Open a blob that this node is still downloading, to serve it to a peer that has less of it.
-
-        Raises:
-            ContentNotFoundError: this node is not downloading the blob, or the peer wants a complete copy.
-        """
-        child = parse_tail_untrusted(request.headers.get(TAIL_HEADER.lower()))
-        if child is None or self._position_of is None or request.method != "GET":
-            raise ContentNotFoundError(digest)
-        growing = await self._store.open_partial(digest)
+    async def _serve_link(
+        self,
+        swarm: Swarm,
+        request: PeerRequest,
+        exchange: PeerExchange,
+        digest: Digest,
+        source: BlobReader | PartialBlob,
+    ) -> None:
+        is_partial = not is_committed(source)
+        # A blob's first link is always allowed, because this node may be its only origin.
+        if (
+            is_partial
+            and self._partial >= self._config.max_partial_uploads
+            and digest in self.uploads.by_blob
+        ):
+            raise self._busy()
+        if is_committed(source):
+            size = stored = source.size
+        elif (status := source.poll()) is not None:
+            size, stored = status.total, status.offset
+        else:
+            raise _RefusedError(404, "miss")
+        if request.method != "GET" or request.query.get("size") != str(size):
+            raise _RefusedError(409, "refused")
+        sock = await exchange.start(200, NO_HEADERS, content_length=0)
+        writer = self._pump.writer(sock, self._throttle)
+        link = SourceLink(swarm.engine.supply(digest, size=size, stored=stored), source, writer, self._pump)
+        self._partial += is_partial
         try:
-            status = growing.poll()
-            if status is None or status.total == 0 or self._is_exhausted(digest, status, child):
-                raise ContentNotFoundError(digest)
-            _, stamp = self._position_of(digest)
-            if not is_ahead(status, stamp, child):
-                raise _RefusedError(503, "behind", {BEHIND_HEADER: str(status.offset)})
-            if self._readers.is_full(str(digest)):
-                raise self._busy()
-        except SpegelGossipError:
-            await growing.aclose()
-            raise
-        return growing
-
-    def _is_exhausted(self, digest: Digest, status: PartialStatus, child: TailRequest) -> bool:
-        """Return whether the local download has stopped and has no bytes that the requesting peer lacks.
-
-        This includes a paused download. It takes seconds to resume, and the peer can find a better source in
-        that time.
-        """
-        is_waiting = status.offset <= child.offset and status.offset < status.total
-        return is_waiting and self._is_abandoned(digest, status.offset)
-
-    def _measure(
-        self, reader: str, source: BlobReader | PartialBlob, body: ByteRange, writer: BodyWriter
-    ) -> AbstractContextManager[object]:
-        def poll() -> tuple[int, int]:
-            if is_committed(source):
-                return writer.acknowledged(), body.length
-            status = None
-            with suppress(OSError):  # this runs in the timer loop; the upload itself reports disk errors
-                status = source.poll()
-            return writer.acknowledged(), 0 if status is None else min(status.offset, body.stop) - body.start
-
-        return self._measuring(Upload(reader, poll))
+            with self.uploads.active(digest, request.sender, writer, link):
+                delivery = await self._pump.deliver(writer, link.run)
+        finally:
+            self._partial -= is_partial
+            swarm.engine.release(digest, link.upload)
+            metrics.BYTES.labels("sent", "partial" if is_partial else "file").inc(link.sent)
+        if digest not in self.uploads.by_blob and is_committed(source):
+            self._pump.evict(source)
+        exchange.finish(sent=0 if delivery.is_complete else -1)
+        _record(delivery, digest, request.sender)
 
     async def _respond(
-        self, request: PeerRequest, exchange: PeerExchange, digest: Digest, source: BlobReader | PartialBlob
+        self, request: PeerRequest, exchange: PeerExchange, digest: Digest, source: BlobReader
     ) -> None:
-        size = source.size if is_committed(source) else source.total
+        if VERIFY_HEADER.lower() in request.headers and not await self._is_intact(digest, source):
+            raise _RefusedError(404, "miss")
+        size = source.size
         headers = {
             "Content-Type": OCTET_STREAM,
             "Docker-Content-Digest": str(digest),
@@ -229,77 +217,44 @@ class TransferServer:
         if part is not None:
             headers["Content-Range"] = part.content_range(size)
         status, body = (200, ByteRange(0, size)) if part is None else (206, part)
-        measure = partial(self._measure, request.sender, source, body)
-        with self._readers.reading(str(digest), request.sender, is_partial=not is_committed(source)):
-            if is_committed(source):
-                kind = "read" if source.fileno() is None else "file"
-                delivery = await self._pump.respond(
-                    exchange, status, headers, source, body, throttle=self._throttle, observer=measure
-                )
-            else:
-                kind, is_over = GROWING, partial(self._is_abandoned, digest)
-                sock = await exchange.start(status, headers, content_length=body.length)
-                delivery = await self._pump.send_growing(
-                    sock,
-                    source,
-                    body.start,
-                    body.length,
-                    is_over=is_over,
-                    throttle=self._throttle,
-                    observer=measure,
-                )
-                exchange.finish(sent=delivery.moved)
+        kind = "read" if source.fileno() is None else "file"
+        observer = partial(self.uploads.active, digest, request.sender)
+        delivery = await self._pump.respond(
+            exchange, status, headers, source, body, throttle=self._throttle, observer=observer
+        )
         metrics.BYTES.labels("sent", kind).inc(delivery.moved)
-        metrics.UPLOADS.labels(delivery.ending.value).inc()
-        # A partial copy that was abandoned before its first byte is not an error here.
-        if delivery.ending is EndReason.SOURCE_FAILED and (kind != GROWING or delivery.moved):
-            log.warning(
-                "cannot read the rest of a blob that a peer is downloading; the peer will use another source",
-                digest=str(digest),
-                peer=request.sender,
-                reason=delivery.detail,
-            )
+        _record(delivery, digest, request.sender)
+
+    async def _is_intact(self, digest: Digest, source: BlobReader) -> bool:
+        async with self._verifying:
+            until, is_intact = self._verdicts.get(digest, (0.0, None))
+            if is_intact is None or trio.current_time() >= until:
+                is_intact = await _matches(digest, source)
+                self._verdicts[digest] = trio.current_time() + VERDICT_TTL, is_intact
+                if not is_intact:
+                    log.error(
+                        "this node's copy of a blob is corrupt: check the disk, and remove the blob with "
+                        "`ctr -n k8s.io content rm DIGEST`",
+                        digest=str(digest),
+                    )
+        return is_intact
 
 
-class Readers:
-    """The active uploads, by blob."""
+async def _matches(digest: Digest, source: BlobReader) -> bool:
+    hasher, offset = hashlib.new(digest.algorithm), 0
+    with suppress(ContentStoreError):
+        while data := await source.read_at(offset, READ_CHUNK):
+            hasher.update(data)
+            offset += len(data)
+    return hasher.hexdigest() == digest.hex
 
-    def __init__(self, max_partial: int) -> None:
-        self._max_partial = max_partial
-        self._partial = 0
-        self._readers: dict[str, Counter[str]] = {}
 
-    def is_full(self, digest: str) -> bool:
-        """Return whether to refuse another upload of a blob that this node is still downloading.
-
-        Only a limited number of such uploads may run at once. The first upload of each blob is always
-        allowed, because this node may have the only copy.
-        """
-        return self._partial >= self._max_partial and digest in self
-
-    def __contains__(self, digest: str) -> bool:
-        """Return whether this node is sending the blob to any peer."""
-        return digest in self._readers
-
-    def by_blob(self) -> dict[str, list[str]]:
-        """Return the names of the peers that are downloading from this node, by blob digest."""
-        return {digest: list(readers) for digest, readers in self._readers.items()}
-
-    @contextmanager
-    def reading(self, digest: str, name: str, *, is_partial: bool) -> Iterator[None]:
-        """Record that the peer `name` is downloading a blob from this node, until the context exits.
-
-        `is_partial` means that this node is still downloading the blob itself.
-        """
-        readers = self._readers.setdefault(digest, Counter())
-        readers[name] += 1
-        self._partial += is_partial
-        try:
-            yield
-        finally:
-            self._partial -= is_partial
-            readers[name] -= 1
-            if not readers[name]:
-                del readers[name]
-            if not readers and self._readers.get(digest) is readers:
-                del self._readers[digest]
+def _record(delivery: Delivery, digest: Digest, peer: str) -> None:
+    metrics.UPLOADS.labels(delivery.ending.value).inc()
+    if delivery.ending is EndReason.SOURCE_FAILED:
+        log.warning(
+            "cannot read the rest of a blob that a peer is downloading; the peer will use another source",
+            digest=str(digest),
+            peer=peer,
+            reason=delivery.detail,
+        )

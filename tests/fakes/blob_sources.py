@@ -114,9 +114,13 @@ class ScriptedSegment:
         """Make the socket readable only once `count` bytes are buffered."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
-    def check_progress(self, *, waited: float, moved: int) -> bool:
-        """Accept any transfer rate."""
-        return True
+    is_wanted = True
+
+    def on_waiting(self) -> None:
+        pass
+
+    def on_received(self, count: int, *, waited: float) -> None:
+        pass
 
 
 @dataclass

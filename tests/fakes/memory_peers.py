@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import trio
 
@@ -32,7 +32,6 @@ class MemoryRouter:
     def __init__(self) -> None:
         self.is_reachable = True
         self.tags: dict[TagName, TagHolders] = {}
-        self.lacking: list[tuple[Digest, ...]] = []
         self.told: list[tuple[TagName, float | None]] = []
         """The calls of `tag_answered`."""
 
@@ -53,9 +52,6 @@ class MemoryRouter:
         if name not in self.tags or not self.is_reachable:
             raise self._failure(name)
         return self.tags[name]
-
-    def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        self.lacking.append(tuple(parts))
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         self.told.append((name, observed_at))

@@ -64,6 +64,10 @@ class MemoryStore:
         self._commit(digest, data)
         return digest
 
+    def corrupt(self, digest: Digest, *, size: int | None = None) -> None:
+        """Replace a blob's bytes with zeros, without an event."""
+        self._data[digest] = bytes(len(self._data[digest]) if size is None else size)
+
     def remove_blob(self, digest: Digest) -> None:
         """Remove a blob, as garbage collection does. Open readers keep working."""
         del self._data[digest]
@@ -268,10 +272,6 @@ class MemoryPartial:
 
     def poll(self) -> PartialStatus | None:
         return self._ingest.status if self._ingest.is_alive else None
-
-    async def change(self) -> None:
-        """Return after a short wait, so that the caller polls again."""
-        await trio.sleep(0.01)
 
     async def aclose(self) -> None:
         if self._descriptor >= 0:

@@ -17,7 +17,7 @@ from spegel_gossip.replication.prefetch import messages as prefetch
 from spegel_gossip.routing.directory import codec as directory
 from spegel_gossip.routing.directory import messages
 from spegel_gossip.routing.directory.messages import Record, Summary
-from spegel_gossip.routing.swarm import codec as swarm_codec
+from spegel_gossip.routing.swarm import legacy
 from spegel_gossip.routing.swarm import messages as swarm_messages
 from spegel_gossip.swim import codec as swim
 from spegel_gossip.swim import exchange_codec
@@ -71,13 +71,15 @@ MESSAGES: list[tuple[Decode, bytes]] = [
         )
     ),
     *(
-        (swarm_codec.decode_fetch_untrusted, swarm_codec.encode_fetch(one))
+        (swarm_messages.decode_untrusted, encode(one))
         for one in (
-            swarm_messages.FetchRequest(1, KEY, 2, swarm_messages.FetchNeed(3, 4, failed=(1,), stalled=(2,))),
-            swarm_messages.FetchResponse(1, 2, (3,), 4, 5, 6, 7),
-            swarm_messages.Progress(1, 2, True, (swarm_messages.ProgressItem(KEY, 1, 2, 3),)),
+            swarm_messages.Report(1, KEY, swarm_messages.Role.READING, failed=(1,), slow=(2,)),
+            swarm_messages.Deal(1, swarm_messages.Verdict.READ, (3,), (3,), (3,)),
+            swarm_messages.Limit(1, 2, 3),
         )
     ),
+    (legacy.decode_untrusted, encode([32, 1, KEY, 2, 3, 4, 0, [5], [6]])),
+    (legacy.decode_untrusted, encode([34, 1, 2, 1, [[KEY, 1, 2, 3, 0]]])),
     *(
         (partial(decode_untrusted, kind=type(one), what="message"), encode(one))
         for one in (

@@ -62,7 +62,6 @@ def test_enum_members_keep_their_numbers(enum, released):
 
 
 def test_blob_transfer_headers_keep_their_names():
-    assert holder.TAIL_HEADER == "Spegel-Gossip-Tail"
     assert holder.BACKGROUND_HEADER == "Spegel-Gossip-Background"
-    assert holder.BEHIND_HEADER == "Spegel-Gossip-Behind"
+    assert holder.VERIFY_HEADER == "Spegel-Gossip-Verify"
     assert holder.BUSY_HEADER == "Spegel-Gossip-Busy"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import math
-import select
+import os
 import socket
 import sys
 import termios
@@ -205,21 +205,6 @@ class BodyWriter:
             return self.moved
         return max(0, self.moved - int.from_bytes(queued, sys.byteorder))
 
-    def check_open(self) -> None:
-        """Check that the client is still connected, without writing to the socket.
-
-        Raises:
-            ClientGoneError: the client disconnected.
-        """
-        poller = select.poll()
-        try:
-            poller.register(self._sock.fileno(), select.POLLRDHUP)
-            has_ended = bool(poller.poll(0))
-        except (OSError, ValueError) as exc:
-            raise ClientGoneError(f"the client disconnected: {exc}") from exc
-        if has_ended:
-            raise ClientGoneError("the client disconnected")
-
     async def wait_writable(self) -> None:
         """Wait until the socket is writable.
 
@@ -262,13 +247,21 @@ class BodyWriter:
         """
         rest = memoryview(data)
         while rest:
-            sent = 0
-            with trio.move_on_after(self._progress_timeout):
-                try:
-                    sent = await self._sock.send(rest)
-                except (trio.ClosedResourceError, OSError) as exc:
-                    raise ClientGoneError(f"the client disconnected: {exc}") from exc
-            if sent == 0:
-                raise ClientStalledError(f"the client read nothing for {self._progress_timeout:g} s")
+            try:
+                sent = os.write(self.fileno(), rest)
+            except BlockingIOError:
+                await self.wait_writable()
+                continue
+            except OSError as exc:
+                raise ClientGoneError(f"the client disconnected: {exc}") from exc
             self.record_sent(sent)
             rest = rest[sent:]
+
+    async def write_paced(self, data: bytes | memoryview) -> None:
+        """Like `write`, but within the rate limit."""
+        rest = memoryview(data)
+        while rest:
+            turn = rest[: self.turn(len(rest))]
+            await self.wait_for_bandwidth(len(turn))
+            await self.write(turn)
+            rest = rest[len(turn) :]

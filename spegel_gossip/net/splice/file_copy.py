@@ -1,4 +1,4 @@
-"""Sends blob files to sockets, including files that are still being downloaded.
+"""Sends blob files to sockets.
 
 Worker threads do the sending, so that disk reads do not block the event loop.
 """
@@ -8,13 +8,11 @@ from __future__ import annotations
 import errno
 import select
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import trio
 
-from spegel_gossip.interfaces.content import PartialBlob
 from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, SourceFailedError
 from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, read_cached, sendfile, splice
@@ -58,7 +56,7 @@ MAX_SENDFILE_BYTES: Final = 1 << 20
 """Maximum bytes per sendfile call, so that one transfer cannot overrun its time slice on a worker thread."""
 
 MAX_INLINE_BYTES: Final = 2 << 20
-"""Maximum size of newly written file data to send directly from the event loop.
+"""Maximum size of cached file data to send directly from the event loop.
 
 Up to this size, handing cached data to a worker thread costs more than sending it.
 """
@@ -78,7 +76,7 @@ class FileSender:
     ) -> int:
         """Send up to `available` bytes from `offset`, and return the number sent.
 
-        `is_fresh` means that the bytes were just written, so reading them is unlikely to wait for the disk.
+        `is_fresh` means that the bytes were probably just written or read, and so are in the page cache.
 
         Raises:
             SourceFailedError: the file is unreadable or too short.
@@ -101,10 +99,9 @@ class FileSender:
         self._ready += 1
         seconds = ROUND_SECONDS * min(1, THREADS / self._ready)
         try:
-            if is_fresh and count <= MAX_INLINE_BYTES and self._ready <= THREADS:
-                await trio.lowlevel.checkpoint()
-                if sent := _send_cached(writer.fileno(), fd, offset, count):
-                    return sent, sent < count
+            is_inline = is_fresh and count <= MAX_INLINE_BYTES
+            if is_inline and (sent := _send_cached(writer.fileno(), fd, offset, count)):
+                return sent, sent < count
             return await trio.to_thread.run_sync(
                 _send, writer.fileno(), fd, self._pipes, offset, count, seconds, limiter=self._threads
             )
@@ -172,59 +169,3 @@ def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
     if not moved:
         raise OSError(errno.ENODATA, f"the file is at least {count} bytes shorter than expected")
     return moved
-
-
-POLL_INTERVAL: Final = 0.2
-"""Seconds between size checks of a downloading blob, for file systems without change notifications."""
-
-GROWTH_TIMEOUT: Final = 20.0
-"""Seconds to wait for a partly downloaded blob to grow before ending the response that streams it.
-
-The receiving peer normally times out first.
-"""
-
-
-async def send_growing_file(
-    writer: BodyWriter,
-    growing: PartialBlob,
-    offset: int,
-    count: int,
-    *,
-    files: FileSender,
-    is_over: Callable[[int], bool],
-) -> None:
-    """Send `count` bytes from `offset` of a blob that is still downloading, as they arrive.
-
-    `is_over(size)` returns whether the download has stopped for good at `size` bytes.
-
-    Raises:
-        SourceFailedError: the download was aborted or stopped growing.
-        ClientGoneError: the client disconnected.
-        ClientStalledError: the client stopped reading.
-    """
-    stop = offset + count
-    deadline = trio.current_time() + GROWTH_TIMEOUT
-    while offset < stop:
-        status = growing.poll()
-        if status is None:
-            raise SourceFailedError(
-                f"cannot send the blob beyond offset {offset}: this node's download of it was aborted"
-            )
-        available = min(status.offset, stop) - offset
-        if available <= 0:
-            if is_over(status.offset):
-                raise SourceFailedError(
-                    "cannot send the rest of the blob: this node's download of it failed after "
-                    f"{status.offset} bytes"
-                )
-            if trio.current_time() >= deadline:
-                raise SourceFailedError(
-                    f"cannot send the blob beyond offset {offset}: this node's download of it has stalled"
-                )
-            # Without a write, a disconnect would go unnoticed and keep the connection slot occupied.
-            writer.check_open()
-            with trio.move_on_after(POLL_INTERVAL):
-                await growing.change()
-            continue
-        offset += await files.send(writer, growing.fileno(), offset, available, is_fresh=True)
-        deadline = trio.current_time() + GROWTH_TIMEOUT

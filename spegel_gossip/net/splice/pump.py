@@ -26,7 +26,7 @@ from spegel_gossip.net.splice.delivery import (
     SourceFailedError,
     Throttle,
 )
-from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, read_first, send_growing_file
+from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, read_first
 from spegel_gossip.net.splice.page_cache import PageCacheEvictor
 from spegel_gossip.net.splice.pipes import PipePool
 from spegel_gossip.net.splice.socket_copy import SocketCopier
@@ -185,7 +185,7 @@ class Pump:
         socket must stay open until this returns, because a worker thread may be using it. `throttle` applies
         only to local content.
         """
-        writer = self._writer(sock, throttle, permit)
+        writer = self.writer(sock, throttle, permit)
         if not is_committed(source):
             work = partial(self._send_stream, writer, source, offset, count)
         elif (fd := source.fileno()) is not None:
@@ -194,48 +194,30 @@ class Pump:
             work = partial(self._send_buffered, writer, source, offset, count)
         try:
             with observer(writer):
-                return await self._deliver(writer, work)
+                return await self.deliver(writer, work)
         finally:
             await close_source(source, delivered=writer.moved)
 
-    async def send_growing(
-        self,
-        sock: trio.socket.SocketType,
-        growing: PartialBlob,
-        offset: int,
-        count: int,
-        *,
-        is_over: Callable[[int], bool] = lambda _offset: False,
-        throttle: Throttle | None = None,
-        observer: Observer = nullcontext,
-    ) -> Delivery:
-        """Send `count` bytes from `offset` of a blob that is still downloading, then close the blob.
+    async def send_part(
+        self, writer: BodyWriter, source: BlobReader | PartialBlob, offset: int, count: int
+    ) -> None:
+        """Send a short range of a blob's file, within `deliver`."""
+        fd, stop = source.fileno(), offset + count
+        while fd is not None and offset < stop:
+            offset += await self._files.send(writer, fd, offset, stop - offset, is_fresh=True)
+        if fd is None and is_committed(source):
+            await self._send_buffered(writer, source, offset, count)
 
-        `is_over` is called with the number of bytes downloaded so far. It returns True if no more will
-        arrive, which ends the response early.
-        """
-        writer = self._writer(sock, throttle)
-        try:
-            work = partial(
-                send_growing_file,
-                writer,
-                growing,
-                offset,
-                count,
-                files=self._files,
-                is_over=is_over,
-            )
-            with observer(writer):
-                return await self._deliver(writer, work)
-        finally:
-            with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
-                await growing.aclose()
+    def evict(self, source: BlobReader) -> None:
+        """Drop a blob from the page cache if it is as large as `drop_cache_above`."""
+        if (fd := source.fileno()) is not None:
+            PageCacheEvictor(fd, start=0, threshold=self._config.drop_cache_above).finish(source.size)
 
     def close(self) -> None:
         """Close the idle pipes that are kept for the splice system call."""
         self._pipes.close()
 
-    def _writer(
+    def writer(
         self, sock: trio.socket.SocketType, throttle: Throttle | None, permit: Permit | None = None
     ) -> BodyWriter:
         return BodyWriter(
@@ -246,7 +228,8 @@ class Pump:
             count_transfers=lambda: self.active,
         )
 
-    async def _deliver(self, writer: BodyWriter, work: Callable[[], Awaitable[None]]) -> Delivery:
+    async def deliver(self, writer: BodyWriter, work: Callable[[], Awaitable[None]]) -> Delivery:
+        """Run `work`, which sends through `writer`, as an active transfer, and return how it ended."""
         self._active += 1
         if self._idle.is_set():
             self._idle = trio.Event()
@@ -297,12 +280,15 @@ class Pump:
         sent_before = writer.moved
         while (moved := writer.moved - sent_before) < count:
             segment = await self._next_segment(writer, stream, offset + moved)
+            if isinstance(segment, bytes):
+                await writer.write(memoryview(segment)[: count - moved])
+                continue
             wanted = min(segment.length, count - moved)
             head = memoryview(segment.head)[:wanted]
             await writer.write(head)
             await self._socket_copier.move(segment, writer, wanted - len(head))
 
-    async def _next_segment(self, writer: BodyWriter, stream: BlobStream, offset: int) -> Segment:
+    async def _next_segment(self, writer: BodyWriter, stream: BlobStream, offset: int) -> Segment | bytes:
         with trio.move_on_at(writer.deadline):
             try:
                 return await stream.next_segment(offset)

@@ -18,9 +18,6 @@ from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
 from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, splice
 from spegel_gossip.net.splice.pipes import Pipe, PipePool
 
-THROUGHPUT_CHECK_INTERVAL = 0.5
-"""Seconds between checks of whether the sending peer is fast enough."""
-
 BATCH_SECONDS = 0.1
 """Seconds of incoming data to let accumulate in a peer's socket before reading it.
 
@@ -32,13 +29,12 @@ MAX_BATCH_BYTES = 1 << 20
 
 
 class PeerReader:
-    """Reads part of a blob from a peer's socket, and measures the peer's throughput."""
+    """Reads part of a blob from a peer's socket, in batches."""
 
     def __init__(self, segment: Segment) -> None:
         self._segment = segment
         self._waited = 0.0
-        self._moved = 0
-        self._checked_at = self._wait_began_at = trio.current_time()
+        self._wait_began_at = trio.current_time()
         self._batch_bytes = 0
         self._low_watermark = 1
 
@@ -46,8 +42,9 @@ class PeerReader:
         return self._segment.fileno()
 
     def record_received(self, count: int) -> None:
-        self._moved += count
         self._batch_bytes += count
+        self._segment.on_received(count, waited=self._waited)
+        self._waited = 0.0
 
     def set_low_watermark(self, count: int) -> None:
         """Set the number of bytes at which the socket becomes readable (SO_RCVLOWAT)."""
@@ -58,9 +55,9 @@ class PeerReader:
     async def wait(self, max_bytes: int, *, until: float) -> bool:
         """Wait until a batch of data can be read from the peer. `max_bytes` caps the batch size.
 
-        Return False if the peer stalled or is too slow, the socket was closed, or the deadline `until`
-        passed.
+        Return False if the peer stalled, the socket was closed, or the deadline `until` passed.
         """
+        self._segment.on_waiting()
         wait_began_at = trio.current_time()
         rate = self._batch_bytes / max(wait_began_at - self._wait_began_at, 1e-6)
         self._wait_began_at, self._batch_bytes = wait_began_at, 0
@@ -72,7 +69,8 @@ class PeerReader:
             is_readable = await self._wait_readable(
                 1, until=min(until, wait_began_at + self._segment.stall_timeout)
             )
-        return is_readable and self._is_fast_enough(trio.current_time() - wait_began_at)
+        self._waited += trio.current_time() - wait_began_at
+        return is_readable
 
     async def _wait_readable(self, count: int, *, until: float) -> bool:
         """Wait for `count` bytes or EOF. Return False if the socket was closed or the deadline passed."""
@@ -100,23 +98,7 @@ class PeerReader:
                 return data
 
     def should_continue(self) -> bool:
-        """Return whether to keep reading the blob from this peer.
-
-        The peer is re-evaluated every `THROUGHPUT_CHECK_INTERVAL`, even if the client is the bottleneck.
-        """
-        return trio.current_time() < self._checked_at + THROUGHPUT_CHECK_INTERVAL or self._check_throughput()
-
-    def _is_fast_enough(self, waited: float) -> bool:
-        if waited >= THROUGHPUT_CHECK_INTERVAL and self._moved and not self._check_throughput():
-            return False
-        self._waited += waited
-        return self._waited < THROUGHPUT_CHECK_INTERVAL or self._check_throughput()
-
-    def _check_throughput(self) -> bool:
-        """Report the peer's throughput since the last check, and return whether to keep reading from it."""
-        keeps = self._segment.check_progress(waited=self._waited, moved=self._moved)
-        self._waited, self._moved, self._checked_at = 0.0, 0, trio.current_time()
-        return keeps
+        return self._segment.is_wanted
 
 
 COPY_CHUNK = 256 << 10
@@ -183,7 +165,7 @@ class SocketCopier:
     async def move(self, segment: Segment, writer: BodyWriter, count: int) -> None:
         """Relay up to `count` bytes from a peer to a client.
 
-        Return early if the peer disconnects, stalls or is too slow.
+        Return early if the peer disconnects, stalls or is no longer wanted.
 
         Raises:
             ClientGoneError: the client disconnected.

@@ -79,6 +79,9 @@ class Depth(Enum):
     DOWNLOAD = auto()
     """`GET` of the manifests and the config, which counts against pull limits. Blobs can fail separately."""
 
+    BLOB = auto()
+    """`GET` of the first byte of the blob with the name's digest."""
+
     @property
     def is_check(self) -> bool:
         return self in {Depth.CONNECT, Depth.PING}
@@ -110,6 +113,7 @@ class Outcome(IntEnum):
 
 _BY_STATUS: Final = {
     200: Outcome.FOUND,
+    206: Outcome.FOUND,
     401: Outcome.DENIED,
     403: Outcome.DENIED,
     404: Outcome.NOT_FOUND,
@@ -258,7 +262,7 @@ class _Exchange:
         self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
         self._url = endpoint.url
-        self._token = ""
+        self._token = self._token_url = ""
         self._progress = Progress.NONE
         self._response_seconds = 0.0
         self._digest: Digest | None = None
@@ -317,6 +321,11 @@ class _Exchange:
             return Outcome.INCONCLUSIVE, "connected"
         if self._depth is Depth.PING:
             status = (await self._call("GET", self._api_url(""))).status
+        elif self._depth is Depth.BLOB:
+            response = await self._authorized("GET", f"blobs/{self._name.digest}")
+            status = response.status
+            if status >= 400 and _host_of(response.url) != _host_of(self._endpoint.url):
+                return Outcome.FAILED, f"HTTP {status}"  # credentials would not be sent there
         else:
             status = await self._pull()
             # A firewall's block page is a 403 too.
@@ -343,6 +352,7 @@ class _Exchange:
         token_url = _token_url(response.headers.get("www-authenticate", ""), self._name.repository)
         if response.status != 401 or token_url is None:
             return response
+        self._token_url = token_url
         granted = await self._follow("GET", token_url, "")
         if granted.status != 200:
             return granted if granted.status == 429 or granted.status >= 500 else response
@@ -377,6 +387,8 @@ class _Exchange:
         headers = {"Host": _host_of(url), **_HEADERS} | (
             {"Authorization": f"Bearer {token}"} if token else {}
         )
+        if self._depth is Depth.BLOB and url != self._token_url:
+            headers["Range"] = "bytes=0-0"
         pool, body = await self._pool(url), bytearray()
         self._url, began_at = url, trio.current_time()
         self._deadline.deadline = began_at + self._patience

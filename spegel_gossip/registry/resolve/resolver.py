@@ -42,7 +42,7 @@ from spegel_gossip.registry.resolve.decision import (
     decide_anonymous,
     effective_policy,
 )
-from spegel_gossip.registry.resolve.probe import Probe
+from spegel_gossip.registry.resolve.probe import Depth, Outcome, Probe
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.registry.responses import (
@@ -56,6 +56,8 @@ from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
+
+BLOB_PROBE_TIMEOUT: Final = 5.0
 
 MAX_TRACKED_BLOBS: Final = 4_096
 
@@ -118,7 +120,8 @@ class Resolver:
             pull_sources=pull_sources,
         )
         self._pulls = Resolutions()
-        self._confirmed_blobs: BoundedTable[Digest, str | None] = BoundedTable(MAX_TRACKED_BLOBS)
+        self._confirmed_blobs: BoundedTable[Digest, Reference | None] = BoundedTable(MAX_TRACKED_BLOBS)
+        self._probe = probe
         self._images: dict[Reference, ImageChanged] = {}
         self._tag_counts: Counter[Reference] = Counter()
         self._published: dict[Reference, dict[FactKey, Fact]] = {}
@@ -281,7 +284,7 @@ class Resolver:
         if not await self.scope.allows_as_blob(name, digest, manifests):
             raise ForeignManifestError(name)
         is_confirmed = self._pulls.are_all_confirmed(name, self._unix_ms())
-        self._confirmed_blobs[digest] = name.registry if is_confirmed else None
+        self._confirmed_blobs[digest] = name if is_confirmed else None
 
     def confirming_registry(self, digest: Digest) -> str | None:
         """Return the upstream registry that is known to have the image with this blob, or None.
@@ -289,7 +292,18 @@ class Resolver:
         A slow download from peers may switch only to such a registry. Any other might be down or lack the
         blob.
         """
-        return self._confirmed_blobs.get(digest)
+        name = self._confirmed_blobs.get(digest)
+        return None if name is None else name.registry
+
+    async def serves_blob(self, digest: Digest) -> bool:
+        """Return whether the `confirming_registry` serves a blob now, as far as a probe can tell.
+
+        Blobs often come from another host than manifests. A demand for credentials counts as serving.
+        """
+        if (name := self._confirmed_blobs.get(digest)) is not None:
+            with trio.move_on_after(BLOB_PROBE_TIMEOUT):
+                return (await self._probe(name, Depth.BLOB)).outcome <= Outcome.DENIED
+        return False
 
     def findings(self) -> Iterator[Finding]:
         yield from self.upstreams.findings()

@@ -6,9 +6,7 @@ Images are copied one at a time, and only from peers.
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
@@ -24,7 +22,7 @@ from spegel_gossip.interfaces.content import (
     PartialChanged,
 )
 from spegel_gossip.interfaces.spares import Image, SpareStore
-from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE, BlobFetcher, Segment
+from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE, BlobFetcher
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -56,7 +54,6 @@ QUIET_INTERVAL: Final = 1.0
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued request to copy an image is dropped, unless the sender repeats it."""
 
-READ_BYTES: Final = 512 * 1024
 MAX_QUEUED: Final = 256
 
 _NO_ROOM: Final = "this node has no room for the image: raise --spare-budget, or lower --min-free-space"
@@ -202,28 +199,7 @@ class Receiver:
 
 
 async def _read_from_peers(fetcher: BlobFetcher, blob: Descriptor, offset: int) -> bytes:
-    data = bytearray()
-    stream = await fetcher.open(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
-    try:
-        if stream.size != blob.size:
-            raise ContentMismatchError(
-                blob.digest, f"the blob on {stream.source} has {stream.size} bytes instead of {blob.size}"
-            )
-        while offset + len(data) < stream.stop:
-            data += await _read_segment(await stream.next_segment(offset + len(data)))
-    finally:
-        await stream.aclose(delivered=len(data))
-    return bytes(data)
-
-
-async def _read_segment(segment: Segment) -> bytearray:
-    """Read a range of a blob from a peer's socket. The result is short if the peer fails or stalls."""
-    data = bytearray(segment.head)
-    with suppress(OSError, trio.TooSlowError):
-        while len(data) < segment.length:
-            with trio.fail_after(segment.stall_timeout):
-                await trio.lowlevel.wait_readable(segment.fileno())
-            if not (received := os.read(segment.fileno(), min(READ_BYTES, segment.length - len(data)))):
-                break
-            data += received
+    data, size = await fetcher.read(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
+    if size != blob.size:
+        raise ContentMismatchError(blob.digest, f"a peer's copy has {size} bytes instead of {blob.size}")
     return data

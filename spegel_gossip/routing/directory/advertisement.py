@@ -127,13 +127,6 @@ class Advertisement:
         record = self._own.get(key)
         return None if record is None or record.is_withdrawn else record
 
-    def delivers_promptly(self, owner: str, key: PackedKey) -> bool:
-        """Return whether `owner` has received this node's advertisement of `key`, or is about to."""
-        is_advertised = self.held_record(key) is not None and owner in self._ring.preference_list(
-            token_of(key)
-        )
-        return is_advertised and self._deliveries[owner].delivers_promptly(key)
-
     def put(
         self, key: PackedKey, now: float, *, size: int = 0, digest: PackedKey | None = None,
         observed_at_ms: int = 0,
@@ -414,11 +407,6 @@ class OwnerDelivery:
     def is_unacknowledged(self, key: PackedKey) -> bool:
         """Return whether a key's latest record is unacknowledged."""
         return key in self.pending or (self.in_flight is not None and key in self.in_flight.keys)
-
-    def delivers_promptly(self, key: PackedKey) -> bool:
-        """Return whether the record for `key` is acknowledged, or should arrive within one round trip."""
-        is_prompt = self.failures == 0 and (self.in_flight is None or not self.in_flight.by_stream)
-        return is_prompt or not self.is_unacknowledged(key)
 
     def add_record(self, record: Record, boot: int) -> None:
         """Queue a record for this ring owner, which has just become responsible for the record's key."""

@@ -9,16 +9,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import astuple, replace
-from enum import IntEnum
 from typing import Annotated, Final, cast
 
-import msgpack
 from msgspec import Meta
 from msgspec.structs import astuple as fields_of
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces import messages as wire
-from spegel_gossip.interfaces.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
@@ -44,7 +41,6 @@ from spegel_gossip.routing.directory.messages import (
     TagVersion,
     WireKey,
 )
-from spegel_gossip.swim.fields import U64, integer
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 
@@ -231,48 +227,3 @@ def _hashes(packed: bytes) -> tuple[int, ...]:
     if len(packed) % _HASH_BYTES:
         raise DecodeError("a node list in a lookup response must consist of 8-byte hashes")
     return struct.unpack(f">{len(packed) // _HASH_BYTES}Q", packed)
-
-
-# Used by the swarm's codec.
-
-MAX_ARRAY: Final = 1 << 16
-"""Default maximum number of items in a decoded array."""
-
-_DECODE_FAILURES = (ValueError, TypeError, OverflowError, msgpack.exceptions.UnpackException)
-
-
-def pack(kind: IntEnum, id_: int, fields: Sequence[object]) -> bytes:
-    """Encode a message as the array [kind, id, *fields]."""
-    return cast("bytes", msgpack.packb([kind.value, id_, *fields]))
-
-
-def array(value: object, *, at_least: int = 0, at_most: int = MAX_ARRAY) -> Sequence[object]:
-    """Validate an array and its length, or raise `DecodeError`."""
-    if not isinstance(value, list):
-        raise DecodeError(f"expected an array, got {type(value).__name__}")
-    if not at_least <= len(value) <= at_most:
-        raise DecodeError(f"expected {at_least} to {at_most} array items, got {len(value)}")
-    return value
-
-
-def packed_key(value: object) -> PackedKey:
-    """Return `value` as a binary directory key, or raise `DecodeError` if its type or length is wrong."""
-    if not isinstance(value, bytes) or not MIN_PACKED_KEY <= len(value) <= MAX_PACKED_KEY:
-        raise DecodeError(f"expected a directory key of {MIN_PACKED_KEY} to {MAX_PACKED_KEY} bytes")
-    return PackedKey(value)
-
-
-def unpack_untrusted(data: bytes, max_bytes: int) -> tuple[int, int, Sequence[object]]:
-    """Split a message into kind, id and fields.
-
-    Raises:
-        DecodeError: the message is malformed or exceeds `max_bytes`.
-    """
-    if not data or len(data) > max_bytes:
-        raise DecodeError(f"invalid routing message size: {len(data)} bytes, expected 1 to {max_bytes}")
-    try:
-        unpacked = msgpack.unpackb(data, max_ext_len=0)
-    except _DECODE_FAILURES as exc:
-        raise DecodeError(f"routing message is not valid msgpack: {exc}") from exc
-    fields = array(unpacked, at_least=2)
-    return integer(fields[0], 256), integer(fields[1], U64), fields[2:]

@@ -34,6 +34,7 @@ from spegel_gossip.routing.directory.messages import (
     ReceiptStatus,
     ReceivedResponse,
     Recheck,
+    RecordKind,
     Resync,
 )
 from spegel_gossip.routing.directory.purges import OWNER_DELAY, Purges
@@ -211,16 +212,9 @@ class Directory:
         """
         self._apply_purge(PurgeItem(key, at_ms), now, unix_ms)
 
-    def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
-        """Return whether this node advertises that it has the blob or tag `key`.
-
-        If `to` names a member, the advertisement must also have reached that member or be on its way there.
-        """
-        return (
-            self._advertisement.delivers_promptly(to, key)
-            if to
-            else self._advertisement.held_record(key) is not None
-        )
+    def has_advertised(self, key: PackedKey) -> bool:
+        """Return whether this node advertises that it has the blob or tag `key`."""
+        return self._advertisement.held_record(key) is not None
 
     def counts(self) -> EngineCounts:
         sent = self._advertisement
@@ -258,6 +252,17 @@ class Directory:
         """Answer a lookup from the records stored on this node, without sending a request."""
         queried = LookupKey(key, view_of(self.owners(key)))
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
+
+    def holders_of(self, key: PackedKey, now: float) -> list[str]:
+        """Return the live members that have a blob, according to this node's records."""
+        records = self._shard.live_records(key, now)
+        names = [holder.name for holder, record in records if record.kind == RecordKind.COMPLETE]
+        own = [self.name] if self.has_advertised(key) else []
+        return [name for name in dict.fromkeys(own + names) if name in self.members]
+
+    def is_young(self, key: PackedKey, now: float) -> bool:
+        """Return whether this node may not have all of a key's records yet."""
+        return self._key_owner.is_young(key, now)
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
         """Register the callbacks of the swarm, the component that coordinates blob downloads.

@@ -43,10 +43,10 @@ During the wait, this node marks its lookup results as possibly incomplete.
 HolderRecords = Sequence[tuple[Holder, Record]]
 TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
 
-DescribeSwarm = Callable[[PackedKey, str, float, int], SwarmState | None]
+DescribeSwarm = Callable[[PackedKey, str, float], SwarmState | None]
 """A callback that reports which nodes are downloading a blob.
 
-It takes the blob's key, the requesting node's name, the monotonic time and the Unix time in milliseconds.
+It takes the blob's key, the requesting node's name and the time.
 """
 
 OnHolder = Callable[[PackedKey, str, float], None]
@@ -119,11 +119,11 @@ class KeyOwner:
             versions = _tag_versions(records) if is_explained else ()
             digest, observed_at_ms, found = _newest(records)
         elif is_explained:
-            swarm = self.describe_swarm(key, requester, now, unix_ms)
+            swarm = self.describe_swarm(key, requester, now)
         found = [(holder, record) for holder, record in found if holder.name != requester]
         zone = self._roster.zones.get(requester, "")
         answer = KeyResult(
-            is_young=self._awaited.is_young(token_of(key), now),
+            is_young=self.is_young(key, now),
             has_same_view=self._roster.name in owners and view_of(owners) == queried.view,
             holders=self._sample_holders(found, zone),
             size=max((record.size for _, record in found), default=0),
@@ -145,6 +145,9 @@ class KeyOwner:
             digest=own.digest,
             observed_at_ms=own.observed_at_ms,
         )
+
+    def is_young(self, key: PackedKey, now: float) -> bool:
+        return self._awaited.is_young(token_of(key), now)
 
     def _hidden(self, key: PackedKey, now: float) -> tuple[int, ...]:
         holders = self.shard.hidden_holders(key, now)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -43,10 +43,10 @@ from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, PurgeItem
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
+from spegel_gossip.routing.lookup.driver import DirectoryDriver
 from spegel_gossip.routing.lookup.facts import FactTable
-from spegel_gossip.routing.lookup.fetch_driver import FetchDriver
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.routing.lookup.queries import HolderFinder, unix_ms
+from spegel_gossip.routing.lookup.queries import HolderFinder
 from spegel_gossip.routing.lookup.tags import TagAdvertiser
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
 from spegel_gossip.routing.lookup.views import KeyView, PurgeView, digest_of, survey
@@ -80,13 +80,6 @@ class LookupConfig:
 
     advertises_reached_only: bool = False
     """Whether to advertise a blob only if it belongs to an image that the configured filters allow."""
-
-    can_yield: bool = True
-    """Whether the mirror may end a waiting blob request with an empty response, to let another one run.
-
-    Container runtimes limit their concurrent downloads, so a waiting request can block others. Set this only
-    if the runtime retries after an empty response, as containerd does.
-    """
 
 
 _DEFAULT_CONFIG: Final = LookupConfig()
@@ -144,15 +137,12 @@ class Lookup:
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._driver = FetchDriver(
+        self._driver = DirectoryDriver(
             self._directory,
             self._transport,
-            self._choice,
             has=has,
             set_note=set_note,
             on_purged=self._purged,
-            first_id=rng.getrandbits(62),
-            can_yield=config.can_yield,
         )
         self._directory_client = self._driver.directory_client
         self._finder = HolderFinder(self._directory, self._directory_client, rng=rng)
@@ -190,9 +180,6 @@ class Lookup:
             self._finder.cache(pack_key(digest), replace(answer, digest=None, observed_at_ms=0))
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
-    def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        self._driver.node.pull_started(parts)
-
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         self._tags.answered(name, observed_at)
 
@@ -214,10 +201,23 @@ class Lookup:
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
         self._choice.transferred(holder, trio.current_time(), moved_bytes=moved_bytes, seconds=seconds)
 
+    # For the swarm.
+
     @property
-    def fetches(self) -> FetchDriver:
-        """The component that chooses a peer or the upstream registry for each blob download."""
-        return self._driver
+    def directory(self) -> Directory:
+        return self._directory
+
+    def carry_swarm(self, receive: Callable[[bytes, str], bytes | None]) -> None:
+        """Pass each swarm message and its sender to `receive`, which returns the response, if any."""
+        self._driver.on_swarm_message = receive
+
+    def send_swarm_message(self, to: str, body: bytes) -> None:
+        self._driver.send_swarm_message(to, body)
+
+    def can_reach(self, name: str) -> bool:
+        """Return whether the named peer is alive and has no recent connection failures."""
+        peer = self._transport.peer(name)
+        return peer is not None and bool(self._choice.order([peer], trio.current_time()))
 
     # Events from other components.
 
@@ -233,7 +233,6 @@ class Lookup:
             case MemberDied(member) | MemberLeft(member):
                 self._transport.remove(member.name)
                 self._directory.member_gone(member.name, now)
-                self._driver.node.member_gone(member.name, now, unix_ms())
             case NoteReceived(name, note):
                 if not self._directory.receive_note(name, note):
                     return  # the checksums match, so an idle node need not wake its driver
@@ -250,7 +249,6 @@ class Lookup:
     async def on_content(self, event: ContentEvent) -> None:
         """Advertise blobs and tags that are added to the local store, and withdraw removed ones."""
         now = trio.current_time()
-        self._driver.on_content(event)
         match event:
             case (
                 PartialChanged()

@@ -1,30 +1,24 @@
-"""The swarm: the registry sends a blob once, and the nodes read it from each other as it arrives.
+"""The swarm: the registry sends a blob once, and the nodes exchange it in pieces as it arrives.
 
-This package does no I/O: messages, events and the time go in, and messages come out. See docs/swarm.md.
+This package does no I/O. `transfer/` drives it on a node, and the tests drive it in a simulator. The rules
+and their reasons are in docs/design.md.
 
-    node           one member's state machine, used both in production and in the simulator
-    messages       what members send each other; `codec` encodes it
+    node      one member's state machine, which connects the rest
+    messages  what members tell each other
 
-On a node that downloads a blob:
+On a blob's ring owner:
 
-    request        one request from containerd
-    lease_request  asks for a peer to download from, or for a lease (permission to use the registry)
-    downloads      progress reports, and when a lease is released
-    stalls         when a source counts as stalled
-    pulls          groups blobs by image
-    slots          when to end a request early, so that containerd can start a more urgent one
+    owner     grants the lease, and deals each reader its sources
+    mesh      the graph from which the sources are dealt
+    legacy    answers members that run a release before 0.4.0
 
-On a blob's ring owner, which coordinates the downloads:
+On a node that downloads the blob:
 
-    owner          leases and pending requests
-    rollout        which nodes are downloading a blob, and from where
-    placement      selects the peer that a node downloads from
+    fetch     one request from containerd, and the owner that it asks
+    pieces    which piece moves on which link
+    slots     this node's leases, and containerd's download queue
+    bypass    when to ask for a second lease
 
-Detecting slow links:
-
-    uplink         finds saturated links, using the meters in `rates`
-    bottleneck     decides which end of a link is slow
-    speed_tests    short transfers that measure a link; `link_checks` decides when they run
-    upstream       the registry as a source
-    steering       moves downloads away from slow nodes
+An *origin* is a node through which a blob enters a zone: a holder, a lease holder, or the one reader that
+reads from another zone.
 """

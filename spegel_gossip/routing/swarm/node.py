@@ -1,482 +1,524 @@
-"""The state machine that coordinates one node's blob downloads with the rest of the cluster.
-
-It does no I/O. The caller passes in messages, events and the time, and sends the messages that result. Each
-blob request from containerd gets a `NextAction`.
-"""
+"""One member's swarm: it takes requests, messages, store events and the time, and updates each `Fetch`."""
 
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable
 from itertools import count
 from typing import Final
 
-from spegel_gossip.interfaces.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.hedged_lookup import view_of
-from spegel_gossip.routing.directory.messages import SwarmState
-from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, Downloads
-from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL, LeaseRequest
-from spegel_gossip.routing.swarm.link_checks import LinkChecks
+from spegel_gossip.routing.swarm.bypass import RATE_WINDOW, Bypass
+from spegel_gossip.routing.swarm.fetch import Ending, Fetch, OwnerChoice
 from spegel_gossip.routing.swarm.messages import (
-    MAX_FAILED_SOURCES,
-    MAX_PROGRESS_ITEMS,
-    DownloadReport,
-    FetchMessage,
-    FetchRequest,
-    FetchResponse,
-    LinkReport,
-    Progress,
-    ProgressItem,
-    ProgressState,
-    SlowNotice,
+    MAX_NAMES,
+    REPORT_INTERVAL,
+    Deal,
+    Limit,
+    Message,
+    Report,
+    Role,
     Verdict,
 )
 from spegel_gossip.routing.swarm.owner import Owner
-from spegel_gossip.routing.swarm.request import NextAction, Source, SwarmRequest
-from spegel_gossip.routing.swarm.rollout import BlobRecord
-from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, Slots
-from spegel_gossip.routing.swarm.stalls import partial_stall_timeout
-from spegel_gossip.routing.swarm.steering import Steering
+from spegel_gossip.routing.swarm.pieces import (
+    MEMORY_BUDGET,
+    Layout,
+    Link,
+    Offer,
+    Supply,
+    Upload,
+    Want,
+    Window,
+)
+from spegel_gossip.routing.swarm.slots import MAX_BLOBS, Lease, Slots
+from spegel_gossip.swim.names import name_hash
+from spegel_gossip.util.bounded import BoundedTable
 
-PROGRESS_OWNERS: Final = 2
-"""Number of a blob's ring owners to which a node reports its download progress: a primary and a backup."""
+TICK_INTERVAL: Final = 0.05
+"""Seconds between calls of `SwarmNode.tick`, unless the node is idle."""
+
+STALL_TIMEOUT: Final = 2.0
+STALL_FACTOR: Final = 4.0
+"""A download has stalled after this many times its longest pause, and at least `STALL_TIMEOUT` seconds."""
+
+FIRST_BYTE_TIMEOUT: Final = 10.0
+"""Seconds after which a download without a byte has stalled. Three times as long if its lease is queued."""
+
+GIVE_UP_TIMEOUT: Final = 50.0
+"""Seconds without progress on this node after which it uses the registry. CRI cancels a pull after 60."""
+
+COMMIT_TIMEOUT: Final = 600.0
+"""Seconds after which a node stops reporting a download that containerd has neither committed nor ended."""
+
+SILENT_PAUSE: Final = 10.0
+"""Seconds for which an owner that did not respond is asked last."""
+
+MAX_OUTRUN: Final = 2
+"""A relay is replaced when other sources deliver this many of its pieces in a row first."""
 
 
 class SwarmNode:
-    """Coordinates one node's blob downloads with the rest of the cluster.
+    """Coordinates this node's downloads, and those of the blobs that it owns on the ring.
 
-    The hash ring assigns each blob to a few nodes, its ring owners, which decide where other nodes download
-    the blob from. This class queries the ring owners for each local download. It also answers such queries
-    for the blobs that this node owns.
+    After each call, the driver sends `outbox`, acts on the requests in `changed`, and starts the work in
+    `bypass.orders`.
     """
 
     def __init__(
         self,
         directory: Directory,
+        rng: random.Random,
         *,
-        first_id: int,
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
-        can_test_with: Callable[[str], bool] = lambda _name: False,
+        has_pieces: Callable[[str], bool] = lambda _name: True,
     ) -> None:
-        """Create the download coordinator for the local node.
+        """Create an idle node.
 
         Args:
-            directory: tracks the cluster's members and which blobs they have.
-            first_id: the starting value for message and lease ids. It must differ after each restart.
-            can_yield: whether a waiting blob request may be ended with an empty response, to make room for
-                another download. This requires a client that then retries, as containerd does.
-            can_reach: returns whether the named member is believed to be reachable.
-            can_test_with: returns whether the named member supports speed tests.
+            directory: knows the members, the ring and the holders
+            rng: picks message ids and test partners
+            can_yield: see `Slots`
+            can_reach: returns False for a member to which connections have recently failed
+            has_pieces: returns False for a member that runs a release before 0.4.0
         """
         self._directory = directory
         self._can_reach = can_reach
-        self._now = 0.0
-        self._unix_ms = 0
-        self._ids = count(first_id + 1)
-        self._silent_until: dict[str, float] = {}
-        self._lease_requests: dict[SwarmRequest, LeaseRequest] = {}
-        self._decided: list[SwarmRequest] = []
-        self._outbox: list[tuple[str, FetchMessage]] = []
-        self.downloads = Downloads()
-        self.slots = Slots(self.downloads, can_yield=can_yield)
-        self._checks = LinkChecks(
-            directory.name, directory.members, lambda name: can_test_with(name) and can_reach(name)
-        )
-        self.speed_tests = self._checks.tests
-        self.steering = Steering(
-            directory.name,
-            self.downloads,
-            self._checks,
-            zones=directory.members,
-            ids=self._ids,
-            send=self._send,
-        )
-        self.owner = Owner(self._blob_record, directory.members, first_id, directory.name_of)
+        self.has_pieces = has_pieces
+        self._ids = count(rng.getrandbits(62))
+        self._silent_until: BoundedTable[str, float] = BoundedTable(MAX_BLOBS)
+        self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
+        self._received_at = self._ingested_at = self._reported_at = self._limit_at = -math.inf
+        self.owner = Owner(directory)
+        self.slots = Slots(can_yield=can_yield)
+        self.bypass = Bypass(self._neighbours, rng)
+        self.fetches: dict[Digest, Fetch] = {}
+        self.supplies: dict[Digest, Supply] = {}
+        self.outbox: list[tuple[str, Message]] = []
+        self.changed: dict[Fetch, None] = {}
         self.verdicts: Counter[str] = Counter()
-        """How often this node received each answer (verdict) when it asked where to download a blob from.
+        """How many requests were told to `read` a complete copy, `attach` to partial ones, and so on."""
 
-        A request that had to wait counts once under `wait`, and once under its final verdict.
-        """
+    @property
+    def is_idle(self) -> bool:
+        return not (self.fetches or self.owner.rollouts or self._committing or self.leases())
 
-    # -- requests -----------------------------------------------------------------------------
+    def leases(self) -> list[Lease]:
+        return [lease for lease in self.slots.leases.values() if lease.is_active]
 
-    def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        """Record the sizes of the blobs that a starting pull needs."""
-        position = sum(name < self._directory.name for name in self._directory.members)
-        # A blob that the registry is already sending stays with the pull that tracks that download.
-        leased = {download.digest for download in self.downloads.leases()}
-        parts = {digest: size for digest, size in parts.items() if digest not in leased}
-        self.steering.pulls.add(parts, position=position)
+    def owners_of(self, key: PackedKey) -> list[str]:
+        """Return the blob's ring owners that can coordinate this node. During an upgrade, none may."""
+        return [name for name in self._directory.live_owners(key) if self.has_pieces(name)]
 
-    def ingest_changed(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
-        """Record how much of a blob containerd has written."""
-        download = self.downloads.get(digest)
-        if download is not None and offset > download.offset:
-            self.steering.received(download, offset - download.offset, now)
-        self.downloads.changed(digest, offset=offset, total=total, now=now)
-        if download is not None and download.is_whole:
-            self.steering.completed(digest)
-            self._resume_deferred(now)
+    # Requests.
 
-    def ingest_ended(self, digest: Digest, *, is_done: bool, now: float) -> None:
-        """Record that containerd's download of a blob completed (`is_done`) or was abandoned."""
-        download = self.downloads.get(digest)
-        if download is not None and download.is_open and not download.is_whole:
-            if is_done:
-                self.ingest_changed(digest, offset=max(download.offset, download.total), total=0, now=now)
-            elif download.token and (pull := self.steering.pulls.of(digest)).has_bypassed:
-                pull.upstream.failed(now)
-        self.downloads.ended(digest, is_done=is_done)
-
-    def watch_slot(self, request: SwarmRequest, now: float) -> None:
-        """Schedule the first check of whether a waiting blob request should be ended (see `must_yield`).
-
-        containerd runs only a few downloads at once, so a waiting request can block a more urgent download.
-        """
-        request.is_lease_only = self.slots.is_lease_only(request.digest, now)
-        request.check_at = now + HOLD_TIMEOUT
-
-    def request_source(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
-        """Start asking a blob's ring owners where to download the blob from.
-
-        Once the answer is known, `request.next_action` is set and the request appears in `decided()`.
-        """
-        self._set_time(now, unix_ms)
-        if request.has_bytes and request.registry and self.slots.must_end_midway(request.digest, now):
-            # Slow or stalled responses could hold every slot, and keep the lease from starting.
-            request.next_action = NextAction.YIELD_SLOT
-            self._decided.append(request)
-            return
-        if not request.is_lease_only:
-            self._track_download(request)
-        key, need = request.key, self.steering.prepare(request, now)
-        lease_request = self._lease_requests[request] = request.lease_request = LeaseRequest(
-            key,
-            need,
-            self._directory.live_owners(key),
-            former=self._directory.former_owner(key, now),
-            silent_until=self._silent_until,
-            ids=self._ids,
-            now=now,
+    def begin(
+        self,
+        digest: Digest,
+        now: float,
+        *,
+        size: int,
+        offset: int,
+        can_serve: bool = True,
+        is_manifest: bool = False,
+        registry: str | None = None,
+    ) -> Fetch:
+        """Start a request for a blob that has no other. The caller must `end` it."""
+        key = pack_key(digest)
+        fetch = self.fetches[digest] = Fetch(
+            digest=digest,
+            key=key,
+            size=size,
+            start=offset,
+            offset=offset,
+            stored=offset,
+            started_at=now,
+            progress_at=now,
+            owner=self._choose_owner(key, now),
+            can_serve=can_serve,
+            is_manifest=is_manifest,
+            registry=registry,
         )
-        request.next_action = None
-        lease_request.next_timer_at = max(request.next_request_at, now)
-        request.next_request_at = lease_request.next_timer_at + RESEND_INTERVAL
-        self._advance(request, lease_request)
+        self._committing.pop(digest, None)
+        lease = self.slots.leases.pop(digest, None)
+        if lease is not None and lease.is_active and not lease.is_announced:
+            fetch.owner, fetch.wants_lease = lease.fetch.owner, lease.fetch.wants_lease
+            self._take_lease(fetch, now)
+        else:
+            self._ask(fetch, now)
+        return fetch
 
-    def cancel(self, request: SwarmRequest) -> None:
-        """Stop asking the blob's ring owners which peer to download the blob from."""
-        self._lease_requests.pop(request, None)
+    def end(self, fetch: Fetch, now: float) -> None:
+        """Record that the response has ended, complete or not."""
+        del self.fetches[fetch.digest]
+        self.changed.pop(fetch, None)
+        if fetch.offset >= fetch.size:
+            fetch.progress_at, self._committing[fetch.digest] = now, fetch
+            self._tell(fetch, Role.COMMITTING, now)
+            if fetch.window is not None:
+                fetch.window.links.clear()
+            return
+        self._drop_window(fetch)
+        if fetch.ending is Ending.STEP_ASIDE:
+            self.slots.stepped_aside(fetch, now)
+        if fetch.ending is not Ending.REGISTRY:
+            self._tell(fetch, Role.GONE, now)
 
-    def must_yield(self, request: SwarmRequest, now: float) -> bool:
-        """Return whether to end a blob request that is still waiting for its first byte.
+    def source_failed(self, fetch: Fetch, source: str, now: float) -> None:
+        """Stop using a source for this request, and ask for another."""
+        if source not in fetch.failed and fetch.ending is None:
+            fetch.failed[source] = None
+            self._set_sources(fetch, fetch.sources, fetch.origins, fetch.holders)
+            self._ask(fetch, now)
 
-        containerd runs only a few downloads at once, so a waiting request can block a more urgent download.
-        If the result is False, call this method again at the time `request.check_at`.
-        """
-        if now < request.check_at:
+    def streamed(self, fetch: Fetch, count: int, now: float, *, awaited: str | None) -> None:
+        """Record bytes of a stream. `awaited` names the holder if the request mostly waited for it."""
+        fetch.awaited, fetch.offset = awaited, fetch.offset + count
+        self._received(fetch, count, now)
+
+    def delivered(self, fetch: Fetch, offset: int) -> None:
+        """Record that containerd has been sent the blob up to `offset`."""
+        fetch.offset = offset
+        self._move_window(fetch)
+
+    # Pieces.
+
+    def wants(self, fetch: Fetch, now: float) -> list[tuple[Link, Want]]:
+        """Return the frames to send on a request's links."""
+        if fetch.window is None or fetch.ending or self.bypass.is_paused:
+            return []
+        return fetch.window.wants(now, keepalive=2 * REPORT_INTERVAL)
+
+    def offered(self, fetch: Fetch, link: Link, offer: Offer, data: bytes, now: float) -> bool:
+        """Record a source's frame, and return whether it brought a piece that was missing."""
+        if fetch.window is None:
             return False
-        request.check_at = now + RESEND_INTERVAL
-        must_yield = self.slots.must_yield(request.digest, now)
-        if must_yield and request.is_deferred and not self.slots.has_retries_left(request.digest, now):
-            # Deferred requests that cannot free their slots would block the lease that they wait for.
-            self._checks.lift_restrictions(now)
-        return must_yield
+        is_new = fetch.window.receive(link, offer, data, now)
+        if is_new:
+            self._received(fetch, fetch.window.layout.length_of(offer.sent), now)
+        elif link.outrun >= MAX_OUTRUN and link.source not in fetch.origins:
+            fetch.slow[link.source] = None
+        return is_new
 
-    def first_byte_received(self, request: SwarmRequest) -> None:
-        request.is_lease_only, request.has_bytes = False, True
-        self.slots.began(request.digest)
+    def supply(self, digest: Digest, *, size: int, stored: int) -> Supply:
+        """Return a blob's supply for a new upload. The caller adds the upload, and must `release` it."""
+        supply = self.supplies.get(digest)
+        if supply is None:
+            supply = self.supplies[digest] = Supply(Layout(size))
+            fetch = self.fetches.get(digest) or self._committing.get(digest)
+            supply.window = fetch.window if fetch is not None and fetch.size == size else None
+        supply.stored = max(supply.stored, stored)
+        return supply
 
-    def must_end_midway(self, request: SwarmRequest, now: float, *, is_read: bool) -> bool:
-        """Return whether to end a blob response early, to make room for a download from the registry.
+    def release(self, digest: Digest, upload: Upload) -> None:
+        supply = self.supplies[digest]
+        supply.close(upload)
+        if not supply.uploads:
+            del self.supplies[digest]
 
-        containerd runs only a few downloads at once. The result is always False for a resumed download. It is
-        also False if `is_read` is set, which means that a peer is reading this blob from this node.
-        """
-        may_end = request.can_serve_partial and not (is_read or request.offset)
-        return may_end and self.slots.must_end_midway(request.digest, now)
+    def is_origin(self, digest: Digest) -> bool:
+        """Return whether this node, which is sending a blob, does not get it from its own zone."""
+        fetch, zones = self.fetches.get(digest), self._directory.members
+        return fetch is None or any(zones.get(name) != zones[self._directory.name] for name in fetch.sources)
 
-    def decided(self) -> list[SwarmRequest]:
-        """Return the blob requests whose `next_action` has been decided since the last call."""
-        decided, self._decided = self._decided, []
-        return decided
+    # The store.
 
-    def waiting(self) -> int:
-        """Return how many of this node's blob requests are waiting for a ring owner to assign a peer."""
-        return sum(lease_request.is_waiting for lease_request in self._lease_requests.values())
+    def ingest_changed(self, digest: Digest, offset: int, now: float) -> None:
+        """Record how many bytes of a blob containerd has written."""
+        if (supply := self.supplies.get(digest)) is not None:
+            supply.stored = max(supply.stored, offset)
+        if (fetch := self.fetches.get(digest) or self._committing.get(digest)) is not None:
+            fetch.stored = offset
+            self._move_window(fetch)
+        lease = self.slots.leases.get(digest)
+        if lease is not None and offset > lease.offset:
+            self.bypass.ingested(offset - lease.offset)
+            # An interruption may be reported late, after another pull has resumed the download.
+            lease.offset, lease.is_active, lease.is_announced, self._ingested_at = offset, True, True, now
 
-    # -- messages and time --------------------------------------------------------------------
+    def ingest_ended(self, digest: Digest, now: float, *, is_done: bool) -> None:
+        """Record that containerd has committed a blob (`is_done`), or has stopped downloading it."""
+        role = Role.HOLDING if is_done else Role.GONE
+        if digest not in self.fetches:
+            self.slots.forget(digest)
+        if is_done and (supply := self.supplies.get(digest)) is not None:
+            supply.stored = supply.layout.size
+        if (fetch := self._committing.pop(digest, None)) is not None:
+            self._drop_window(fetch)
+            self._tell(fetch, role, now)
+        if (lease := self.slots.leases.get(digest)) is not None and lease.is_active:
+            if lease.fetch.registry is not None and (is_done or lease.fetch.wants_lease):
+                self.ingest_changed(digest, lease.fetch.size if is_done else 0, now)
+                self._measure_registry(lease, lease.fetch.registry, now)
+            lease.is_active = False
+            self._tell(lease.fetch, role, now, lease)
 
-    def receive(self, message: FetchMessage, sender: str, now: float, unix_ms: int) -> FetchResponse | None:
-        """Dispatch a peer's message by its type, and return the response to send, if any."""
-        self._set_time(now, unix_ms)
-        reply = None
+    # Messages and time.
+
+    def receive(self, message: Message, sender: str, now: float) -> Deal | None:
+        """Process a member's message, and return the response, if any."""
+        if sender not in self._directory.members:
+            return None
+        deal = None
         match message:
-            case FetchResponse():
-                self._handle_response(sender, message)
-            case FetchRequest() if sender in self._directory.members:
-                reply = self._handle_request(sender, message)
-            case Progress() if sender in self._directory.members:
-                self.owner.progress(sender, message, now, unix_ms)
-            case LinkReport():
-                self.steering.link_reported(sender, message, now)
-            case DownloadReport():
-                self.steering.download_reported(sender, message.rate, now)
-            case SlowNotice():
-                self.steering.notice_received(sender, message, now)
-            case _:
-                pass  # the sender is no longer a member
-        self._send_queued_responses()
-        return reply
+            case Report():
+                deal = self.owner.receive(sender, message, now)
+            case Deal():
+                for fetch in self.fetches.values():
+                    if (fetch.report_id, fetch.owner.name, fetch.ending) == (message.id, sender, None):
+                        self._dealt(fetch, message, now)
+                        break
+            case Limit():
+                self.bypass.limit_received(sender, message, now)
+        self._send_deals(now)
+        return deal
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Record that the member `name` has the whole blob `key`, and offer it to waiting nodes."""
-        self._now = now
         self.owner.holder_added(key, name, now)
-        self._send_queued_responses()
+        self._send_deals(now)
 
-    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
-        """Return which nodes are downloading a blob, and where node `requester` would be told to get it."""
-        self._set_time(now, unix_ms)
-        return self.owner.describe(key, requester, now, unix_ms)
+    def tick(self, now: float, *, readers: Collection[str], uploaded: int, cpu_seconds: float) -> None:
+        """Do what is due.
 
-    def member_gone(self, name: str, now: float, unix_ms: int) -> None:
-        """Forget a member that failed or left, and redirect the requests that were sent to it."""
-        self._set_time(now, unix_ms)
-        self._silent_until.pop(name, None)
-        self.owner.member_gone(name, now)
-        for request, lease_request in list(self._lease_requests.items()):
-            lease_request.gone(name)
-            self._advance(request, lease_request)
-        self._send_queued_responses()
-
-    def next_timer_at(self) -> float | None:
-        """Return the time at which to call `handle_timer` (possibly in the past), or None if idle."""
-        timers = [
-            self.owner.next_timer_at(),
-            self.downloads.next_report_at(),
-            self.steering.uplink.next_sample_at(),
-            self.speed_tests.deadline,
-        ]
-        timers += [lease_request.next_timer_at for lease_request in self._lease_requests.values()]
-        return min((at for at in timers if at is not None and at < math.inf), default=None)
-
-    def handle_timer(self, now: float, unix_ms: int) -> None:
-        """Run the timers that are due."""
-        self._set_time(now, unix_ms)
-        self.owner.handle_timer(now)
-        self.speed_tests.handle_timer(now)
-        self.steering.handle_timer(now)
-        for request, lease_request in list(self._lease_requests.items()):
-            self._advance(request, lease_request)
-        self._report()
-        self._send_queued_responses()
-
-    def messages_to_send(self) -> list[tuple[str, FetchMessage]]:
-        """Return and clear the queued outgoing messages, as (recipient, message) pairs."""
-        outbox, self._outbox = self._outbox, []
-        return outbox
-
-    # -- responses ------------------------------------------------------------------------------
-
-    def _advance(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Send `lease_request` if it is due, or act on its result if it has finished.
-
-        `lease_request` asks the blob's ring owner where this node should download the blob from.
+        Args:
+            now: the time
+            readers: the members that read from this node as their origin
+            uploaded: the total number of bytes that this node has sent to peers
+            cpu_seconds: the total time for which this process has run or waited for a CPU
         """
-        if lease_request.must_send(self._now):
-            message = lease_request.message(view_of(self._directory.owners(lease_request.key)))
-            if lease_request.owner == self._directory.name:
-                self._handle_response(lease_request.owner, self._handle_request(lease_request.owner, message))
-            else:
-                self._outbox.append((lease_request.owner, message))
-        elif lease_request.is_over and self._lease_requests.pop(request, None) is not None:
-            self._decide(request, lease_request)
+        bypass, fetches = self.bypass, list(self.fetches.values())
+        unfinished = sum(lease.is_unfinished for lease in self.slots.leases.values())
+        bypass.uploaded.total, bypass.cpu.total = uploaded, cpu_seconds
+        awaited = (name for fetch in fetches for name in fetch.awaited_sources())
+        bypass.sample(now, awaited=awaited, is_fetching=bool(unfinished), is_uploading=bool(readers))
+        if not readers:
+            self._limit_at = now
+        elif now >= self._limit_at + RATE_WINDOW / 2:
+            self._limit_at = now
+            if (limit := bypass.own_limit(unfinished, now)) is not None:
+                self.outbox += [(reader, limit) for reader in readers]
+        for fetch in fetches:
+            self._review(fetch, now)
+        if now >= self._reported_at + REPORT_INTERVAL:
+            self._reported_at = now
+            self.owner.expire(now)
+            self._report_ingests(now)
 
-    def _handle_response(self, owner: str, response: FetchResponse) -> None:
-        # Prefer this owner again. All requesters should use the same owner, because the other owners learn of
-        # its leases only from progress reports.
-        self._silent_until.pop(owner, None)
-        for request, lease_request in list(self._lease_requests.items()):
-            was_waiting = lease_request.is_waiting
-            if lease_request.handle_response(owner, response):
-                self.verdicts["wait"] += lease_request.is_waiting and not was_waiting
-                self._advance(request, lease_request)
+    # A reader's conversation with the owner.
 
-    def _decide(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Decide how to serve a blob request, given the response from the blob's ring owner.
+    def _choose_owner(self, key: PackedKey, now: float) -> OwnerChoice:
+        owners = self.owners_of(key)
+        if not owners:
+            members = filter(self.has_pieces, self._directory.members)
+            owners = [min(members, key=lambda name: hash((token_of(key), name_hash(name))))]
+        former = self._directory.former_owner(key, now)
+        if former is not None and former not in owners and self.has_pieces(former):
+            owners.append(former)
+        responsive = [name for name in owners if self._silent_until.get(name, 0.0) <= now]
+        return OwnerChoice(responsive or owners)
 
-        The decision is stored in `request.next_action`. If no decision is possible yet, the ring owner is
-        asked again.
-        """
-        self._count(lease_request.response)
-        request.next_action = self._next_action(request, lease_request.response, lease_request.owner)
-        if request.next_action is None:
-            self.request_source(request, self._now, self._unix_ms)
+    def _ask(self, fetch: Fetch, now: float) -> None:
+        owner = fetch.owner
+        while owner.name and (owner.is_silent or owner.name not in self._directory.members):
+            self._silent_until[owner.name] = now + SILENT_PAUSE
+            owner.advance()
+        if len(fetch.failed) > MAX_NAMES:
+            self._take_lease(fetch, now)
+        elif owner.name:
+            owner.sent(now)
+            fetch.report_id = fetch.report_id or next(self._ids)
+            self._tell(fetch, Role.WAITING if fetch.is_small else Role.READING, now)
+        elif fetch.sources:
+            fetch.owner = self._choose_owner(fetch.key, now)
         else:
-            self._decided.append(request)
+            self.verdicts["silent"] += 1
+            self._finish(fetch, Ending.SEARCH)
 
-    def _next_action(
-        self, request: SwarmRequest, response: FetchResponse | None, owner: str
-    ) -> NextAction | None:
-        if response is None:
-            return NextAction.SEARCH
-        if response.verdict == Verdict.TEST and not request.may_lease:
-            return self._defer_lease(request, is_first=not response.stamp)
-        if response.verdict == Verdict.LEASE and request.is_deferred:
-            self._checks.lift_restrictions(self._now)  # the other nodes failed their speed tests too
-        request.is_deferred = False
-        was_lease_only, request.is_lease_only = request.is_lease_only, False
-        if response.verdict == Verdict.WAIT:
-            return NextAction.YIELD_SLOT if self.slots.may_yield(request.digest, self._now) else None
-        if was_lease_only:
-            self._track_download(request)
-        if response.verdict == Verdict.LEASE:
-            self.downloads.leased(request.digest, response.token, owner, now=self._now)
-            self.steering.leased(request)
-            return NextAction.FETCH
-        if response.verdict not in {Verdict.READ, Verdict.ATTACH}:
-            return NextAction.FETCH_UNLEASED
-        candidates = [hashed for hashed in response.sources if hashed not in request.failed]
-        name = next((name for name in self._names(candidates) if self._can_reach(name)), None)
-        if name is None:  # the owner named only sources that failed
-            request.failed |= dict.fromkeys(candidates)
-            return (
-                None if candidates and len(request.failed) < MAX_FAILED_SOURCES else NextAction.FETCH_UNLEASED
-            )
-        stall_timeout = partial_stall_timeout(response.depth) if response.verdict == Verdict.ATTACH else None
-        request.source = Source(name, response.size, response.stamp, stall_timeout)
-        request.trickle_detector.source_changed()
-        self.downloads.attached(request.digest, response.stamp, owner, name)
-        return NextAction.READ
-
-    def _defer_lease(self, request: SwarmRequest, *, is_first: bool) -> NextAction | None:
-        """Postpone fetching a blob from the registry until this node passes a speed test or a delay ends.
-
-        One node fetches each blob for the whole cluster, so that node should have a fast link. `is_first` is
-        True if this node was the first to ask for the blob.
-
-        Return YIELD_SLOT if the request must end, because it blocks another registry download in containerd's
-        queue. Return None if the caller should ask the blob's ring owner again.
-        """
-        digest, now = request.digest, self._now
-        pull = self.steering.pulls.of(digest)
-        self._checks.check_before_lease(
-            request, pull, now, may_retry=not is_first, on_pass=self._resume_deferred
+    def _tell(self, fetch: Fetch, role: Role, now: float, lease: Lease | None = None) -> None:
+        report = Report(
+            fetch.report_id,
+            fetch.key,
+            role,
+            fetch.offset if lease is None else lease.offset,
+            fetch.size,
+            can_serve=fetch.can_serve and not fetch.is_small,
+            failed=tuple(map(name_hash, fetch.failed))[-MAX_NAMES:],
+            slow=tuple(map(name_hash, fetch.slow))[-MAX_NAMES:],
+            wants_lease=fetch.wants_lease,
+            is_queued=lease is not None
+            and not lease.has_bytes
+            and now < self._ingested_at + FIRST_BYTE_TIMEOUT,
+            must_decide=fetch.owner.must_decide,
         )
-        is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._lease_requests)
-        if is_busy and not self.slots.has_retries_left(digest, now):
-            self._checks.lift_restrictions(now)
-        # A blob's first requester has precedence, because split leases compete for download slots.
-        lease_at = self._checks.first_lease_at if is_first and not is_busy else self._checks.unrestricted_at
-        request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
-        request.next_request_at = min(lease_at, now + REPORT_INTERVAL)
-        blocks_lease = is_busy and request.is_deferred and request.is_lease_only
-        return NextAction.YIELD_SLOT if blocks_lease and self.slots.must_yield(digest, now) else None
+        # Every owner hears of a lease, so that the next one does not grant another.
+        owners = dict.fromkeys([fetch.owner.name, *(() if lease is None else self.owners_of(fetch.key))])
+        for owner in filter(None, owners):
+            if owner != self._directory.name:
+                self.outbox.append((owner, report))
+            elif (deal := self.receive(report, owner, now)) is not None:
+                self._dealt(fetch, deal, now)
 
-    def _resume_deferred(self, now: float) -> None:
-        """Ask again for permission to fetch the blobs whose download from the registry was postponed.
+    def _send_deals(self, now: float) -> None:
+        while self.owner.outbox:
+            reader, deal = self.owner.outbox.pop()
+            if reader == self._directory.name:
+                self.receive(deal, reader, now)
+            else:
+                self.outbox.append((reader, deal))
 
-        A node postpones these downloads while its network link is untested or busy. This method is called
-        when the node passes a speed test or finishes a download.
-        """
-        is_untested = now < self._checks.unrestricted_at
-        for request, lease_request in self._lease_requests.items():
-            if request.is_deferred and lease_request.is_unsent:
-                lease_request.need = replace(lease_request.need, is_untested=is_untested)
-                lease_request.next_timer_at = request.next_request_at = now
-
-    def _count(self, response: FetchResponse | None) -> None:
-        names = {int(verdict): verdict.name.lower() for verdict in Verdict}
-        self.verdicts["silent" if response is None else names.get(response.verdict, "unknown")] += 1
-
-    def _track_download(self, request: SwarmRequest) -> None:
-        self.downloads.requested(request.digest, offset=request.offset, total=request.total, now=self._now)
-
-    # -- reports --------------------------------------------------------------------------------
-
-    def _report(self) -> None:
-        """Send each download's progress to the blob's ring owners.
-
-        The member that told this node where to download from gets a report too, even if the ring has changed.
-        """
-        report = self.downloads.report(self._now)
-        if report is None:
+    def _dealt(self, fetch: Fetch, deal: Deal, now: float) -> None:
+        if deal.verdict is Verdict.DECLINED:
+            fetch.owner.advance(has_declined=True)
+            fetch.report_id = 0
+            self._ask(fetch, now)
             return
-        by_owner: dict[str, list[ProgressItem]] = {}
-        for download in report.downloads:
-            item = download.item
-            owners = dict.fromkeys(self._directory.live_owners(item.key)[:PROGRESS_OWNERS])
-            if download.decider in self._directory.members:
-                owners[download.decider] = None
-            for owner in owners:
-                if not self._is_implied_by_advertisement(item, owner):
-                    by_owner.setdefault(owner, []).append(item)
-        for owner, items in by_owner.items():
-            for start in range(0, len(items), MAX_PROGRESS_ITEMS):
-                batch = tuple(items[start : start + MAX_PROGRESS_ITEMS])
-                progress = Progress(next(self._ids), report.sharing, report.is_growing, batch)
-                if owner == self._directory.name:
-                    self.owner.progress(owner, progress, self._now, self._unix_ms)
-                else:
-                    self._outbox.append((owner, progress))
+        if deal.verdict is Verdict.LEASE:
+            self.verdicts["lease"] += 1
+            self._take_lease(fetch, now)
+            return
+        fetch.owner.answered(now)
+        if not fetch.has_deal:
+            self.verdicts[
+                "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
+            ] += 1
+        fetch.has_deal, fetch.is_queued = True, deal.is_queued
+        sources = self._names(deal.sources)
+        unusable = [
+            hashed
+            for hashed in deal.sources
+            if (name := self._directory.name_of(hashed)) is not None
+            and name not in fetch.failed
+            and not self._can_reach(name)
+        ]
+        fetch.failed |= dict.fromkeys(self._names(unusable))
+        origins = self._names(deal.origins)
+        if not set(origins) <= {*fetch.origins, *fetch.failed}:
+            fetch.progress_at, fetch.is_starting = now, True
+        self._set_sources(fetch, sources, origins, self._names(deal.holders))
+        if unusable:
+            self._ask(fetch, now)
+        else:
+            self._review(fetch, now)
 
-    def _is_implied_by_advertisement(self, item: ProgressItem, owner: str) -> bool:
-        """Return whether the progress report `item` is redundant and need not be sent to `owner`.
+    def _set_sources(
+        self, fetch: Fetch, sources: Iterable[str], origins: Iterable[str], holders: Iterable[str]
+    ) -> None:
+        """Choose between pieces and a stream. A stream is zero-copy, and all that an older release offers."""
+        fetch.origins = tuple(name for name in origins if name not in fetch.failed)
+        fetch.holders = tuple(name for name in holders if name not in fetch.failed)
+        usable = tuple(name for name in sources if name not in fetch.failed)
+        is_alone = fetch.window is None and usable == fetch.holders[:1]
+        has_old_origins = bool(fetch.holders) and not any(map(self.has_pieces, fetch.origins))
+        if fetch.is_small or is_alone or has_old_origins:
+            fetch.sources = fetch.holders
+            self._drop_window(fetch)
+        else:
+            fetch.sources = tuple(filter(self.has_pieces, usable))
+            if fetch.window is None:
+                fetch.window = Window(Layout(fetch.size), fetch.offset)
+                self._move_window(fetch)
+                if (supply := self.supplies.get(fetch.digest)) and supply.layout.size == fetch.size:
+                    supply.window = fetch.window
+        self.changed[fetch] = None
 
-        Advertising a blob already tells the ring owner that the download has finished, and lost
-        advertisements are resent within a second.
+    def _review(self, fetch: Fetch, now: float) -> None:
+        """Apply the rules that depend on the time."""
+        if fetch.ending is not None or fetch.offset >= fetch.size:
+            return
+        self._move_window(fetch)
+        if fetch.is_blocked:
+            fetch.progress_at = now
+        idle = now - max(fetch.progress_at, self._received_at, self._ingested_at)
+        is_waiting_for_manifest = fetch.is_manifest and fetch.has_deal
+        if idle >= GIVE_UP_TIMEOUT or (is_waiting_for_manifest and self.slots.must_fetch_itself(fetch, now)):
+            self._take_lease(fetch, now)
+            return
+        wanted_lease, fetch.wants_lease = fetch.wants_lease, self._wants_lease(fetch, idle, now)
+        if now >= fetch.owner.due_at or (fetch.wants_lease and not wanted_lease):
+            self._ask(fetch, now)
+        elif fetch.has_deal and not fetch.is_manifest and self.slots.must_step_aside(fetch, now):
+            self._finish(fetch, Ending.STEP_ASIDE)
 
-        A download from the registry is always reported. Without the report, a ring owner that runs release
-        0.1.0 would count the download as failed.
-        """
-        is_read = item.state == ProgressState.DONE and not item.token
-        return is_read and self._directory.has_advertised(item.key, to=owner)
-
-    # -- as an owner --------------------------------------------------------------------------
-
-    def _handle_request(self, requester: str, request: FetchRequest) -> FetchResponse:
-        failed, stalled = self._names(request.need.failed), self._names(request.need.stalled)
-        return self.owner.handle_request(requester, request, failed, stalled, self._now, self._unix_ms)
-
-    def _send_queued_responses(self) -> None:
-        """Send the queued responses to the nodes that asked this node where to download a blob from.
-
-        Responses to this node's own requests are handled directly, which can queue further responses.
-        """
-        while responses := self.owner.drain_responses():
-            for requester, response in responses:
-                if requester == self._directory.name:
-                    self._handle_response(requester, response)
-                else:
-                    self._outbox.append((requester, response))
-
-    def _blob_record(self, key: PackedKey, requester: str) -> BlobRecord:
-        directory = self._directory
-        record = directory.lookup_locally(key, self._now, self._unix_ms)
-        holders = self._names(record.holders)
-        if directory.has_advertised(key):
-            holders = (directory.name, *holders)
-        is_first = directory.live_owners(key)[:1] == (directory.name,)
-        return BlobRecord(
-            holders=tuple(name for name in holders if name != requester),
-            size=record.size,
-            is_young=record.is_young,
-            is_first=is_first,
-            is_former=not is_first and directory.former_owner(key, self._now) == directory.name,
+    def _wants_lease(self, fetch: Fetch, idle: float, now: float) -> bool:
+        if not (fetch.origins or (fetch.is_small and fetch.has_deal)):
+            return False  # only a reader of an origin can judge it
+        if fetch.is_starting:
+            patience = FIRST_BYTE_TIMEOUT * (3 if fetch.is_queued else 1)
+        else:
+            patience = max(STALL_TIMEOUT, STALL_FACTOR * fetch.longest_gap)
+        if idle >= patience and not self.bypass.is_busy:
+            return not fetch.holders or self.bypass.is_registry_serving(fetch, now)
+        return (
+            fetch.registry is not None
+            and not fetch.is_small
+            and self.bypass.is_faster_than_origins(fetch, now)
+            and self.bypass.is_registry_serving(fetch, now)
         )
 
-    def _names(self, hashes: Sequence[int]) -> tuple[str, ...]:
-        names = (self._directory.name_of(hashed) for hashed in hashes)
-        return tuple(name for name in names if name is not None)
+    def _finish(self, fetch: Fetch, ending: Ending) -> None:
+        fetch.ending, self.changed[fetch] = ending, None
 
-    def _send(self, to: str, message: FetchMessage) -> None:
-        self._outbox.append((to, message))
+    # Leases.
 
-    def _set_time(self, now: float, unix_ms: int) -> None:
-        self._now, self._unix_ms = now, unix_ms
+    def _take_lease(self, fetch: Fetch, now: float) -> None:
+        self._finish(fetch, Ending.REGISTRY)
+        lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, is_announced=False)
+        self.slots.leases[fetch.digest] = lease
+        self._tell(fetch, Role.FETCHING, now, lease)
+
+    def announced(self, fetch: Fetch) -> None:
+        """Record that containerd gets a 404 for this request."""
+        if (lease := self.slots.leases.get(fetch.digest)) is not None:
+            lease.is_announced = True
+
+    def _report_ingests(self, now: float) -> None:
+        """Report the downloads that containerd continues without a request, and forget stale ones."""
+        for lease in self.leases():
+            timeout = GIVE_UP_TIMEOUT if lease.is_unfinished else COMMIT_TIMEOUT
+            lease.is_active = now < max(lease.queued_at, self._ingested_at, self._received_at) + timeout
+            self._tell(lease.fetch, Role.FETCHING if lease.is_active else Role.GONE, now, lease)
+        for fetch in list(self._committing.values()):
+            if now < fetch.progress_at + COMMIT_TIMEOUT:
+                self._tell(fetch, Role.COMMITTING, now)
+            else:
+                self.ingest_ended(fetch.digest, now, is_done=False)
+
+    def _measure_registry(self, lease: Lease, registry: str, now: float) -> None:
+        if not lease.has_bytes:
+            self.bypass.registry_measured(registry, 0.0, now)
+        elif lease.offset >= lease.fetch.size and not lease.fetch.is_small:
+            self.bypass.registry_measured(registry, self.bypass.registry_rate(len(self.leases()), now), now)
+
+    # Helpers.
+
+    def _received(self, fetch: Fetch, count: int, now: float) -> None:
+        self.bypass.received.total += count
+        if fetch.received(count, now):
+            self._received_at = now
+
+    def _move_window(self, fetch: Fetch) -> None:
+        if fetch.window is not None:
+            share = MEMORY_BUDGET // max(1, len(self.fetches) + len(self._committing))
+            fetch.window.move(offset=fetch.offset, stored=fetch.stored, share=share)
+
+    def _drop_window(self, fetch: Fetch) -> None:
+        supply = self.supplies.get(fetch.digest)
+        if supply is not None and supply.window is fetch.window:
+            supply.window = None
+        fetch.window = None
+
+    def _neighbours(self) -> list[str]:
+        own, zones = self._directory.name, self._directory.members
+        return [
+            name
+            for name, zone in zones.items()
+            if name != own and zone == zones[own] and self.has_pieces(name) and self._can_reach(name)
+        ]
+
+    def _names(self, hashes: Iterable[int]) -> list[str]:
+        return [name for hashed in hashes if (name := self._directory.name_of(hashed)) is not None]

@@ -1,541 +1,357 @@
-"""Decides which node fetches a blob from the registry, and which peer each other node downloads it from.
+"""A ring owner's part: it grants a blob's lease, and deals each reader its sources.
 
-This code runs on the node that owns the blob's key on the hash ring.
-
-The right to fetch from the registry is a lease, which progress reports renew. A lease ends when the reports
-stop or its holder releases it (see `downloads`).
+All of its state comes from the nodes' periodic reports and expires without them, so any owner can take over.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, token_of
+from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
     Advice,
     DownloadProgress,
     SwarmState,
 )
-from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES
-from spegel_gossip.routing.swarm.messages import (
-    FetchNeed,
-    FetchRequest,
-    FetchResponse,
-    Progress,
-    ProgressItem,
-    ProgressState,
-    Verdict,
-)
-from spegel_gossip.routing.swarm.placement import Offer, Placement, Placements
-from spegel_gossip.routing.swarm.rollout import NO_NODE, SILENCE_TIMEOUT, BlobRecord, ReceivingNode, Rollout
+from spegel_gossip.routing.swarm.mesh import Mesh
+from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT, Deal, Report, Role, Verdict
+from spegel_gossip.routing.swarm.pieces import WINDOW, piece_size
 from spegel_gossip.swim.names import name_hash
-from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
-FAILED_PAUSE: Final = 1.0
-"""Seconds before any node may request a blob from the registry again, if the last attempt got no data.
-
-The delay doubles with each failure, up to four times this value. Without it, a brief registry outage would
-fail the pull on every node in quick succession.
-"""
-
-TEST_HEAD_START: Final = 0.05
-"""Seconds that other nodes delay their speed tests while the first node to request a blob runs its test.
-
-One node fetches the blob from the registry for the whole cluster, so that node needs a fast link. If the
-first node passes the test in this time, it fetches the blob, and the others skip their tests.
-"""
-
-TEST_TIMEOUT: Final = 0.8
-"""Seconds that a node has to pass a speed test, including one retry, before it is assumed to be slow."""
-
-TURN_COST: Final = 0.000_1
-"""Sets the pause between two rounds of assigning peers to the nodes that wait for a blob.
-
-The pause in seconds is this value times the number of nodes downloading the blob: 0.1 s for 1,000 nodes.
-Rounds with more nodes take more CPU time, so they run less often.
-"""
-
-MAX_UNBATCHED: Final = 64
-"""If more nodes than this are downloading one blob, their requests for a peer are handled in batches.
-
-Choosing a peer requires a scan of all these nodes. A batch needs only one scan, whereas a scan for every
-request would take quadratic time.
-"""
-
 MAX_ROLLOUTS: Final = 4_096
-"""The maximum number of blobs whose downloads one node coordinates. The least recently used is evicted."""
+"""Maximum number of blobs whose downloads one owner coordinates. The least recently used is forgotten."""
 
-MAX_RECEIVERS: Final = 4_096
-"""The maximum number of downloading nodes tracked per blob. Further nodes fetch from the registry."""
+MAX_HOLDERS: Final = 32
+"""Maximum number of earlier holders per zone that are dealt as sources. It bounds the cost of a lone pull."""
+
+_ASKING: Final = (Role.READING, Role.WAITING)
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseView:
-    """A snapshot of one node's lease to fetch a blob from the registry, for diagnostics."""
+@dataclass(slots=True)
+class Participant:
+    """A node that holds or downloads a blob, as the owner knows it."""
+
+    name: str
+    zone: str
+    report: Report
+    reported_at: float
+    role: Role
+    """The reported role, or FETCHING from the moment at which a lease is granted."""
+
+    leased_at: float = 0.0
+    is_gateway: bool = False
+    """Whether the node reads from another zone on behalf of its own."""
+
+    sources: tuple[int, ...] = ()
+    earlier: tuple[int, float] = (0, math.inf)
+    """The offset in the node's previous report, and the time of that report."""
+
+    @property
+    def is_origin(self) -> bool:
+        return self.is_gateway or self.role not in _ASKING
+
+    @property
+    def can_serve(self) -> bool:
+        return self.role is Role.HOLDING or self.report.can_serve
+
+    def is_behind(self, reader: Participant) -> bool:
+        """Return whether this node is too far behind to have a piece that `reader` lacks.
+
+        Reports have different ages, so only an older offset of the reader is evidence.
+        """
+        offset, at = reader.earlier
+        lead = offset - self.report.offset
+        is_downloading = self.role in {Role.READING, Role.FETCHING}
+        return is_downloading and at <= self.reported_at and lead > WINDOW * piece_size(reader.report.size)
+
+
+@dataclass(slots=True)
+class Rollout:
+    """The nodes that hold or download one blob."""
 
     key: PackedKey
-    holder: str
-    offset: int
-    total: int
-    age: float
-    receivers: int
+    nodes: dict[str, Participant] = field(default_factory=dict)
+    origins: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    """The origins by zone."""
+
+    meshes: dict[str, Mesh] = field(default_factory=dict)
+    unserved: dict[str, Participant] = field(default_factory=dict)
+    """The readers that were dealt no source. They get a new deal as soon as an origin appears."""
+
+    bypasser: str | None = None
+    """The node that was granted the blob's one second lease."""
+
+    def put(self, node: Participant) -> None:
+        known = self.nodes.get(node.name)
+        if known is not None and (known.can_serve, known.zone) != (node.can_serve, node.zone):
+            self.remove(node.name)
+        if node.can_serve and node.name not in self.nodes:
+            self.mesh(node.zone).add(node.name)
+        self.nodes[node.name] = node
+        self.unserved.pop(node.name, None)
+        self.origins[node.zone].pop(node.name, None)
+        if node.is_origin:
+            self.origins[node.zone][node.name] = node
+
+    def remove(self, name: str) -> None:
+        if (node := self.nodes.pop(name, None)) is not None:
+            self.unserved.pop(name, None)
+            self.origins[node.zone].pop(name, None)
+            if node.can_serve:
+                self.meshes[node.zone].remove(name)
+
+    def mesh(self, zone: str) -> Mesh:
+        if zone not in self.meshes:
+            self.meshes[zone] = Mesh(token_of(self.key))
+        return self.meshes[zone]
+
+    def downloading(self) -> list[Participant]:
+        return [node for node in self.nodes.values() if node.role is not Role.HOLDING]
 
 
 class Owner:
-    """Grants fetch leases and assigns download sources for the blobs that this node owns on the ring."""
+    """Coordinates the downloads of the blobs that this node owns on the ring."""
 
-    def __init__(
-        self,
-        lookup_record: Callable[[PackedKey, str], BlobRecord],
-        zones: Mapping[str, str],
-        first_token: int,
-        name_of: Callable[[int], str | None],
-    ) -> None:
-        """Create a download coordinator that tracks no blobs yet.
-
-        Args:
-            lookup_record: takes a blob's key and a requester's name, and returns which nodes have the blob
-            zones: a live mapping from member name to zone
-            first_token: the number from which lease IDs count up. It must differ after each restart.
-            name_of: takes the hash of a live member's name, and returns the name
-        """
-        self._lookup_record = lookup_record
-        self._zones = zones
-        self._token = first_token
-        self._name_of = name_of
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
         self.rollouts: BoundedTable[PackedKey, Rollout] = BoundedTable(MAX_ROLLOUTS)
-        self._check_at = 0.0
-        self._outbox: list[tuple[str, FetchResponse]] = []
         self.counts: Counter[str] = Counter()
-        """Event counters, by event name.
+        """Events by name. `stood_in` counts the leases granted in place of the blob's first owner."""
 
-        `granted` counts all leases (permissions to fetch a blob from the registry). Of those, `stood_in`
-        counts the ones that this node granted because the blob's primary owner did not respond. `bypassed`
-        counts the ones granted because all peers were slower than the registry.
-        """
+        self.outbox: list[tuple[str, Deal]] = []
+        """The deals to send to readers without their asking."""
 
-    # -- requests -------------------------------------------------------------------------------
-
-    def handle_request(
-        self,
-        requester: str,
-        request: FetchRequest,
-        failed: Sequence[str],
-        stalled: Sequence[str],
-        now: float,
-        unix_ms: int,
-        *,
-        may_batch: bool = True,
-    ) -> FetchResponse:
-        """Tell a node whether to download a blob from a peer, fetch it from the registry, or wait.
-
-        If the node must wait, `drain_responses` returns its final response later. `failed` and `stalled` name
-        the peers from which the node's earlier download attempts failed or stalled.
-        """
-        rollout, need = self._rollout(request.key), request.need
-        record = self._record_of(rollout, requester)
-        if requester not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
-            self.counts["refused"] += 1
-            return FetchResponse(
-                request.id,
-                Verdict.REFUSED,
-                why="too many nodes are downloading this blob to coordinate another",
-            )
-        receiver = self._receiver(rollout, requester, now, unix_ms)
-        receiver.reported_at = now
-        if receiver.pending_id == request.id:
-            return FetchResponse(request.id, Verdict.WAIT)  # a resend of the pending request
-        receiver.offset, receiver.total = need.offset, need.total or receiver.total or record.size
-        receiver.can_serve_partial, receiver.is_done, receiver.has_released_lease = (
-            need.can_serve_partial,
-            False,
-            False,
-        )
-        receiver.parent, receiver.grew_at, receiver.pending_id = None, -math.inf, None
-        # An interrupted fetch keeps its lease, unless another node is ahead by now.
-        token, receiver.token = receiver.token, 0
-        rollout.missing_bytes = max(rollout.missing_bytes, need.missing_bytes)
-        receiver.failed.update(dict.fromkeys(failed))
-        receiver.failed.update(
-            dict.fromkeys(
-                name for name in stalled if _had_more_bytes(rollout, name, receiver, record.holders)
-            )
-        )
-        receiver.is_slow, receiver.role, receiver.requested_at = need.is_slow, need.role, now
-        receiver.stalled = stalled
-        receiver.is_untested = need.is_untested and not token
-        receiver.slow, receiver.slower_than_registry = (
-            self._names(need.slow),
-            self._names(need.slower_than_registry),
-        )
-        # A member that joined after a ring change cannot know the former owner, and tries each in turn.
-        may_grant = request.must_decide or record.is_former or (record.is_first and not record.is_young)
-        is_crowded = may_batch and len(rollout.receivers) > MAX_UNBATCHED
-        if is_crowded and may_grant and not (token or need.is_lease_only):
-            receiver.pending_id = request.id
-            rollout.turn_at = min(rollout.turn_at, max(now, rollout.next_turn_at))
-            return FetchResponse(request.id, Verdict.WAIT)
-        placements = Placements(rollout, record, self._zones, now)
-        response = self._decide(
-            placements, receiver, request.id, token, may_grant=may_grant, is_lease_only=need.is_lease_only
-        )
-        if token and not receiver.token:
-            self.counts["lost_ended"] += 1
-        if response.verdict == Verdict.WAIT:
-            receiver.pending_id = None if need.is_lease_only else request.id
-            self._schedule_pending(rollout, now)
-        return response
-
-    def _names(self, hashes: Sequence[int]) -> frozenset[str]:
-        return frozenset(filter(None, map(self._name_of, hashes)))
-
-    def _decide(
-        self,
-        placements: Placements,
-        receiver: ReceivingNode,
-        id_: int,
-        token: int = 0,
-        *,
-        may_grant: bool = True,
-        is_lease_only: bool = False,
-    ) -> FetchResponse:
-        rollout, now = placements.rollout, placements.now
-        sources = placements.fast(receiver)
-        if sources is None:
-            sources = placements.all(receiver)
-            if sources.connected and may_grant and _may_bypass(rollout, receiver):
-                self.counts["bypassed"] += rollout.bypasser != receiver.name
-                rollout.bypasser = receiver.name
-                return self._grant(
-                    placements, receiver, id_, token, why="all peers are slower than the registry"
-                )
-        source = sources.best_for(receiver)
-        if source is not None and not is_lease_only:
-            return self._attach(placements, sources, receiver, id_, source)
-        if source is None and not may_grant:
-            return FetchResponse(id_, Verdict.YOUNG)
-        if now < rollout.paused_until:
-            return FetchResponse(
-                id_, Verdict.WAIT, why="the last fetch from the registry failed; retrying in a few seconds"
-            )
-        if source is not None or _will_have_source(placements, sources, receiver, had_lease=bool(token)):
-            return FetchResponse(
-                id_, Verdict.WAIT, why="waiting for a peer that is downloading the blob to serve it"
-            )
-        if receiver.is_untested and (deferral := _defer_for_speed_test(rollout, receiver, id_, now)):
-            return deferral
-        return self._grant(
-            placements,
-            receiver,
-            id_,
-            token,
-            why="no peer has the blob, so this node fetches it for the cluster",
-        )
-
-    def _grant(
-        self, placements: Placements, receiver: ReceivingNode, id_: int, token: int, *, why: str
-    ) -> FetchResponse:
-        if not token:
-            self._token = token = self._token + 1
-            self.counts["granted"] += 1
-            self.counts["stood_in"] += not (placements.record.is_first or placements.record.is_former)
-        receiver.token, receiver.depth = token, 1
-        receiver.leased_at, receiver.leased_with = placements.now, receiver.offset
-        placements.changed()
-        return FetchResponse(id_, Verdict.LEASE, token=token, why=why)
-
-    def _attach(
-        self, placements: Placements, sources: Placement, receiver: ReceivingNode, id_: int, source: Offer
-    ) -> FetchResponse:
-        rollout, record = placements.rollout, placements.record
-        parent = rollout.receivers.get(source.name)
-        # A child sorts after its parent. If it returns to a stalled parent, it keeps its own children.
-        if not (source.name in receiver.stalled and parent is not None and parent.stamp < receiver.stamp):
-            receiver.stamp = rollout.last_stamp = rollout.last_stamp + 1
-        sources.attach(receiver, source)
-        placements.changed(by=sources)
-        self.counts["attached"] += 1
-        is_complete = source.name in record.holders
-        return FetchResponse(
-            id_,
-            Verdict.READ if is_complete else Verdict.ATTACH,
-            (name_hash(source.name),),
-            size=max(record.size, receiver.total),
-            stamp=receiver.stamp,
-            depth=0 if is_complete else receiver.depth,
-            why="a peer has a complete copy"
-            if is_complete
-            else "streaming from a peer that is still downloading",
-        )
-
-    # -- reports --------------------------------------------------------------------------------
-
-    def progress(self, sender: str, report: Progress, now: float, unix_ms: int) -> None:
-        """Update the recorded state of a node's blob downloads from its progress report."""
-        for item in report.items:
-            if item.key not in self.rollouts and item.state != ProgressState.ARRIVING:
-                continue
-            rollout = self._rollout(item.key)
-            if item.state == ProgressState.ENDED:
-                self._remove_receiver(rollout, sender, now, has_failed=True)
-            elif item.state == ProgressState.IDLE:
-                self._mark_idle(rollout, sender, item.token)
-            elif sender in rollout.receivers or len(rollout.receivers) < MAX_RECEIVERS:
-                self._record_progress(rollout, self._receiver(rollout, sender, now, unix_ms), item, now)
-            self._schedule_pending(rollout, now)
-
-    def _record_progress(self, rollout: Rollout, node: ReceivingNode, item: ProgressItem, now: float) -> None:
-        node.reported_at = now
-        if item.offset > node.offset:
-            node.grew_at = now
-        node.offset, node.total = item.offset, item.total or node.total
-        if item.state == ProgressState.DONE:
-            self._mark_done(rollout, node)
-        elif item.token:
-            if not node.token:
-                # Another owner granted the lease, and may be gone when this owner has to decide.
-                node.leased_at, node.leased_with, node.parent, node.depth = now, node.offset, None, 1
-            node.token, node.has_released_lease = item.token, False
-            if node.offset > node.leased_with:
-                rollout.failures = 0
-        elif item.parent and not (node.token or node.is_done or node.pending_id):
-            node.parent = self._name_of(item.parent) or NO_NODE  # another owner may have assigned it
+    def receive(self, sender: str, report: Report, now: float) -> Deal | None:
+        """Record a node's report. If the node is a reader, return its deal."""
+        rollout = self._rollout(report.key, now)
+        known = rollout.nodes.get(sender)
+        if report.role is Role.GONE:
+            self._forget(rollout, sender, "ended")
+            self._serve_unserved(rollout, now)
+            return None
+        node = Participant(sender, self._directory.members[sender], report, now, report.role, leased_at=now)
+        if known is not None:
+            node.earlier, node.sources = (known.report.offset, known.reported_at), known.sources
+        had_lease = known is not None and known.role is Role.FETCHING
+        if known is not None and had_lease:
+            node.leased_at = known.leased_at
+        deal = None
+        if report.role in _ASKING:
+            deal = self._deal(rollout, node, now, had_lease=had_lease)
+        else:
+            rollout.put(node)
+        if node.is_origin and (known is None or known.role is not node.role):
+            self._serve_unserved(rollout, now)
+        return deal
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Record that the member `name` has the whole blob `key`, and offer it to waiting nodes."""
-        rollout = self.rollouts.get(key)
-        if rollout is None:
-            return
-        if (node := rollout.receivers.get(name)) is not None:
-            node.reported_at = now
-            self._mark_done(rollout, node)
-        self._schedule_pending(rollout, now)
+        """Record that a member has advertised a complete copy."""
+        if (rollout := self.rollouts.get(key)) is not None and name in self._directory.members:
+            rollout.put(self._holder(key, name, now))
+            self._serve_unserved(rollout, now)
 
-    def _mark_done(self, rollout: Rollout, node: ReceivingNode) -> None:
-        node.offset = max(node.offset, node.total)
-        node.token, node.is_done, node.parent, node.depth, node.pending_id = 0, True, None, 1, None
-        rollout.failures, rollout.paused_until = 0, 0.0
-
-    def _mark_idle(self, rollout: Rollout, name: str, token: int) -> None:
-        """Record that a node paused its download, and withdraw its assigned peer or its registry lease.
-
-        `token` is the lease ID in the node's report, or 0 for no lease. A report with an outdated lease ID is
-        ignored.
-        """
-        node = rollout.receivers.get(name)
-        if node is None or node.token != token:
-            return  # the node has sent a newer request
-        if token:
-            self.counts["lost_stalled"] += 1
-            node.token, node.has_released_lease = 0, True
-        node.parent, node.pending_id = None, None
-        node.grew_at = -math.inf
-
-    def _remove_receiver(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
-        """Remove a node from a blob's distribution tree, leaving its children without a source."""
-        node = rollout.receivers.pop(name, None)
-        if node is not None and node.token:
-            self.counts["lost_ended"] += 1
-            if has_failed and node.offset <= node.leased_with:
-                pause = backoff(rollout.failures, first=FAILED_PAUSE, longest=4 * FAILED_PAUSE)
-                rollout.failures, rollout.paused_until = rollout.failures + 1, now + pause
-        for child in rollout.receivers.values():
-            if child.parent == name and (node is not None or not has_failed):
-                child.parent = NO_NODE
-
-    # -- time ---------------------------------------------------------------------------------
-
-    def member_gone(self, name: str, now: float) -> None:
-        """Remove a member that failed or left the cluster from every blob's distribution tree."""
-        for rollout in self.rollouts.values():
-            self._remove_receiver(rollout, name, now, has_failed=False)
-            self._schedule_pending(rollout, now)
-
-    def next_timer_at(self) -> float | None:
-        """Return the time at which to call `handle_timer`, or None if no blob is tracked."""
-        if not self.rollouts:
-            return None
-        return min(self._check_at, *(rollout.turn_at for rollout in self.rollouts.values()), math.inf)
-
-    def handle_timer(self, now: float) -> None:
-        """Reconsider pending requests, and forget nodes that have stopped reporting progress."""
-        for rollout in self.rollouts.values():
-            if rollout.turn_at <= now:
-                self._decide_pending(rollout, now)
-        if now < self._check_at:
-            return
-        self._check_at = now + REPORT_INTERVAL / 2
+    def expire(self, now: float) -> None:
+        """Forget the downloads that are no longer reported, and the blobs that have none."""
         for rollout in list(self.rollouts.values()):
-            for node in list(rollout.receivers.values()):
+            for node in rollout.downloading():
                 if node.reported_at + SILENCE_TIMEOUT <= now:
-                    self.counts["lost_silent"] += bool(node.token)
-                    del rollout.receivers[node.name]
-            self._decide_pending(rollout, now)
-            if not rollout.receivers:
+                    self._forget(rollout, node.name, "silent")
+            if all(node.reported_at + SILENCE_TIMEOUT <= now for node in rollout.nodes.values()):
                 del self.rollouts[rollout.key]
 
-    def drain_responses(self) -> list[tuple[str, FetchResponse]]:
-        """Return and clear the queued responses to waiting requests, as (recipient, response) pairs."""
-        outbox, self._outbox = self._outbox, []
-        return outbox
+    # Decisions.
 
-    def views(self, now: float) -> list[LeaseView]:
-        """Return a snapshot of the active leases: which node is fetching which blob from upstream."""
-        return [
-            LeaseView(
-                rollout.key, node.name, node.offset, node.total, now - node.leased_at, len(rollout.receivers)
+    def _deal(self, rollout: Rollout, reader: Participant, now: float, *, had_lease: bool = False) -> Deal:
+        report = reader.report
+        origin = self._origin_for(rollout, reader)
+        if origin is None:
+            # Holders may have been left out, or may have been unknown while this owner was new.
+            self._add_holders(rollout, now, without=reader)
+            origin = self._origin_for(rollout, reader)
+        may_grant = report.must_decide or self._is_in_charge(rollout.key, now)
+        is_bypass = origin is not None and report.wants_lease and rollout.bypasser in {None, reader.name}
+        if not may_grant and (origin is None or origin.role is not Role.HOLDING or is_bypass):
+            rollout.remove(reader.name)
+            return Deal(report.id, Verdict.DECLINED)
+        # Without an origin, the reader that is furthest ahead resumes from the registry.
+        upstream = origin or next(self._ahead_of(rollout, reader), None)
+        if upstream is None or is_bypass:
+            if is_bypass:
+                rollout.bypasser = reader.name
+            if not had_lease:
+                self.counts["granted"] += 1
+                self.counts["bypassed"] += is_bypass
+                self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
+            reader.role, reader.is_gateway, reader.sources = Role.FETCHING, False, ()
+            rollout.put(reader)
+            return Deal(report.id, Verdict.LEASE)
+        reader.is_gateway = origin is not None and origin.zone != reader.zone and report.can_serve
+        rollout.put(reader)
+        deal = self._read_from(rollout, reader, upstream)
+        self.counts["attached"] += len(set(deal.sources) - set(reader.sources))
+        reader.sources = deal.sources
+        if not deal.sources:
+            rollout.unserved[reader.name] = reader
+        return deal
+
+    def _origin_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
+        """Return an origin that the reader can use, in its own zone if there is one."""
+        for zone in sorted(rollout.origins, key=lambda zone: zone != reader.zone):
+            usable = (
+                node
+                for node in rollout.origins[zone].values()
+                if self._is_usable(node, reader)
+                and (node.can_serve or reader.role is Role.WAITING)
+                and (not node.is_gateway or (zone == reader.zone and reader.role is Role.READING))
             )
+            # A queued lease is returned only if the zone has no other origin.
+            first = next(usable, None)
+            if first is not None and first.report.is_queued:
+                return next((node for node in usable if not node.report.is_queued), first)
+            if first is not None:
+                return first
+        return None
+
+    def _ahead_of(self, rollout: Rollout, reader: Participant) -> Iterator[Participant]:
+        for node in rollout.nodes.values() if reader.role is Role.READING else ():
+            if node.report.offset > reader.report.offset and node.can_serve and self._is_usable(node, reader):
+                yield node
+
+    def _read_from(self, rollout: Rollout, reader: Participant, upstream: Participant) -> Deal:
+        """Deal the reader sources in the zone of `upstream`."""
+        report = reader.report
+
+        def is_source(name: str) -> bool:
+            node = rollout.nodes[name]
+            if reader.role is Role.WAITING and node.role is not Role.HOLDING:
+                return False
+            return self._is_usable(node, reader) and (node.is_origin or name_hash(name) not in report.slow)
+
+        sources = [
+            rollout.nodes[name] for name in rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
+        ]
+        return Deal(
+            report.id,
+            Verdict.READ,
+            sources=tuple(name_hash(node.name) for node in sources),
+            origins=tuple(name_hash(node.name) for node in sources if node.is_origin),
+            holders=tuple(name_hash(node.name) for node in sources if node.role is Role.HOLDING),
+            is_queued=upstream.report.is_queued,
+        )
+
+    def _is_usable(self, node: Participant, reader: Participant) -> bool:
+        return (
+            node.name != reader.name
+            and node.name in self._directory.members
+            and name_hash(node.name) not in reader.report.failed
+            and not node.is_behind(reader)
+        )
+
+    def _is_in_charge(self, key: PackedKey, now: float) -> bool:
+        """Return whether this node grants the blob's leases.
+
+        While the ring changes, the nodes disagree on the first owner, but agree on the former one.
+        """
+        directory = self._directory
+        is_first = directory.live_owners(key)[:1] == (directory.name,)
+        return directory.former_owner(key, now) == directory.name or (
+            is_first and not directory.is_young(key, now)
+        )
+
+    def _first_owner(self, key: PackedKey, now: float) -> str | None:
+        if self._is_in_charge(key, now):
+            return self._directory.name
+        return next(iter(self._directory.live_owners(key)), None)
+
+    def _serve_unserved(self, rollout: Rollout, now: float) -> None:
+        for reader in list(rollout.unserved.values()):
+            deal = self._deal(rollout, reader, now)
+            if reader.name not in rollout.unserved:
+                self.outbox.append((reader.name, deal))
+
+    # Records.
+
+    def _rollout(self, key: PackedKey, now: float) -> Rollout:
+        rollout = self.rollouts.get(key)
+        if rollout is None:
+            rollout = Rollout(key)
+            self._add_holders(rollout, now)
+        self.rollouts[key] = rollout
+        return rollout
+
+    def _add_holders(self, rollout: Rollout, now: float, *, without: Participant | None = None) -> None:
+        failed = () if without is None else without.report.failed
+        added: Counter[str] = Counter()
+        for name in self._directory.holders_of(rollout.key, now):
+            zone = self._directory.members[name]
+            if name not in rollout.nodes and name_hash(name) not in failed and added[zone] < MAX_HOLDERS:
+                added[zone] += 1
+                rollout.put(self._holder(rollout.key, name, now))
+
+    def _holder(self, key: PackedKey, name: str, now: float) -> Participant:
+        return Participant(
+            name, self._directory.members[name], Report(0, key, Role.HOLDING), now, Role.HOLDING
+        )
+
+    def _forget(self, rollout: Rollout, name: str, why: str) -> None:
+        node = rollout.nodes.get(name)
+        if node is not None and node.role is Role.FETCHING:
+            self.counts[f"lost_{why}"] += 1
+            if rollout.bypasser == name:
+                rollout.bypasser = None
+        rollout.remove(name)
+
+    # Inspection.
+
+    def leases(self) -> list[tuple[Rollout, Participant]]:
+        return [
+            (rollout, node)
             for rollout in self.rollouts.values()
-            for node in rollout.receivers.values()
-            if node.token
+            for node in rollout.nodes.values()
+            if node.role is Role.FETCHING
         ]
 
-    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
-        """Return which nodes are downloading a blob, and where `requester` would be told to get it."""
-        rollout = self.rollouts.get(key) or Rollout(key)
-        receivers = [node for node in rollout.receivers.values() if not node.is_done]
-        receivers.sort(key=lambda node: (not node.token, -node.offset, node.name))
+    def waiting(self) -> int:
+        """Return the number of readers that have no source."""
+        return sum(len(rollout.unserved) for rollout in self.rollouts.values())
+
+    def describe(self, key: PackedKey, requester: str, now: float) -> SwarmState:
+        """Return a blob's downloads, and where `requester` would get the blob."""
+        rollout = self.rollouts.get(key)
+        if rollout is None:
+            rollout = Rollout(key)
+            self._add_holders(rollout, now)
+        nodes = rollout.downloading()
+        nodes.sort(key=lambda node: (node.role is not Role.FETCHING, -node.report.offset, node.name))
         downloads = tuple(
             DownloadProgress(
                 name_hash(node.name),
-                node.offset,
-                node.total,
-                max(0, round((now - node.leased_at) * 1000)) if node.token else None,
-                name_hash(node.parent) if node.parent else 0,
+                node.report.offset,
+                node.report.size,
+                round((now - node.leased_at) * 1000) if node.role is Role.FETCHING else None,
+                next(iter(node.sources), 0),
             )
-            for node in receivers[:MAX_DOWNLOADS_LISTED]
+            for node in nodes[:MAX_DOWNLOADS_LISTED]
         )
-        response = self._preview(requester, rollout, now, unix_ms)
-        advice = Advice(response.sources, response.verdict == Verdict.WAIT, response.why)
-        return SwarmState(downloads, len(receivers), len(rollout.waiting), advice)
-
-    def _preview(self, requester: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
-        """Return the response that `requester` would get, computed on a copy of the state."""
-        receivers = {name: replace(node) for name, node in rollout.receivers.items()}
-        scratch = Owner(self._lookup_record, self._zones, 0, self._name_of)
-        scratch.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
-        offset = receivers[requester].offset if requester in receivers else 0
-        need = FetchNeed(offset, max((node.total for node in receivers.values()), default=0))
-        return scratch.handle_request(
-            requester,
-            FetchRequest(0, rollout.key, 0, need, must_decide=True),
-            (),
-            (),
-            now,
-            unix_ms,
-            may_batch=False,
-        )
-
-    def waiting(self) -> int:
-        """Return the number of requests that are waiting to be assigned a download source."""
-        return sum(len(rollout.waiting) for rollout in self.rollouts.values())
-
-    def _schedule_pending(self, rollout: Rollout, now: float) -> None:
-        """Assign download sources to the nodes waiting for a blob, as soon as the rate limit allows."""
-        if rollout.next_turn_at <= now:
-            self._decide_pending(rollout, now)
+        zone = self._directory.members.get(requester, "")
+        reader = Participant(requester, zone, Report(0, key, Role.READING), now, Role.READING)
+        origin = self._origin_for(rollout, reader)
+        if origin is None:
+            advice = Advice((), False, "no peer has the blob, so this node fetches it for the cluster")
         else:
-            rollout.turn_at = min(rollout.turn_at, rollout.next_turn_at)
-
-    def _decide_pending(self, rollout: Rollout, now: float) -> None:
-        rollout.turn_at = math.inf
-        waiting = rollout.waiting
-        if waiting or len(rollout.receivers) > MAX_UNBATCHED:
-            rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
-        if not waiting:
-            return
-        placements = Placements(rollout, self._record_of(rollout), self._zones, now)
-        for node in waiting:
-            response = self._decide(placements, node, node.pending_id or 0)
-            if response.verdict != Verdict.WAIT:
-                node.pending_id = None
-                self._outbox.append((node.name, response))
-        if (resume_at := max(rollout.paused_until, rollout.others_test_at)) > now and rollout.waiting:
-            rollout.turn_at = resume_at
-
-    def _record_of(self, rollout: Rollout, requester: str = NO_NODE) -> BlobRecord:
-        """Look up which nodes have the whole blob.
-
-        A node that is downloading the blob is left out, even if the directory still lists it as having a
-        copy.
-        """
-        record = self._lookup_record(rollout.key, requester)
-        receivers = rollout.receivers
-        holders = (name for name in record.holders if name not in receivers or receivers[name].is_done)
-        return replace(record, holders=tuple(holders))
-
-    def _rollout(self, key: PackedKey) -> Rollout:
-        rollout = self.rollouts[key] = self.rollouts.get(key) or Rollout(key)
-        return rollout
-
-    def _receiver(self, rollout: Rollout, name: str, now: float, unix_ms: int) -> ReceivingNode:
-        node = rollout.receivers.get(name)
-        if node is None:
-            # Wall-clock stamps are comparable between owners. They increase even if the clock does not.
-            rollout.last_stamp = max(rollout.last_stamp + 1, unix_ms)
-            rank = name_hash(name) ^ token_of(rollout.key)
-            node = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
-        return node
-
-
-def _defer_for_speed_test(
-    rollout: Rollout, receiver: ReceivingNode, id_: int, now: float
-) -> FetchResponse | None:
-    """Return a response that tells a node to run a speed test or wait, or None if it may fetch the blob.
-
-    One node fetches a blob from the registry for the whole cluster, so that node must first pass a speed
-    test. If no node passes, the node that asked first fetches the blob anyway.
-    """
-    if rollout.first_tester not in rollout.receivers:
-        rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
-        rollout.others_fail_at = math.inf
-    if receiver.name == rollout.first_tester:
-        return FetchResponse(id_, Verdict.TEST) if now < rollout.others_fail_at else None
-    if now < rollout.others_test_at:
-        return FetchResponse(id_, Verdict.WAIT)
-    rollout.others_fail_at = min(rollout.others_fail_at, now + TEST_TIMEOUT)
-    return FetchResponse(id_, Verdict.TEST, stamp=receiver.stamp)
-
-
-def _may_bypass(rollout: Rollout, receiver: ReceivingNode) -> bool:
-    """Return whether `receiver` may fetch a blob from the registry instead of from slow peers.
-
-    One node per blob may do so. If that node turns out to be slow too, a fast node may replace it.
-    """
-    is_replacement = rollout.bypasser in receiver.slower_than_registry and not receiver.is_slow
-    return is_replacement or rollout.bypasser in {NO_NODE, receiver.name}
-
-
-def _will_have_source(
-    placements: Placements, sources: Placement, receiver: ReceivingNode, *, had_lease: bool
-) -> bool:
-    """Return whether `receiver` should wait for another node that has the blob or is downloading it.
-
-    `had_lease` means that `receiver` was fetching the blob from the registry. In that case it waits only for
-    a node that has more of the blob than it does.
-    """
-    rollout = placements.rollout
-    return any(
-        name != receiver.name and name not in receiver.failed for name in placements.record.holders
-    ) or any(
-        node is not receiver
-        and node.name not in receiver.failed
-        and (not had_lease or node.offset > receiver.offset)
-        and (node.name in sources.connected or rollout.has_untracked_source(node, placements.now))
-        for node in rollout.receivers.values()
-    )
-
-
-def _had_more_bytes(rollout: Rollout, name: str, receiver: ReceivingNode, holders: Collection[str]) -> bool:
-    """Return whether the peer `name` had more of the blob than `receiver`, whose download from it stalled.
-
-    If not, the peer had nothing to send, and is not blamed for the stall.
-    """
-    node = rollout.receivers.get(name)
-    return node is None or name in holders or node.is_done or node.offset > receiver.offset + STEP_BYTES
+            deal = self._read_from(rollout, reader, origin)
+            is_complete = deal.holders == deal.sources
+            why = (
+                "a peer has a complete copy"
+                if is_complete
+                else "peers are downloading it, and share its pieces"
+            )
+            advice = Advice(deal.sources, False, why)
+        return SwarmState(downloads, len(nodes), len(rollout.unserved), advice)

@@ -165,27 +165,6 @@ async def test_a_manifest_is_fetched_once_and_served_from_memory_after_that(
     assert fetcher.asked == [Digest.of(IMAGE)]
 
 
-async def test_missing_children_are_reported_to_the_swarm(
-    client: HttpClient, store: MemoryStore, router: MemoryRouter
-) -> None:
-    digest = store.add_blob(IMAGE)
-    store.add_blob(LAYERS[0])
-
-    await client.ask(by_digest(digest), method="HEAD")
-    assert router.lacking == []
-    await client.ask(by_digest(digest))
-
-    assert router.lacking == [(Digest.of(CONFIG), Digest.of(LAYERS[1]))]
-
-
-async def test_a_complete_image_has_no_missing_children(
-    client: HttpClient, store: MemoryStore, router: MemoryRouter
-) -> None:
-    await client.ask(by_digest(hold(store, IMAGE)))
-
-    assert router.lacking == []
-
-
 class TestWhichObservationOfATagWins:
     async def test_a_newer_cluster_digest_wins(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
@@ -334,17 +313,3 @@ async def test_a_cached_response_equals_the_original(client: HttpClient, store: 
 
     assert [answer.body for answer in answers] == [image(), image(), b"", image()]
     assert len({tuple(sorted({**answer.headers, "date": ""}.items())) for answer in answers}) == 1
-
-
-async def test_removed_children_are_reported_as_missing(
-    client: HttpClient, store: MemoryStore, router: MemoryRouter
-) -> None:
-    digest = hold(store, image())
-    for _ in range(3):
-        await client.ask(by_digest(digest))
-    assert not router.lacking
-
-    store.remove_blob(Digest.of(LAYERS[0]))
-    await client.ask(by_digest(digest))
-
-    assert [list(parts) for parts in router.lacking] == [[Digest.of(LAYERS[0])]]

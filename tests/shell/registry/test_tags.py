@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from fakes.http_client import HttpClient
-from fakes.memory_peers import MemoryFetcher, MemoryRouter
+from fakes.memory_peers import MemoryRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.routing import NoHolderError
@@ -15,7 +14,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import CLUSTER, NEVER, TagPolicy
 from spegel_gossip.registry.manifests import Tags
-from spegel_gossip.registry.mirror import MAX_MISSING
 from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import RegistryConfig
@@ -75,18 +73,6 @@ async def test_a_tag_left_to_the_registry_says_why(
     else:
         with pytest.raises(TagPolicyError, match=why):
             await tags.acceptable(name(1), policy, 1010.0)
-
-
-async def test_reported_missing_children_are_limited(
-    client: HttpClient, router: MemoryRouter, fetcher: MemoryFetcher
-) -> None:
-    children = [Digest.of(str(number).encode()) for number in range(MAX_MISSING + 10)]
-    entries = [{"mediaType": types.OCI_MANIFEST, "digest": str(child), "size": 1} for child in children * 2]
-    digest = fetcher.add_blob(json.dumps({"schemaVersion": 2, "manifests": entries}).encode())
-
-    assert (await client.ask(f"/v2/x/manifests/{digest}")).status == 200
-
-    assert router.lacking == [tuple(children[:MAX_MISSING])]
 
 
 @pytest.mark.parametrize("registry", ["", "http://docker.io", "a/b"])

@@ -4,12 +4,12 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack
-from dataclasses import replace
 
 import pytest
 import trio
 
 from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
+from shell.routing.lookup.nodes import Nodes
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.interfaces.transfer import BlobStream
@@ -20,12 +20,10 @@ from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring, new_key
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.holder import PositionOf
+from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.server import TransferServer
 
 KEYRING = Keyring((base64.b64decode(new_key()),))
@@ -54,6 +52,11 @@ async def running(stack: ExitStack) -> AsyncIterator[trio.Nursery]:
 
 
 @pytest.fixture
+def nodes(running: trio.Nursery, stack: ExitStack) -> Nodes:
+    return Nodes(running, stack, KEYRING)
+
+
+@pytest.fixture
 def router() -> TableRouter:
     return TableRouter()
 
@@ -73,26 +76,18 @@ async def client(running: trio.Nursery) -> AsyncIterator[PeerClient]:
 
 @pytest.fixture
 def fetcher(router: TableRouter, client: PeerClient, config: TransferConfig) -> PeerBlobFetcher:
-    return PeerBlobFetcher(HolderSessions(router), client, config)
+    return PeerBlobFetcher(Peers(router, client, config))
 
 
 @pytest.fixture
 async def serve_store(
     running: trio.Nursery, stack: ExitStack, config: TransferConfig
 ) -> Callable[..., Awaitable[Peer]]:
-    async def start(
-        name: str,
-        store: ContentStore,
-        position_of: PositionOf | None = None,
-        *,
-        max_partial_uploads: int = 8,
-        is_abandoned: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
-    ) -> Peer:
+    async def start(name: str, store: ContentStore) -> Peer:
         sockets = open_peer_sockets("127.0.0.1", 0)
         stack.callback(sockets.close)
         server = PeerServer(sockets.tcp, credentials(name), clock=time.time)
-        limits = replace(config, max_partial_uploads=max_partial_uploads)
-        TransferServer(store, server, limits, pump=Pump(), position_of=position_of, is_abandoned=is_abandoned)
+        TransferServer(store, server, config, pump=Pump())
         await running.start(server.run)
         return Peer(name, "", (Address("127.0.0.1", sockets.port),))
 

@@ -12,9 +12,9 @@ from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.choice import HolderChoice
-from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.peers import Peers
 
 SIZE = (1 << 20) + 5
 
@@ -39,13 +39,7 @@ class ChoosingRouter(TableRouter):
 
 @pytest.fixture
 def config() -> TransferConfig:
-    return TransferConfig(first_byte_timeout=2.0, stall_timeout=2.0, slow_timeout=0.5, min_rate=20_000)
-
-
-async def learn_the_usual_rate(fetcher: PeerBlobFetcher, consume: Consume, digest: Digest) -> None:
-    for _ in range(3):
-        _, received = await consume(await fetcher.open(digest))
-        assert Digest.of(received) == digest
+    return TransferConfig(first_byte_timeout=2.0, stall_timeout=2.0, slow_timeout=0.5)
 
 
 async def test_a_holder_that_stalls_in_the_middle_of_a_blob_is_skipped_by_the_next_pull(
@@ -60,36 +54,13 @@ async def test_a_holder_that_stalls_in_the_middle_of_a_blob_is_skipped_by_the_ne
     healthy = replace(await serve_store("healthy", holding(blob(SIZE))), zone="another zone")
     router = ChoosingRouter()
     router.name_holders([stalling.peer, healthy])
-    fetcher = PeerBlobFetcher(HolderSessions(router), client, config)
+    fetcher = PeerBlobFetcher(Peers(router, client, config))
 
     for _ in range(2):
         delivery, _ = await consume(await fetcher.open(Digest.of(blob(SIZE))))
         assert delivery.is_complete
 
     assert len(stalling.requests) == 1
-
-
-async def test_a_source_far_below_the_typical_rate_is_replaced(
-    fetcher: PeerBlobFetcher,
-    router: TableRouter,
-    serve_store: ServeStore,
-    script_holder: ScriptHolder,
-    consume: Consume,
-    blob: Blob,
-) -> None:
-    digest = Digest.of(blob(SIZE))
-    healthy = await serve_store("healthy", holding(blob(SIZE)))
-    slow = script_holder("slow", is_paced(100_000, blob(SIZE)))
-    router.name_holders([healthy])
-    await learn_the_usual_rate(fetcher, consume, digest)
-    router.name_holders([slow.peer], [slow.peer, healthy])
-
-    delivery, received = await consume(await fetcher.open(digest))
-
-    assert delivery.is_complete
-    assert received == blob(SIZE)
-    assert router.unreachable == []
-    assert [name for name, _ in router.transfers[-2:]] == ["slow", "healthy"]
 
 
 async def test_a_slow_source_is_better_than_none(
@@ -101,8 +72,6 @@ async def test_a_slow_source_is_better_than_none(
     blob: Blob,
 ) -> None:
     digest = Digest.of(blob(SIZE))
-    router.name_holders([await serve_store("healthy", holding(blob(SIZE)))])
-    await learn_the_usual_rate(fetcher, consume, digest)
     slow = script_holder("slow", is_paced(600_000, blob(SIZE)))
     router.name_holders([slow.peer])
 
@@ -127,27 +96,6 @@ async def test_a_trickling_source_is_abandoned_even_without_an_alternative(
     assert router.transfers[0][0] == "dripping"
 
 
-async def test_a_trickling_source_is_replaced_as_soon_as_a_stalled_one(
-    router: TableRouter,
-    client: PeerClient,
-    serve_store: ServeStore,
-    script_holder: ScriptHolder,
-    consume: Consume,
-    blob: Blob,
-) -> None:
-    patient = TransferConfig(stall_timeout=0.6, slow_timeout=60.0, min_rate=20_000)
-    fetcher = PeerBlobFetcher(HolderSessions(router), client, patient)
-    dripping = script_holder("dripping", is_paced(1000, blob(SIZE)))
-    router.name_holders([dripping.peer], [dripping.peer, await serve_store("healthy", holding(blob(SIZE)))])
-
-    with trio.fail_after(patient.slow_timeout / 3):
-        delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
-
-    assert delivery.is_complete
-    assert received == blob(SIZE)
-    assert router.transfers[0][0] == "dripping"
-
-
 async def test_a_holder_that_sends_only_headers_is_never_relayed(
     fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, blob: Blob
 ) -> None:
@@ -158,26 +106,6 @@ async def test_a_holder_that_sends_only_headers_is_never_relayed(
         await fetcher.open(Digest.of(blob(SIZE)))
 
     assert caught.value.attempts == ("empty: the peer closed the connection before sending any data",)
-
-
-async def test_after_two_empty_answers_the_client_is_sent_upstream(
-    fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, blob: Blob
-) -> None:
-    digest = Digest.of(blob(SIZE))
-    holder = script_holder("holder", lambda head: answer(blob(SIZE), head, given=1))
-    router.name_holders([holder.peer])
-    for _ in range(2):
-        stream = await fetcher.open(digest, start=10)
-        await stream.next_segment(10)
-        with pytest.raises(AllHoldersFailedError):
-            await stream.next_segment(10)
-        await stream.aclose(delivered=0)
-
-    with pytest.raises(AllHoldersFailedError):
-        await fetcher.open(digest, start=10)
-
-    assert len(holder.requests) == 2
-    await (await fetcher.open(digest, start=10)).aclose(delivered=0)
 
 
 async def test_the_senders_of_a_corrupt_blob_are_not_asked_for_it_again(
@@ -207,7 +135,7 @@ async def test_the_search_for_a_source_times_out(
     silent = [script_holder(f"silent-{number}", lambda head: None) for number in range(5)]
     router.name_holders([holder.peer for holder in silent])
     hurried = TransferConfig(first_byte_timeout=2.0, search_timeout=0.5)
-    fetcher = PeerBlobFetcher(HolderSessions(router), client, hurried)
+    fetcher = PeerBlobFetcher(Peers(router, client, hurried))
     digest = Digest.of(blob(1))
 
     for attempt in (fetcher.open, fetcher.size, fetcher.fetch_manifest):

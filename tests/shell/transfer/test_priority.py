@@ -6,9 +6,9 @@ from trio.testing import wait_all_tasks_blocked
 
 from fakes.memory_store import MemoryStore
 from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE
-from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.transfer.config import BACKGROUND_CONFIG
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.peers import Peers
 
 
 @pytest.mark.parametrize("is_pull_endless", [False, True])
@@ -18,7 +18,7 @@ async def test_a_background_transfer_waits_for_a_pull_but_not_for_ever(
     store = MemoryStore()
     large, small = store.add_blob(bytes(32 << 20)), store.add_blob(b"spare")
     router.name_holders([await serve_store("a", store)])
-    background = PeerBlobFetcher(HolderSessions(router), client, BACKGROUND_CONFIG)
+    background = PeerBlobFetcher(Peers(router, client, BACKGROUND_CONFIG))
     copied = trio.Event()
 
     async def copy():

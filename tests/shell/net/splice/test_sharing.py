@@ -1,7 +1,6 @@
 """How transfers share the event loop, the bandwidth limit and the page cache."""
 
 import mmap
-import os
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -11,7 +10,6 @@ import trio
 
 from fakes.blob_sources import FileReader
 from fakes.page_cache import cached_pages, evict
-from spegel_gossip.interfaces.content import PartialStatus
 from spegel_gossip.net.splice.delivery import Delivery, Throttle
 from spegel_gossip.net.splice.file_copy import FIRST_BYTES
 from spegel_gossip.net.splice.pump import Pump, PumpConfig
@@ -38,23 +36,6 @@ class CountingThrottle(Throttle):
         assert count <= self.turn
         self.taken += count
         await super().take(count)
-
-
-class WholeCopy:
-    """A `content.PartialBlob` that has all its bytes and is not committed."""
-
-    def __init__(self, path: Path) -> None:
-        self._fd = os.open(path, os.O_RDONLY)
-        self.total = os.fstat(self._fd).st_size
-
-    def fileno(self) -> int:
-        return self._fd
-
-    def poll(self) -> PartialStatus | None:
-        return PartialStatus(self.total, self.total)
-
-    async def aclose(self) -> None:
-        os.close(self._fd)
 
 
 async def read_all(sock: Sock) -> bytes:
@@ -97,9 +78,9 @@ async def test_small_transfers_do_not_wait_for_a_large_one(
 
 
 @pytest.mark.parametrize("is_cold", [False, True], ids=["in memory", "on the disk"])
-@pytest.mark.parametrize("is_growing", [False, True], ids=["whole", "growing"])
+@pytest.mark.parametrize("is_piece", [False, True], ids=["whole", "as a piece"])
 async def test_each_byte_counts_once_against_the_rate_limit(
-    is_growing: bool, is_cold: bool, tcp_pair: Connect, blob: Blob, tmp_path: Path
+    is_piece: bool, is_cold: bool, tcp_pair: Connect, blob: Blob, tmp_path: Path
 ) -> None:
     size = 9 * MIB + 5
     path = tmp_path / "blob"
@@ -115,8 +96,10 @@ async def test_each_byte_counts_once_against_the_rate_limit(
         received.append(await read_all(far))
 
     async def send() -> None:
-        if is_growing:
-            delivered.append(await pump.send_growing(near, WholeCopy(path), 0, size, throttle=throttle))
+        if is_piece:
+            writer, reader = pump.writer(near, throttle), FileReader(path)
+            delivered.append(await pump.deliver(writer, lambda: pump.send_part(writer, reader, 0, size)))
+            await reader.aclose()
         else:
             delivered.append(await pump.send(near, FileReader(path), 0, size, throttle=throttle))
         near.shutdown(socket.SHUT_WR)

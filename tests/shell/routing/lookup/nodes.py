@@ -55,6 +55,7 @@ class Node:
     lookup: Lookup
     datagrams: CountingDatagrams
     server: PeerServer
+    client: PeerClient
     scope: trio.CancelScope
     stored: dict[Digest, None] = field(default_factory=dict)
     hidden_tags: dict[TagName, None] = field(default_factory=dict)
@@ -134,7 +135,7 @@ class Nodes:
             ),
         )
         scope = trio.CancelScope()
-        node = Node(record, lookup, datagrams, server, scope, stored, hidden, notes, blocked)
+        node = Node(record, lookup, datagrams, server, client, scope, stored, hidden, notes, blocked)
         await self._nursery.start(self._run, node)
         return node
 

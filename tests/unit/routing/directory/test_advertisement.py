@@ -309,36 +309,3 @@ def test_a_change_is_sent_after_an_empty_retry() -> None:
     assert count_sent(100.0, arrives=False) == 1
     put(advertisement, kept, 200.0)
     assert count_sent(200.0, arrives=True) == 1
-
-
-class TestWhetherAnOwnerHasARecord:
-    def test_true_once_the_record_is_queued(self, in_sync: Advertisement) -> None:
-        assert not in_sync.delivers_promptly("owner", KEYS[0])
-        put(in_sync, KEYS[0], 10.0)
-        assert in_sync.delivers_promptly("owner", KEYS[0])
-        assert not in_sync.delivers_promptly("stranger", KEYS[0])
-        assert due_messages(in_sync, 10.0 + COALESCE_INTERVAL) is not None
-        assert in_sync.delivers_promptly("owner", KEYS[0])
-
-    def test_false_while_deliveries_fail(self, in_sync: Advertisement) -> None:
-        put(in_sync, KEYS[0], 10.0)
-        assert due_messages(in_sync, 10.0 + COALESCE_INTERVAL) is not None
-        in_sync.handle_timer(10.0 + COALESCE_INTERVAL + ACK_TIMEOUT)
-        assert not in_sync.delivers_promptly("owner", KEYS[0])
-
-    def test_false_while_a_tcp_batch_is_in_flight(self, in_sync: Advertisement) -> None:
-        for key in KEYS[1:]:
-            put(in_sync, key, 10.0)
-        telling = due_messages(in_sync, 10.0 + COALESCE_INTERVAL)
-        assert telling is not None
-        assert telling.by_stream
-        put(in_sync, KEYS[0], 10.1)
-        assert not in_sync.delivers_promptly("owner", KEYS[0])
-        in_sync.acknowledged("owner", telling.message.id, ReceiptStatus.OK, 10.2)
-        assert in_sync.delivers_promptly("owner", KEYS[0])
-        assert in_sync.delivers_promptly("owner", KEYS[1])
-
-    def test_false_for_a_withdrawn_record(self, in_sync: Advertisement) -> None:
-        put(in_sync, KEYS[0], 10.0)
-        in_sync.withdraw(KEYS[0], 10.0)
-        assert not in_sync.delivers_promptly("owner", KEYS[0])

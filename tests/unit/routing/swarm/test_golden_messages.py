@@ -1,97 +1,49 @@
-"""Each release's own encoder wrote these bytes. Every field has a distinct value, so a swap shows."""
+"""The swarm's datagrams keep their bytes, and those of earlier releases are understood."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
-import msgpack
 import pytest
 
-import lab
-from spegel_gossip.interfaces.keys import PackedKey
-from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch
-from spegel_gossip.routing.swarm.messages import (
-    DownloadReport,
-    FetchNeed,
-    FetchRequest,
-    FetchResponse,
-    LinkReport,
-    Progress,
-    ProgressItem,
-    ProgressState,
-    Role,
-    SlowNotice,
-    Verdict,
-)
+from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.routing.swarm import legacy
+from spegel_gossip.routing.swarm.messages import Deal, Limit, Report, Role, Verdict, decode_untrusted
 
-GOLDEN = json.loads((Path(lab.__file__).parents[1] / "golden" / "swarm.json").read_text())
-KEY = PackedKey(b"\x01" + bytes(range(32)))
-NEED = FetchNeed(offset=3000, total=4000, failed=(5, 6), stalled=(7,), missing_bytes=8000)
-REQUEST = FetchRequest(id=1, key=KEY, view=2, need=NEED)
-RESPONSE = FetchResponse(id=9, verdict=0, sources=(10, 11), size=12000, token=13, stamp=14, depth=15)
-ITEM = ProgressItem(key=KEY, token=18, offset=3000, total=4000, parent=19)
+GOLDEN = json.loads((Path(__file__).parents[3] / "golden" / "swarm.json").read_text())
+KEY = bytes([1, *range(32)])
 MESSAGES = {
-    "request": REQUEST,
-    "request must_decide": replace(REQUEST, must_decide=True),
-    "request no partial": replace(REQUEST, need=replace(NEED, can_serve_partial=False)),
-    "request lease only": replace(REQUEST, need=replace(NEED, is_lease_only=True)),
-    **{f"response {verdict.name}": replace(RESPONSE, verdict=verdict) for verdict in Verdict},
-    **{
-        f"progress {state.name}": Progress(
-            id=16, sharing=17, is_growing=True, items=(replace(ITEM, state=state),)
-        )
-        for state in ProgressState
-    },
+    "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), (5,), True, False, True),
+    "deal": Deal(1, Verdict.READ, (2, 3, 4), (2, 3), (2,), True),
+    "limit": Limit(0, 1_000, 2_000),
 }
 
 
+@pytest.mark.parametrize("name", MESSAGES)
+def test_a_message_keeps_its_bytes(name):
+    data = bytes.fromhex(GOLDEN["0.4.0"][name])
+    assert (encode(MESSAGES[name]), decode_untrusted(data)) == (data, MESSAGES[name])
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+def test_an_older_node_is_a_waiting_reader_or_a_lease_holder(release):
+    def translate(name):
+        [report] = legacy.decode_untrusted(bytes.fromhex(GOLDEN[release][name]))
+        return report
+
+    assert translate("request") == Report(1, KEY, Role.WAITING, 3_000, 4_000, failed=(5, 6))
+    assert translate("request must_decide").must_decide
+    roles = [translate(f"progress {state}").role for state in ("ARRIVING", "DONE", "ENDED", "IDLE")]
+    assert roles == [Role.FETCHING, Role.HOLDING, Role.GONE, Role.GONE]
+
+
 @pytest.mark.parametrize(
-    ("release", "name"), [(release, name) for release in GOLDEN for name in GOLDEN[release]]
-)
-def test_a_released_message_decodes(release, name):
-    assert decode_fetch_untrusted(bytes.fromhex(GOLDEN[release][name])) == MESSAGES[name]
-
-
-@pytest.mark.parametrize("name", GOLDEN["0.2.0"])
-def test_the_encoder_only_appends_fields(name):
-    released = msgpack.unpackb(bytes.fromhex(GOLDEN["0.2.0"][name]))
-    assert msgpack.unpackb(encode_fetch(MESSAGES[name]))[: len(released)] == released
-
-
-@pytest.mark.parametrize(
-    ("message", "fields"),
+    ("deal", "expected"),
     [
-        (
-            LinkReport(
-                1,
-                rate=2,
-                upload_rate=3,
-                peak_upload_rate=4,
-                fair_rate=5,
-                saturated_readers=6,
-                download_rate=7,
-                registry_rate=8,
-            ),
-            [35, 1, 2, 3, 4, 5, 6, 7, 8],
-        ),
-        (SlowNotice(1, node=2, upload_rate=3), [36, 1, 2, 3]),
-        (DownloadReport(1, rate=2), [37, 1, 2]),
-        (
-            replace(REQUEST, need=FetchNeed(3, 4, is_untested=True)),
-            [32, 1, KEY, 2, 3, 4, 256, [], [], 0, [], 0, [], [], []],
-        ),
-        (
-            replace(
-                REQUEST,
-                need=FetchNeed(3, 4, slow=(5,), slower_than_registry=(6,), is_slow=True, role=Role.LEAF),
-            ),
-            [32, 1, KEY, 2, 3, 4, 160, [], [], 0, [], 0, [], [5], [6]],
-        ),
+        (Deal(9, Verdict.READ, (10,), (10,), (10,)), "98210901910a00000000"),
+        (Deal(9, Verdict.LEASE), "982109039000010000"),
+        (Deal(9, Verdict.READ), "982109049000000000"),
+        (Deal(9, Verdict.DECLINED), "982109069000000000"),
     ],
 )
-def test_the_layout_of_the_rate_fields(message, fields):
-    assert encode_fetch(message) == msgpack.packb(fields)
-
-
-def test_a_request_fits_the_short_array_that_0_1_0_requires():
-    assert len(msgpack.unpackb(encode_fetch(REQUEST))) <= 15
+def test_an_older_node_gets_its_own_kind_of_response(deal, expected):
+    assert legacy.encode(deal).hex() == expected

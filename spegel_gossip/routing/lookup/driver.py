@@ -1,0 +1,240 @@
+"""Runs the timers and network I/O of `Directory`, and carries the swarm's messages on the same channel.
+
+One task, `DirectoryDriver.run`, owns all timers. Other tasks call the state machine synchronously, and wake
+that task when a deadline may have changed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
+from spegel_gossip.net.wire.datagrams import Sender
+from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.messages import Outgoing, PurgeItem
+from spegel_gossip.routing.lookup import metrics
+from spegel_gossip.routing.lookup.pending import PendingRequests
+from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
+from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
+from spegel_gossip.routing.swarm.messages import FIRST_TAG, tag_of
+
+log = structlog.get_logger(__name__)
+
+METRICS_INTERVAL: Final = 1.0
+"""Seconds between metric updates. An update after every lookup would make lookups a third slower."""
+
+
+class DirectoryDriver:
+    def __init__(
+        self,
+        directory: Directory,
+        transport: Transport,
+        *,
+        has: Callable[[Digest], Awaitable[bool]],
+        set_note: Callable[[str, bytes], None],
+        on_purged: Callable[[PurgeItem], None],
+    ) -> None:
+        """Create the driver. Nothing is sent before `run` or the first request.
+
+        Args:
+            directory: the state machine that tracks which nodes have which content
+            transport: sends messages to peers
+            has: returns whether the local content store has a blob
+            set_note: sets the payload that is piggybacked on SWIM pings to a member
+            on_purged: called when an operator has purged a tag on any node
+        """
+        self._directory = directory
+        self._transport = transport
+        self._has = has
+        self._set_note = set_note
+        self._on_purged = on_purged
+        self._pending = PendingRequests(self.wake_if_due)
+        self.directory_client = DirectoryClient(directory, transport, self._pending)
+        self.on_swarm_message: Callable[[bytes, str], bytes | None] = lambda _body, _sender: None
+        """Takes a swarm message and its sender, and returns the response, if any."""
+        self._rechecks: deque[PackedKey] = deque()
+        self._streaming = 0
+        self._is_changing_ring = False
+        self._wakeup = trio.Event()
+        self._sleeps_until = -math.inf
+        self._metrics_due_at = math.inf
+        self._counted = directory.counts()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Fire due timers and send queued messages in a loop, until cancelled."""
+        self._directory.start(trio.current_time())
+        async with trio.open_nursery() as nursery:
+            task_status.started()
+            while True:
+                now = trio.current_time()
+                if (change_at := self._ring_change_at()) is not None and change_at <= now:
+                    self._is_changing_ring = True
+                    nursery.start_soon(self._change_ring)
+                self._directory.handle_timer(now)
+                self._pending.handle_timer(now)
+                self._flush()
+                self._start_queued(nursery)
+                self._update_metrics()
+                self._wakeup = trio.Event()
+                self._sleeps_until = self._next_timer_at()
+                with trio.move_on_at(self._sleeps_until):
+                    await self._wakeup.wait()
+
+    def wake(self) -> None:
+        """Wake the timer loop, so that it starts queued work and recomputes its deadline."""
+        self._wakeup.set()
+
+    def wake_if_due(self) -> None:
+        """Wake the timer loop only if work is queued or the next deadline has moved earlier.
+
+        Prefer this to `wake` for frequent events.
+        """
+        has_work = self._transport.streams or self._rechecks
+        if has_work or self._next_timer_at() < self._sleeps_until:
+            self.wake()
+
+    # -- messages -----------------------------------------------------------------------------
+
+    def send_swarm_message(self, to: str, body: bytes) -> None:
+        self._transport.send(Outgoing(to, 0, body, by_stream=False), trio.current_time())
+        if self._transport.streams:
+            self.wake()
+
+    def receive_datagram(self, body: bytes, sender: Sender) -> None:
+        """Process a routing message received over UDP, and send the reply, if any.
+
+        Raises:
+            DecodeError: the message is malformed.
+        """
+        self._transport.record_address(sender.name, sender.address)
+        reply = self._receive(body, sender.name)
+        if reply is not None:
+            self._transport.reply(reply, to=sender.address, target=sender.name)
+        self.wake_if_due()
+
+    async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
+        """Process a routing message received by HTTP POST, and send the reply as the response body.
+
+        Raises:
+            DecodeError: the message is malformed.
+        """
+        if request.method != "POST":
+            await exchange.respond(405, headers={"Allow": "POST"})
+            return
+        reply = self._receive(request.body, request.sender)
+        self.wake()
+        await exchange.respond(200, body=reply or b"", sealed=True)
+
+    async def _stream(self, message: Outgoing) -> None:
+        try:
+            reply = await self._transport.stream(message)
+        finally:
+            self._streaming -= 1
+        now = trio.current_time()
+        if reply is None or not self._try_receive(reply, message.to):
+            self._directory.failed(message.to, message.id, now)
+            self.directory_client.failed(message.id)
+        self._flush()
+        self.wake()
+
+    def _receive(self, body: bytes, sender: str) -> bytes | None:
+        """Dispatch a message to the swarm or the directory, and return the encoded reply, if any."""
+        now = trio.current_time()
+        if tag_of(body) >= FIRST_TAG:
+            return self.on_swarm_message(body, sender)
+        reply = self._directory.receive(body, sender, now, unix_ms())
+        self._flush()
+        self._schedule_metrics()
+        return reply
+
+    def _try_receive(self, reply: bytes, sender: str) -> bool:
+        try:
+            # An empty body means that the message needs no response.
+            if reply:
+                self._receive(reply, sender)
+        except DecodeError as exc:
+            log.debug("peer sent a malformed response to a directory request", to=sender, reason=str(exc))
+            return False
+        return True
+
+    def _flush(self) -> None:
+        """Send the messages and dispatch the events that `Directory` has queued."""
+        now = trio.current_time()
+        for message in self._directory.messages_to_send():
+            self._transport.send(message, now)
+        for answer in self._directory.responses_received():
+            self.directory_client.answered(answer)
+        for name, note in self._directory.notes_to_set():
+            self._set_note(name, note)
+        for item in self._directory.purges.take_added():
+            self._on_purged(item)
+        self._rechecks.extend(self._directory.keys_to_recheck())
+
+    # -- what `run` does ----------------------------------------------------------------------
+
+    def _ring_change_at(self) -> float | None:
+        return None if self._is_changing_ring else self._directory.ring_change_at()
+
+    def _next_timer_at(self) -> float:
+        engines = (self._directory.next_timer_at(), self._pending.next_timer_at())
+        return min(at for at in (*engines, self._ring_change_at(), self._metrics_due_at) if at is not None)
+
+    async def _change_ring(self) -> None:
+        """Rebuild the hash ring from the current members, without blocking the event loop."""
+        members = dict(self._directory.members)
+        if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
+            # Building a ring of 1,000 members takes 0.3 s of CPU time.
+            ring = await trio.to_thread.run_sync(Ring.of, members)
+        else:
+            ring = self._directory.ring.changed_to(members)
+        change = self._directory.change_to(ring)
+        while change.compare_batch():
+            await trio.lowlevel.checkpoint()
+        self._directory.apply(change, trio.current_time())
+        self._is_changing_ring = False
+        self.wake()
+        metrics.RING_CHANGES.inc()
+        metrics.RING_MEMBERS.set(len(members))
+        log.info("hash ring updated", members=len(members), epoch=f"{ring.epoch:016x}")
+
+    def _start_queued(self, nursery: trio.Nursery) -> None:
+        # Tasks start only when they can send: waiting tasks would escape the queue's bound.
+        while self._transport.streams and self._streaming < MAX_STREAMS:
+            self._streaming += 1
+            nursery.start_soon(self._stream, self._transport.streams.popleft())
+        while self._rechecks:
+            nursery.start_soon(self._recheck, self._rechecks.popleft())
+
+    async def _recheck(self, key: PackedKey) -> None:
+        digest = unpack_key_untrusted(key)  # one of our own keys
+        is_present = isinstance(digest, Digest) and await self._has(digest)
+        metrics.MISSES.labels("false" if is_present else "true").inc()
+        self._directory.rechecked(key, is_present=is_present, now=trio.current_time())
+        self.wake()
+
+    def _schedule_metrics(self) -> None:
+        self._metrics_due_at = min(self._metrics_due_at, trio.current_time() + METRICS_INTERVAL)
+
+    def _update_metrics(self) -> None:
+        if self._metrics_due_at > trio.current_time():
+            self._schedule_metrics()
+            return
+        self._metrics_due_at = math.inf
+        before, self._counted = self._counted, self._directory.counts()
+        now = self._counted
+        for kind, count in now.records.items():
+            metrics.RECORDS.labels(kind).set(count)
+        metrics.ADVERTISED.set(now.advertised)
+        metrics.MOVED.inc(now.moved - before.moved)
+        metrics.RESYNCS.inc(now.resyncs - before.resyncs)
+        metrics.REFUSED.inc(now.refused - before.refused)

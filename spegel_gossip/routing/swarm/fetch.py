@@ -1,0 +1,154 @@
+"""One request from containerd for a blob that this node lacks: its progress, its sources and its owner."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final
+
+from spegel_gossip.interfaces.keys import PackedKey
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.messages import REPORT_INTERVAL
+from spegel_gossip.routing.swarm.pieces import MIN_PIECE, Window, piece_size
+from spegel_gossip.util.backoff import backoff
+
+RESEND_INTERVAL: Final = 0.15
+"""Seconds before a report is resent, until the owner has responded once."""
+
+MAX_UNANSWERED: Final = 4
+"""How many reports in a row an owner may leave unanswered.
+
+Counting reports instead of seconds keeps a pause of this process from looking like a failed owner.
+"""
+
+FIRST_POLL: Final = 0.05
+"""Seconds from the first deal to the next report. The interval doubles, because a herd forms at its start."""
+
+
+class Ending(Enum):
+    """Why a request ends before its last byte."""
+
+    REGISTRY = auto()
+    """containerd must fetch the rest from the registry."""
+
+    STEP_ASIDE = auto()
+    """containerd must use the download slot for another blob, and then ask again."""
+
+    SEARCH = auto()
+    """No owner responds, so the mirror must look for a holder by itself."""
+
+
+class OwnerChoice:
+    """Tracks which owner a request reports to, and when.
+
+    The owners are asked in turn, and all but the one in charge decline. If all decline or stay silent, the
+    first that responded must decide. Only one is asked at a time, because two could grant two leases.
+    """
+
+    def __init__(self, owners: Sequence[str]) -> None:
+        self._untried = list(owners)
+        self._declined: list[str] = []
+        self.name = ""
+        """The owner being asked. Empty once none is left."""
+
+        self.must_decide = False
+        self.advance()
+
+    def advance(self, *, has_declined: bool = False) -> None:
+        """Move on to the next owner."""
+        if has_declined and not self.must_decide:
+            self._declined.append(self.name)
+        self.must_decide = not self._untried
+        remaining = self._untried or self._declined
+        self.name = remaining.pop(0) if remaining else ""
+        self.due_at = -math.inf
+        self._unanswered = self._deals = 0
+
+    @property
+    def is_silent(self) -> bool:
+        return self._unanswered >= MAX_UNANSWERED
+
+    def sent(self, now: float) -> None:
+        self._unanswered += 1
+        self.due_at = now + (REPORT_INTERVAL if self._deals else RESEND_INTERVAL)
+
+    def answered(self, now: float) -> None:
+        self.due_at = now + backoff(self._deals, first=FIRST_POLL, longest=REPORT_INTERVAL)
+        self._unanswered, self._deals = 0, self._deals + 1
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Fetch:
+    """The state of one request. `SwarmNode` writes it, and the driver acts on it."""
+
+    digest: Digest
+    key: PackedKey
+    size: int
+    start: int
+    offset: int
+    """The number of the blob's bytes that containerd has, or has been sent."""
+
+    started_at: float
+    owner: OwnerChoice
+    report_id: int = 0
+    can_serve: bool = True
+    is_manifest: bool = False
+    registry: str | None = None
+    """The registry that may replace slow origins, or None if none may."""
+
+    ending: Ending | None = None
+    has_deal: bool = False
+    sources: tuple[str, ...] = ()
+    origins: tuple[str, ...] = ()
+    holders: tuple[str, ...] = ()
+    is_queued: bool = False
+    wants_lease: bool = False
+    failed: dict[str, None] = field(default_factory=dict)
+    slow: dict[str, None] = field(default_factory=dict)
+
+    window: Window | None = None
+    """The pieces in memory, once the request reads pieces. Until then it streams from one of `holders`."""
+
+    awaited: str | None = None
+    """The holder whose stream is slower than containerd reads."""
+
+    is_blocked: bool = False
+    """Whether the request is waiting for containerd to read."""
+
+    stored: int = 0
+    """The number of bytes that containerd has written."""
+
+    progress_at: float = 0.0
+    """When a piece's worth of bytes last arrived, or a new origin was dealt."""
+
+    is_starting: bool = True
+    """Whether nothing has arrived since the latest new origin was dealt."""
+
+    longest_gap: float = 0.0
+    _uncounted: int = 0
+
+    @property
+    def is_small(self) -> bool:
+        """Whether the blob is read only from a complete copy."""
+        return self.is_manifest or self.size <= MIN_PIECE
+
+    @property
+    def has_bytes(self) -> bool:
+        return self.offset > self.start
+
+    def received(self, count: int, now: float) -> bool:
+        """Count new bytes from a peer, and return whether they complete a piece's worth."""
+        self._uncounted += count
+        if self._uncounted < piece_size(self.size):
+            return False
+        self._uncounted, self.longest_gap = 0, max(self.longest_gap, now - self.progress_at)
+        self.progress_at, self.is_starting = now, False
+        return True
+
+    def awaited_sources(self) -> list[str]:
+        """Return the sources that have bytes for this request, but have not delivered them yet."""
+        if self.window is not None:
+            return [name for name, link in self.window.links.items() if link.taking >= 0]
+        return [] if self.awaited is None else [self.awaited]

@@ -1,0 +1,190 @@
+"""Reads one blob for one request: from a holder's stream, or in pieces, until the last byte or source."""
+
+from __future__ import annotations
+
+import select
+import socket
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidRangeError
+from spegel_gossip.routing.swarm.pieces import MIN_PIECE
+from spegel_gossip.transfer import metrics
+from spegel_gossip.transfer.holder import BlobRange, BlobResponse, HolderFailedError, Reason, open_blob
+from spegel_gossip.transfer.holders import Holders
+from spegel_gossip.transfer.peers import Peers
+
+SEVERAL_PEERS = "peer"
+"""The name of the source of a blob that arrives in pieces."""
+
+
+class Download:
+    """A `BlobStream`. Use it from one task: call `begin` first, and always finish with `aclose`."""
+
+    def __init__(self, wanted: BlobRange, sources: Holders, peers: Peers) -> None:
+        self._wanted = wanted
+        self._sources = sources
+        self._peers = peers
+        self._stream: Stream | None = None
+        self._first: Stream | bytes | None = None
+        self._has_begun = self._is_closed = False
+        self.source = SEVERAL_PEERS
+
+    @property
+    def digest(self) -> Digest:
+        return self._wanted.digest
+
+    @property
+    def size(self) -> int:
+        return self._wanted.size or 0
+
+    @property
+    def start(self) -> int:
+        return self._wanted.start
+
+    @property
+    def stop(self) -> int:
+        return self.size if self._wanted.stop is None else self._wanted.stop
+
+    @property
+    def head(self) -> bytes:
+        return self._first.head if isinstance(self._first, Stream) else self._first or b""
+
+    async def begin(self) -> None:
+        """Wait for the first byte, so that containerd gets either content or a 404.
+
+        Raises:
+            RoutingError, SlotYieldedError, InvalidRangeError: see `BlobFetcher.open`.
+        """
+        first = self._first = await self.next_segment(self.start)
+        size = first.opened.size if isinstance(first, Stream) else self._sources.size
+        stop = size if self._wanted.stop is None else min(size, self._wanted.stop)
+        self._wanted, self._has_begun = replace(self._wanted, stop=stop, size=size), True
+        metrics.IN_FLIGHT.labels("received").inc()
+
+    async def next_segment(self, offset: int) -> Stream | bytes:
+        if self._first is not None:
+            first, self._first = self._first, None
+            return first
+        if self._stream is not None:
+            self._end_stream(offset, self._stream.failure())
+        while True:
+            source = await self._sources.next_source(offset)
+            if not isinstance(source, Peer):
+                return source
+            opened = await self._sources.attempt(source, partial(self._request, offset))
+            if opened is not None:
+                self.source, self._stream = source.name, Stream(source, opened, self._sources, self._peers)
+                return self._stream
+
+    async def aclose(self, *, delivered: int) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._end_stream(self.start + delivered)
+            self._sources.close(self.start + delivered)
+            metrics.IN_FLIGHT.labels("received").dec(self._has_begun)
+        await trio.lowlevel.cancel_shielded_checkpoint()
+
+    async def _request(self, offset: int, peer: Peer, time_limit: float) -> BlobResponse:
+        wanted = replace(self._wanted, start=offset, must_verify=self._sources.must_verify)
+        try:
+            return await open_blob(self._peers.client, peer, wanted, time_limit=time_limit)
+        except InvalidRangeError as exc:
+            if offset >= max(self._sources.size, self.size):
+                raise
+            raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
+
+    def _end_stream(self, offset: int, failure: HolderFailedError | None = None) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.close(offset, is_healthy=failure is None or failure.reason is not Reason.STALLED)
+            if failure is not None:
+                self._sources.failed(stream.peer, failure)
+
+
+class Stream:
+    """A `Segment`: one holder's response, whose body the kernel can splice to the client."""
+
+    def __init__(self, peer: Peer, opened: BlobResponse, sources: Holders, peers: Peers) -> None:
+        self.peer, self.opened = peer, opened
+        self.head = opened.response.head
+        self.length = opened.stop - opened.start
+        self.stall_timeout = peers.config.stall_timeout
+        self._sources, self._peers = sources, peers
+        self._started_at = trio.current_time()
+        self._counted = 0
+        self._since_piece = 0, 0.0
+        """The bytes, and the seconds spent waiting for them, since a piece's worth last arrived."""
+
+        self._ended_for: HolderFailedError | None = None
+        sources.streaming(peer, partial(self._interrupt, Reason.REROUTED, "the download changed its sources"))
+        self.on_received(len(self.head), waited=0.0)
+
+    @property
+    def is_wanted(self) -> bool:
+        return self._ended_for is None
+
+    def fileno(self) -> int:
+        return self.opened.response.socket.fileno()
+
+    def set_low_watermark(self, count: int) -> None:
+        self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+
+    def on_waiting(self) -> None:
+        self._sources.on_stream(0, is_waiting=True)
+
+    def on_received(self, count: int, *, waited: float) -> None:
+        self._count(count)
+        self._sources.on_stream(count, is_waiting=False)
+        moved, seconds = self._since_piece
+        self._since_piece = (0, 0.0) if moved + count >= MIN_PIECE else (moved + count, seconds + waited)
+        if self._since_piece[1] >= self._peers.config.slow_timeout:
+            self._interrupt(Reason.SLOW, "the peer sent the blob too slowly")
+
+    def failure(self) -> HolderFailedError:
+        """Return why the response ended early."""
+        if self._ended_for is not None:
+            return self._ended_for
+        poll = select.poll()
+        poll.register(self.fileno(), select.POLLIN)
+        if poll.poll(0):
+            return HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
+        return HolderFailedError(Reason.STALLED, f"the peer sent no data for {self.stall_timeout:g} s")
+
+    def close(self, offset: int, *, is_healthy: bool) -> None:
+        self._sources.streaming(self.peer, None)
+        self.opened.response.close(drained=offset == self.opened.stop and self.is_wanted)
+        self._count(offset - self.opened.start - self._counted)
+        if is_healthy:
+            seconds = trio.current_time() - self._started_at
+            self._peers.router.report_transfer(self.peer.name, moved_bytes=self._counted, seconds=seconds)
+
+    def _count(self, count: int) -> None:
+        if count > 0:
+            self._counted += count
+            self._peers.received(self._sources.digest, self.peer, count)
+
+    def _interrupt(self, reason: Reason, detail: str) -> None:
+        """Shut down the socket, which wakes the task that reads from it."""
+        self._ended_for = self._ended_for or HolderFailedError(reason, detail)
+        with suppress(OSError):  # already closed by the peer
+            self.opened.response.socket.shutdown(socket.SHUT_RDWR)
+
+    async def read(self) -> bytes:
+        """Read the body into memory. The result is short if the peer fails or stalls."""
+        chunks, left = [self.head], self.length - len(self.head)
+        with suppress(OSError, trio.TooSlowError):
+            while left and self.is_wanted:
+                since = trio.current_time()
+                with trio.fail_after(self.stall_timeout):
+                    chunks.append(await self.opened.response.socket.recv(left))
+                if not chunks[-1]:
+                    break
+                left -= len(chunks[-1])
+                self.on_received(len(chunks[-1]), waited=trio.current_time() - since)
+        return b"".join(chunks)

@@ -1,0 +1,159 @@
+"""The reader's end of a link.
+
+`GET /pieces/<digest>?size=N` is signed like any request. After its empty 200 response, the connection carries
+the frames of `routing/swarm/pieces.py` in both directions, until both ends have sent END.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT
+from spegel_gossip.routing.swarm.pieces import (
+    END,
+    FRAME,
+    NONE,
+    Link,
+    Offer,
+    Want,
+    Window,
+    pack_frame,
+    unpack_frame_untrusted,
+)
+from spegel_gossip.transfer.holder import PIECES_PATH, HolderFailedError, Reason, send_request
+from spegel_gossip.transfer.peers import Peers
+
+BATCH_TIMEOUT: Final = 0.2
+"""Seconds for which the kernel may collect a piece before the task wakes. Waking once per piece saves CPU."""
+
+END_TIMEOUT: Final = 1.0
+
+
+class PeerLink:
+    def __init__(self, peer: Peer, digest: Digest, window: Window, peers: Peers) -> None:
+        self.peer, self.window = peer, window
+        self.state = Link(peer.name)
+        self._digest, self._peers = digest, peers
+        self._sock: trio.socket.SocketType | None = None
+        self._scope = trio.CancelScope()
+        self._heard_at = self._started_at = trio.current_time()
+        self._low_watermark = 1
+        self._moved = 0
+        self._is_closing = False
+
+    async def run(
+        self, on_open: Callable[[], None], on_offer: Callable[[PeerLink, Offer, bytes], None]
+    ) -> None:
+        """Connect, and pass on the source's frames until `close` is called.
+
+        Raises:
+            HolderFailedError: the source refused the link, broke it, or fell silent.
+        """
+        path = f"{PIECES_PATH}{self._digest}?size={self.window.layout.size}"
+        response = await send_request(
+            self._peers.client, self.peer, "GET", path, headers={}, time_limit=SILENCE_TIMEOUT
+        )
+        is_reusable = False
+        try:
+            with self._scope:
+                self._sock, self._heard_at = response.socket, trio.current_time()
+                if self._is_closing:
+                    self.close()
+                else:
+                    self.window.links[self.peer.name] = self.state
+                    on_open()
+                await self._read_frames(on_offer)
+                is_reusable = True
+        except DecodeError as exc:
+            raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
+        except OSError as exc:
+            raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc
+        finally:
+            self._unlink()
+            self._sock = None
+            response.close(drained=is_reusable)
+        if not self._is_closing:
+            raise HolderFailedError(Reason.STALLED, f"the peer sent no data for {SILENCE_TIMEOUT:g} s")
+        seconds = trio.current_time() - self._started_at
+        self._peers.router.report_transfer(self.peer.name, moved_bytes=self._moved, seconds=seconds)
+
+    def send(self, want: Want) -> None:
+        """Send a frame. It always fits, because a link has at most one unanswered."""
+        if self._sock is not None:
+            self._heard_at = trio.current_time()
+            with suppress(OSError):  # the reading task reports it
+                if want.take >= 0:
+                    self._wake_at(FRAME.size + self.window.layout.length_of(want.take))
+                os.write(self._sock.fileno(), pack_frame(want.take, NONE, want.wanted))
+
+    def check(self, now: float) -> None:
+        """End a link whose source is silent. Call this periodically."""
+        if self.state.is_asking and now >= self._heard_at + BATCH_TIMEOUT:
+            with suppress(OSError):
+                self._wake_at(1)
+            if now >= self._heard_at + SILENCE_TIMEOUT:
+                self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
+
+    def close(self) -> None:
+        """End the link. The connection is kept unless a piece is under way."""
+        self._is_closing = True
+        self._unlink()
+        if self.state.taking >= 0:
+            self._scope.cancel()
+        elif self._sock is not None:
+            self._scope.deadline = trio.current_time() + END_TIMEOUT
+            self.send(Want(END, 0))
+
+    def _unlink(self) -> None:
+        if self.window.links.get(self.peer.name) is self.state:
+            del self.window.links[self.peer.name]
+
+    async def _read_frames(self, on_offer: Callable[[PeerLink, Offer, bytes], None]) -> None:
+        layout = self.window.layout
+        while True:
+            offer = Offer(*unpack_frame_untrusted(await self._read(FRAME.size, must_wait=True), layout))
+            if offer.sent == END and self._is_closing:
+                return
+            if offer.sent == END or (offer.sent >= 0 and offer.sent != self.state.taking):
+                raise DecodeError("the peer sent a piece that this node did not take")
+            data = await self._read(layout.length_of(offer.sent), must_wait=False) if offer.sent >= 0 else b""
+            self._moved += len(data)
+            if offer.sent != NONE or self.state.taking == NONE:
+                self._wake_at(1)
+            elif not self._is_closing:
+                self._wake_at(FRAME.size + layout.length_of(self.state.taking))
+            if not self._is_closing:
+                on_offer(self, offer, data)
+
+    async def _read(self, count: int, *, must_wait: bool) -> bytes:
+        assert self._sock is not None  # noqa: S101
+        fd, chunks = self._sock.fileno(), []
+        while count:
+            if must_wait:
+                await trio.lowlevel.wait_readable(fd)
+            must_wait = True
+            with suppress(BlockingIOError):
+                chunks.append(os.read(fd, count))
+                if not chunks[-1]:
+                    raise HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
+                count -= len(chunks[-1])
+                self._heard_at = self._peers.heard_at[self.peer.name] = trio.current_time()
+                if not self._is_closing and self._scope.deadline != float("inf"):
+                    self._scope.deadline = float("inf")
+            if count:
+                self._wake_at(count)
+        return b"".join(chunks)
+
+    def _wake_at(self, count: int) -> None:
+        if count != self._low_watermark and self._sock is not None:
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+            self._low_watermark = count

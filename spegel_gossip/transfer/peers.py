@@ -1,0 +1,91 @@
+"""What all of a node's downloads share: the client, and the records of what each peer did."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.interfaces.routing import Peer, Router
+from spegel_gossip.ledger.downloads import Downloads
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.transfer import metrics
+from spegel_gossip.transfer.config import TransferConfig
+from spegel_gossip.transfer.holder import HolderFailedError, Reason
+from spegel_gossip.transfer.suspects import Suspects
+from spegel_gossip.util.bounded import BoundedTable
+
+log = structlog.get_logger(__name__)
+
+MAX_PEERS: Final = 4_096
+
+MAX_ZONES: Final = 64
+"""Maximum number of zones with their own metric label, because a peer can claim any zone."""
+
+BUSY_RETRY_INTERVAL: Final = 0.25
+
+_TIMEOUTS: Final = frozenset({Reason.UNREACHABLE, Reason.STALLED})
+_ROUTINE: Final = frozenset({Reason.MISS, Reason.BUSY, Reason.REROUTED})
+
+
+async def _unknown(_digest: Digest) -> bool:
+    return False
+
+
+class Peers:
+    def __init__(
+        self,
+        router: Router,
+        client: PeerClient,
+        config: TransferConfig,
+        *,
+        zone: str = "",
+        downloads: Downloads | None = None,
+        registry_serves: Callable[[Digest], Awaitable[bool]] = _unknown,
+    ) -> None:
+        """`registry_serves` checks whether containerd could fetch a blob from its registry instead."""
+        self.router = router
+        self.client = client
+        self.config = config
+        self.registry_serves = registry_serves
+        self.suspects = Suspects(trio.current_time)
+        self.heard_at: BoundedTable[str, float] = BoundedTable(MAX_PEERS)
+        """When each peer last sent a byte, for any request."""
+
+        self._downloads = downloads or Downloads()
+        self._zone = zone
+        self._zones: set[str] = set()
+
+    def received(self, digest: Digest, peer: Peer, count: int, *, is_partial: bool = False) -> None:
+        """Record bytes that a peer contributed to a blob."""
+        now = self.heard_at[peer.name] = trio.current_time()
+        self.suspects.record_sender(digest, peer.name)
+        self._downloads.received(digest, peer.name, count, now, is_partial=is_partial)
+        if len(self._zones) < MAX_ZONES:
+            self._zones.add(peer.zone)
+        metrics.RECEIVED_BYTES.inc(count)
+        metrics.ZONE_BYTES.labels(peer.zone if peer.zone in self._zones else "other", self._zone).inc(count)
+
+    def failed(self, digest: Digest, name: str, failure: HolderFailedError) -> bool:
+        """Record why a peer stopped sending a blob, and return whether to try it again.
+
+        A peer that times out while it sends other blobs to this node is busy rather than down.
+        """
+        reason = failure.reason
+        silence = trio.current_time() - self.heard_at.get(name, -math.inf)
+        if reason in _TIMEOUTS and silence < self.config.first_byte_timeout / 2:
+            reason = Reason.BUSY
+        metrics.SOURCE_SWITCHES.labels(reason.value).inc()
+        write = log.debug if reason in _ROUTINE else log.info
+        write("stopped downloading a blob from a peer", digest=str(digest), holder=name, reason=str(failure))
+        if reason not in _ROUTINE:
+            self._downloads.failed(digest, name, str(failure))
+        if reason in _TIMEOUTS:
+            self.router.report_unreachable(name)
+        elif reason is Reason.MISS:
+            self.router.report_miss(digest, name)
+        return reason in {Reason.BUSY, Reason.REROUTED}

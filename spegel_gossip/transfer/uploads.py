@@ -1,0 +1,153 @@
+"""This node's active uploads, and the source's end of a link (see `links`)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from spegel_gossip.interfaces.content import BlobReader, PartialBlob
+from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, ClientStalledError
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.pieces import (
+    END,
+    FRAME,
+    NONE,
+    Supply,
+    Upload,
+    Want,
+    pack_frame,
+    unpack_frame_untrusted,
+)
+
+IDLE_TIMEOUT: Final = 60.0
+"""Seconds after which a link without a frame ends. A reader sends one each second, except during a piece."""
+
+
+class SourceLink:
+    """Answers one reader's frames."""
+
+    def __init__(
+        self, supply: Supply, source: BlobReader | PartialBlob, writer: BodyWriter, pump: Pump
+    ) -> None:
+        self.upload = Upload()
+        self.scope = trio.CancelScope()
+        self.sent = 0
+        self._supply, self._source, self._writer, self._pump = supply, source, writer, pump
+        self._is_sending = False
+        self._unsent = b""
+        self._heard_at = trio.current_time()
+        supply.uploads.add(self.upload)
+
+    async def run(self) -> None:
+        """Serve the link until the reader ends it.
+
+        Raises:
+            TransferError: the reader is gone, or the blob cannot be read.
+            DecodeError: a frame is malformed.
+        """
+        supply, writer = self._supply, self._writer
+        with self.scope:
+            while True:
+                take, _, wanted = unpack_frame_untrusted(await self._read_frame(), supply.layout)
+                self._is_sending = True
+                if take == END:
+                    await writer.write(self._unsent + pack_frame(END, NONE, 0))
+                    return
+                offer = supply.answer(self.upload, Want(take, wanted))
+                in_memory = None if supply.window is None else supply.window.pieces.get(offer.sent)
+                frame, self._unsent = self._unsent + pack_frame(*offer), b""
+                await writer.write(frame)
+                if offer.sent >= 0:
+                    await self._send_piece(offer.sent, in_memory)
+                self._is_sending, self._heard_at = False, trio.current_time()
+                self.tell()
+        raise ClientStalledError("the reader is silent, or this node's download of the blob has stopped")
+
+    def tell(self) -> None:
+        """Tell the reader of new pieces. This runs in the task that got them, which saves a task switch."""
+        if self._is_sending:
+            return
+        if not self._unsent and (offer := self._supply.news(self.upload)) is not None:
+            self._unsent = pack_frame(*offer)
+        if self._unsent:
+            with suppress(OSError):  # full for now, or `run` reports it
+                self._unsent = self._unsent[os.write(self._writer.fileno(), self._unsent) :]
+
+    def check(self, now: float) -> None:
+        """Retry an offer that did not fit, and end an idle link. Call this periodically."""
+        self.tell()
+        if not self._is_sending and now >= self._heard_at + IDLE_TIMEOUT:
+            self.scope.cancel()
+
+    async def _send_piece(self, piece: int, in_memory: bytes | None) -> None:
+        layout = self._supply.layout
+        if in_memory is not None:
+            await self._writer.write_paced(in_memory)
+        else:
+            await self._pump.send_part(
+                self._writer, self._source, piece * layout.piece_size, layout.length_of(piece)
+            )
+        self.sent += layout.length_of(piece)
+
+    async def _read_frame(self) -> bytes:
+        frame, fd = b"", self._writer.fileno()
+        while len(frame) < FRAME.size:
+            await trio.lowlevel.wait_readable(fd)
+            try:
+                data = os.read(fd, FRAME.size - len(frame))
+            except BlockingIOError:
+                continue
+            except OSError as exc:
+                raise ClientGoneError(f"the reader disconnected: {exc}") from exc
+            if not data:
+                raise ClientGoneError("the reader disconnected")
+            frame += data
+        return frame
+
+
+@dataclass(slots=True, eq=False)
+class ActiveUpload:
+    reader: str
+    writer: BodyWriter
+    link: SourceLink | None
+    """None for a stream."""
+
+
+class Uploads:
+    def __init__(self) -> None:
+        self.by_blob: dict[Digest, list[ActiveUpload]] = {}
+        self.on_started: Callable[[], None] = lambda: None
+        self._finished_bytes = 0
+
+    @contextmanager
+    def active(
+        self, digest: Digest, reader: str, writer: BodyWriter, link: SourceLink | None = None
+    ) -> Iterator[None]:
+        upload = ActiveUpload(reader, writer, link)
+        self.by_blob.setdefault(digest, []).append(upload)
+        self.on_started()
+        try:
+            yield
+        finally:
+            self._finished_bytes += writer.acknowledged()
+            self.by_blob[digest].remove(upload)
+            if not self.by_blob[digest]:
+                del self.by_blob[digest]
+
+    def sent_bytes(self) -> int:
+        """Return the number of bytes that peers have acknowledged since the start."""
+        active = (upload.writer.acknowledged() for uploads in self.by_blob.values() for upload in uploads)
+        return self._finished_bytes + sum(active)
+
+    def links(self, digest: Digest) -> list[SourceLink]:
+        return [upload.link for upload in self.by_blob.get(digest, ()) if upload.link is not None]
+
+    def tell_readers(self, digest: Digest) -> None:
+        for link in self.links(digest):
+            link.tell()

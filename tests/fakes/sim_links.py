@@ -1,0 +1,92 @@
+"""A discrete-event clock, and hosts whose uplinks and downlinks are shared by their flows.
+
+A flow has one chunk under way, which queues first at the sender's uplink and then at the receiver's downlink.
+Flows therefore share a link equally. TCP, packet headers and CPU time cost nothing.
+"""
+
+import heapq
+import math
+from dataclasses import dataclass
+from itertools import count
+
+MBIT = 125_000.0
+"""Bytes per second."""
+
+
+class Clock:
+    def __init__(self):
+        self.now = 0.0
+        self._events = []
+        self._order = count()
+
+    def after(self, delay, action, *arguments):
+        heapq.heappush(self._events, (self.now + delay, next(self._order), action, arguments))
+
+    def run(self, until, is_over):
+        events = self._events
+        while events and events[0][0] <= until and not is_over():
+            self.now, _, action, arguments = heapq.heappop(events)
+            action(*arguments)
+
+
+@dataclass(eq=False)
+class Host:
+    """A host's link rates in bytes/s."""
+
+    down: float
+    up: float
+    zone: str = ""
+    is_cut: bool = False
+    """Whether all of its packets are lost."""
+
+    sent: int = 0
+    up_free_at: float = 0.0
+    down_free_at: float = 0.0
+
+
+class Flow:
+    """Moves bytes between hosts, and calls `on_chunk(count, is_last)` as they arrive, until it is closed."""
+
+    def __init__(self, net, source, target, length, on_chunk):
+        self.is_open = True
+        self._net, self._source, self._target = net, source, target
+        self._left, self._on_chunk = length, on_chunk
+        net.clock.after(net.latency, self._send)
+
+    def _send(self):
+        source, clock = self._source, self._net.clock
+        if self.is_open and not (source.is_cut or self._target.is_cut):
+            # A slow link gets smaller chunks, as it interleaves its flows packet by packet.
+            size = min(self._left, self._net.chunk, math.ceil(min(source.up, self._target.down) / 20))
+            source.up_free_at = max(source.up_free_at, clock.now) + size / source.up
+            clock.after(source.up_free_at - clock.now, self._queue, size)
+
+    def _queue(self, size):
+        target, clock = self._target, self._net.clock
+        self._source.sent += size
+        self._net.between_zones += size * (self._source.zone != target.zone and bool(self._source.zone))
+        seconds = size / target.down
+        target.down_free_at = max(target.down_free_at, clock.now - seconds) + seconds
+        if target.down_free_at > clock.now:
+            clock.after(target.down_free_at - clock.now, self._arrive, size)
+        else:
+            self._arrive(size)
+
+    def _arrive(self, size):
+        if self.is_open:
+            self._left -= size
+            self._on_chunk(size, not self._left)
+            if self._left:
+                self._send()
+
+
+class Net:
+    def __init__(self, *, latency, chunk):
+        self.clock = Clock()
+        self.latency, self.chunk = latency, chunk
+        self.between_zones = 0
+
+    def send(self, source, target, action, *arguments):
+        """Deliver a small message, which takes no bandwidth."""
+        if not (source.is_cut or target.is_cut):
+            self.clock.after(self.latency, action, *arguments)

@@ -1,0 +1,190 @@
+"""The swarm's driver over real sockets. Its decisions are tested in tests/sim."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+import trio.testing
+
+from shell.routing.lookup.nodes import until_true
+from shell.transfer.swarms import PATIENT, hold, join
+from spegel_gossip.interfaces.routing import FetchLeasedError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.bypass import LinkTest
+from spegel_gossip.routing.swarm.pieces import END, FRAME, NONE, pack_frame
+from spegel_gossip.transfer.download import Stream
+
+MIB = 1 << 20
+SIZE = 3 * MIB + 5
+
+
+async def pull_all(members, data, **options):
+    results = []
+
+    async def pull(member):
+        results.append(await member.pull(data, **options))
+
+    async with trio.open_nursery() as nursery:
+        for member in members:
+            nursery.start_soon(pull, member)
+    assert [result == data for result in results] == [True] * len(members)
+
+
+def progress(member, data):
+    status = member.store.partials().get(Digest.of(data))
+    return 0 if status is None else status.offset
+
+
+async def assert_at_rest(members):
+    def is_at_rest(swarm):
+        return not (swarm.engine.fetches or swarm.engine.supplies or swarm.uploads.by_blob)
+
+    await until_true(lambda: all(is_at_rest(member.swarm) for member in members))
+
+
+@pytest.mark.parametrize("size", [1_000, 70_000, SIZE])
+async def test_a_herd_gets_one_copy_from_the_registry(nodes, running, blob, size):
+    members = await join(nodes, running, "a", "b", "c", "d")
+
+    await pull_all(members, blob(size))
+
+    assert sum(member.from_registry for member in members) == size
+    await assert_at_rest(members)
+
+
+async def test_a_lone_reader_streams_from_a_complete_copy(nodes, running, blob):
+    members = a, b = await join(nodes, running, "a", "b")
+    await hold(members, [a], blob(SIZE))
+    b.store.begin_ingest(Digest.of(blob(SIZE)), total=SIZE)
+
+    download = await b.fetcher.open(Digest.of(blob(SIZE)))
+
+    assert isinstance(await download.next_segment(0), Stream)
+    await download.aclose(delivered=0)
+
+
+async def test_a_resumed_download_reads_pieces_from_its_offset(nodes, running, blob, consume):
+    members = a, b, c = await join(nodes, running, "a", "b", "c")
+    await hold(members, [a, b], blob(SIZE))
+    c.store.begin_ingest(Digest.of(blob(SIZE)), total=SIZE).write(blob(SIZE)[:100_001])
+
+    download = await c.fetcher.open(Digest.of(blob(SIZE)), start=100_001)
+
+    assert (download.source, (await consume(download))[1] == blob(SIZE)[100_001:]) == ("peer", True)
+
+
+@pytest.mark.parametrize("limits", [{"max_uploads": 1}, {"max_partial_uploads": 1}])
+async def test_a_reader_that_is_refused_as_busy_tries_again(nodes, running, blob, limits):
+    members = await join(nodes, running, "a", "b", "c", config=replace(PATIENT, **limits))
+
+    await pull_all(members, blob(SIZE))
+
+    assert sum(member.from_registry for member in members) == SIZE
+
+
+async def test_pieces_pass_through_the_upload_limit(nodes, running, blob, monkeypatch):
+    taken = []
+
+    async def take(_throttle, count):
+        taken.append(count)
+
+    monkeypatch.setattr("spegel_gossip.net.splice.delivery.Throttle.take", take)
+    members = await join(nodes, running, "a", "b", "c", upload_rate=MIB)
+
+    await pull_all(members, blob(SIZE))
+
+    assert sum(taken) >= 2 * SIZE
+
+
+async def test_the_readers_resume_from_the_registry_when_the_lease_holder_dies(nodes, running, blob):
+    first, *others = await join(nodes, running, "a", "b", "c")
+    data = blob(SIZE)
+    running.start_soon(partial(first.pull, data, pause_at=MIB, resume=trio.Event()))
+    await until_true(lambda: progress(first, data) == MIB)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pull_all, others, data)
+        await until_true(lambda: all(progress(member, data) == MIB for member in others))
+        first.kill()
+
+    assert sum(member.from_registry for member in others) == SIZE - MIB
+
+
+async def test_a_corrupt_blob_from_several_sources_costs_one_pull(nodes, running, blob):
+    members = good, bad, reader = await join(nodes, running, "good", "bad", "reader")
+    data = blob(SIZE)
+    await hold(members, [good, bad], data)
+    bad.store.corrupt(Digest.of(data))
+    assert await reader.pull(data) != data
+
+    assert await reader.pull(data) == data
+    assert reader.from_registry == 0
+
+
+async def test_a_copy_of_another_size_is_not_a_source(nodes, running, blob):
+    members = good, short, reader = await join(nodes, running, "good", "short", "reader")
+    await hold(members, [good, short], blob(SIZE))
+    short.store.corrupt(Digest.of(blob(SIZE)), size=SIZE - 1)
+
+    await pull_all([reader], blob(SIZE))
+
+    assert reader.from_registry == 0
+
+
+@pytest.mark.parametrize("old", [("a",), ("a", "b", "c")], ids=["the holder", "most owners"])
+async def test_an_older_release_is_read_as_a_stream(nodes, running, blob, old):
+    members = await join(nodes, running, "a", "b", "c", "d", "e", old=old)
+    await hold(members, members[:1], blob(SIZE))
+
+    await pull_all(members[3:], blob(SIZE))
+
+    assert sum(member.from_registry for member in members) == 0
+
+
+async def test_a_node_with_a_queued_lease_does_not_wait_for_a_manifest(nodes, running):
+    a, b = await join(nodes, running, "a", "b")
+    first, second = Digest.of(b"first"), Digest.of(b"second")
+
+    for member, digest in ((a, first), (b, second), (a, second), (b, first)):
+        member.store.begin_ingest(digest, total=5)
+        with pytest.raises(FetchLeasedError):
+            await member.fetcher.fetch_manifest(digest)
+
+
+@pytest.mark.parametrize(
+    ("frame", "answer"),
+    [(pack_frame(END, NONE, 0), pack_frame(END, NONE, 0)), (pack_frame(1 << 20, NONE, 0), b"")],
+    ids=["end", "a piece outside the blob"],
+)
+async def test_a_source_ends_a_link(nodes, running, blob, frame, answer):
+    members = a, b = await join(nodes, running, "a", "b")
+    await hold(members, [a], blob(SIZE))
+    path = f"/pieces/{Digest.of(blob(SIZE))}?size={SIZE}"
+    response = await b.node.client.open(b.node.lookup.peer("a"), "GET", path)
+
+    await response.socket.send(frame)
+
+    assert await response.socket.recv(FRAME.size) == answer
+    response.close(drained=False)
+    await assert_at_rest(members)
+
+
+@pytest.mark.parametrize("is_upload", [False, True])
+async def test_a_link_test_measures_only_a_partner_that_responds(nodes, running, mock_clock, is_upload):
+    mock_clock.rate = 0.05  # a busy machine must not use up the test's time
+    a, b = await join(nodes, running, "a", "b")
+    test = LinkTest(("b",), 1.0, is_upload=is_upload)
+
+    assert await a.tester.measure(test) > 0
+    b.kill()
+    mock_clock.rate = 1.0
+    await trio.testing.wait_all_tasks_blocked()
+    assert await a.tester.measure(test) == 0
+
+
+@pytest.mark.parametrize("count", ["", "-1", "1e9", "9" * 30])
+async def test_a_link_test_needs_a_number(nodes, running, count):
+    a, _ = await join(nodes, running, "a", "b")
+    response = await a.node.client.call(a.node.lookup.peer("b"), "GET", f"/link-test/filler?bytes={count}")
+    assert response.status == 400
