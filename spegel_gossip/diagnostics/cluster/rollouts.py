@@ -1,6 +1,6 @@
 """Builds the status page's tree of how an image spreads from the registry through the nodes.
 
-Each layer can take a different route, so an image's transfers form a graph that may have cycles. The page
+Pieces come from several sources, so an image's transfers form a graph that may have cycles. The page
 shows a spanning tree of that graph, which prefers active transfers and then the largest ones.
 """
 
@@ -119,8 +119,11 @@ def _depth_first(parents: Mapping[str, str | None]) -> Iterator[tuple[str, int]]
 
 
 def _slowest_link(links: _Links) -> tuple[str, str] | None:
-    """Return the (sender, receiver) of the slowest transfer, preferring transfers that are still active."""
-    edges = [(link, node) for node, inbound in links.items() for link in inbound]
+    """Return the node that downloads most slowly, after its main source. Active downloads are preferred.
+
+    One link's rate says little, because a node spreads its requests over all of its sources.
+    """
+    edges = [(_combine(inbound), node) for node, inbound in links.items() if inbound]
     if len(edges) <= 1:
         return None
     edges = [(link, node) for link, node in edges if link.is_active] or edges
@@ -130,3 +133,10 @@ def _slowest_link(links: _Links) -> tuple[str, str] | None:
     starved = {node for _, node in slow}
     link, node = min(slow, key=lambda edge: (edge[0].source in starved, edge[0].rate, edge[1]))
     return link.source, node
+
+
+def _combine(inbound: list[Link]) -> Link:
+    """Return a node's main link, with the total rate of the links in use."""
+    in_use = [link for link in inbound if link.is_active] or inbound
+    main = max(in_use, key=lambda link: link.received)
+    return Link(main.source, main.received, sum(link.rate for link in in_use), main.is_active)

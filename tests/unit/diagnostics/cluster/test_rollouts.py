@@ -47,6 +47,12 @@ def test_the_first_slow_link_of_a_chain_is_marked():
     assert slowest(shape) == [("a", "b")]
 
 
+def test_a_fast_node_s_least_used_source_is_not_marked():
+    shape = build(a=[link(REGISTRY)], b=[link("a", 900, 95), link("c", 50, 5)], c=[link("a", rate=30)])
+
+    assert slowest(shape) == [("a", "c")]
+
+
 def test_a_link_that_carried_only_the_config_is_not_the_slowest():
     config = link("b", received=1, rate=1, is_active=False)
     shape = build(a=[link(REGISTRY, is_active=False), config], b=[link("a", rate=900, is_active=False)])
