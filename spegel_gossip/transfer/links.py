@@ -6,6 +6,7 @@ the frames of `routing/swarm/pieces.py` in both directions, until both ends have
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 from collections.abc import Callable
@@ -17,6 +18,7 @@ import trio
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT
 from spegel_gossip.routing.swarm.pieces import (
     END,
@@ -59,9 +61,12 @@ class PeerLink:
             HolderFailedError: the source refused the link, broke it, or fell silent.
         """
         path = f"{PIECES_PATH}{self._digest}?size={self.window.layout.size}"
-        response = await send_request(
-            self._peers.client, self.peer, "GET", path, headers={}, time_limit=SILENCE_TIMEOUT
-        )
+        try:
+            response = await send_request(
+                self._peers.client, self.peer, "GET", path, headers={}, time_limit=SILENCE_TIMEOUT
+            )
+        except InvalidRangeError as exc:
+            raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
         is_reusable = False
         try:
             with self._scope:
@@ -101,6 +106,7 @@ class PeerLink:
             with suppress(OSError):
                 self._wake_at(1)
             if now >= self._heard_at + SILENCE_TIMEOUT:
+                # Bytes that have arrived meanwhile get one more turn to lift the deadline.
                 self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
 
     def close(self) -> None:
@@ -147,8 +153,8 @@ class PeerLink:
                     raise HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
                 count -= len(chunks[-1])
                 self._heard_at = self._peers.heard_at[self.peer.name] = trio.current_time()
-                if not self._is_closing and self._scope.deadline != float("inf"):
-                    self._scope.deadline = float("inf")
+                if not self._is_closing and self._scope.deadline < math.inf:
+                    self._scope.deadline = math.inf
             if count:
                 self._wake_at(count)
         return b"".join(chunks)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 import trio
@@ -12,7 +12,7 @@ from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.routing.swarm.fetch import Ending, Fetch
 from spegel_gossip.routing.swarm.pieces import Offer
 from spegel_gossip.transfer.holder import HolderFailedError, Reason
-from spegel_gossip.transfer.holders import Holders
+from spegel_gossip.transfer.holders import Holders, T
 from spegel_gossip.transfer.links import PeerLink
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL
 
@@ -67,6 +67,15 @@ class Reader(Holders):
         holder = await self.next_source(self._fetch.start)
         assert isinstance(holder, Peer), "a manifest is never read in pieces"  # noqa: S101
         return holder
+
+    async def attempt(self, peer: Peer, request: Callable[[Peer, float], Awaitable[T]]) -> T | None:
+        with trio.CancelScope() as scope:
+            self.streaming(peer, None if self._is_closed else scope.cancel)
+            try:
+                return await super().attempt(peer, request)
+            finally:
+                self.streaming(peer, None)
+        return None
 
     def failed(self, peer: Peer, failure: HolderFailedError) -> bool:
         may_retry = super().failed(peer, failure)

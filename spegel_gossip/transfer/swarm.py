@@ -40,11 +40,14 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
+_SCHEDSTAT = Path("/proc/thread-self/schedstat")
+
 
 def cpu_seconds() -> float:
     """Return the time for which the event loop's thread has run or waited for a CPU."""
     try:
-        running, waiting, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
+        with _SCHEDSTAT.open("rb", buffering=0) as file:
+            running, waiting, *_ = file.read(128).split()
         return (int(running) + int(waiting)) / 1e9 or time.thread_time()
     except (OSError, ValueError):
         return time.thread_time()
@@ -82,8 +85,7 @@ class Swarm:
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
-        self.uploads = Uploads()
-        self.uploads.on_started = self._wakeup.unpark_all  # type: ignore[assignment]
+        self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Tick the engine while it has work, and host the tasks of links and tests, until cancelled."""
@@ -122,6 +124,8 @@ class Swarm:
     def end(self, fetch: Fetch) -> None:
         del self._readers[fetch]
         self.engine.end(fetch, trio.current_time())
+        if fetch.digest in self._store.blobs():  # the commit was reported before the response ended
+            self.engine.ingest_ended(fetch.digest, trio.current_time(), is_done=True)
         self.flush()
 
     async def _ingest_of(self, digest: Digest) -> tuple[PartialStatus | None, bool]:

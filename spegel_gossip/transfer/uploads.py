@@ -120,9 +120,9 @@ class ActiveUpload:
 
 
 class Uploads:
-    def __init__(self) -> None:
+    def __init__(self, on_started: Callable[[], object] = lambda: None) -> None:
         self.by_blob: dict[Digest, list[ActiveUpload]] = {}
-        self.on_started: Callable[[], None] = lambda: None
+        self._on_started = on_started
         self._finished_bytes = 0
 
     @contextmanager
@@ -131,7 +131,7 @@ class Uploads:
     ) -> Iterator[None]:
         upload = ActiveUpload(reader, writer, link)
         self.by_blob.setdefault(digest, []).append(upload)
-        self.on_started()
+        self._on_started()
         try:
             yield
         finally:

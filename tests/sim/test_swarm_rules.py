@@ -6,7 +6,7 @@ import pytest
 
 from fakes.sim_containerd import Image
 from sim.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
-from spegel_gossip.routing.swarm import bypass, mesh, node, owner, pieces, slots
+from spegel_gossip.routing.swarm import bypass, fetch, mesh, owner, pieces, slots
 
 
 def copies_for_a_herd():
@@ -66,7 +66,7 @@ def never_step_aside(patch):
 
 
 def never_stall(patch):
-    patch.setattr(node, "STALL_TIMEOUT", math.inf)
+    patch.setattr(fetch, "STALL_TIMEOUT", math.inf)
     patch.setattr(bypass, "HEADROOM", 1e9)
 
 

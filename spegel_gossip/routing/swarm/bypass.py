@@ -53,6 +53,8 @@ class Meter:
         self._samples: deque[tuple[float, float]] = deque()
 
     def sample(self, now: float) -> None:
+        if self._samples and self._samples[-1][0] <= now - RATE_WINDOW:
+            self.restart()  # the node was idle, or did not get to run
         self._samples.append((now, self.total))
         while len(self._samples) > 2 and self._samples[1][0] <= now - RATE_WINDOW:
             self._samples.popleft()
@@ -124,7 +126,8 @@ class Bypass:
         self._ingested.total += count
 
     def registry_measured(self, registry: str, rate: float, now: float) -> None:
-        self._registry_rates[registry] = now, rate
+        if rate < math.inf:
+            self._registry_rates[registry] = now, rate
 
     def limit_received(self, origin: str, limit: Limit, now: float) -> None:
         limits = self._limits[origin] = self._limits.get(origin) or deque()
@@ -149,13 +152,14 @@ class Bypass:
 
     # Decisions.
 
-    def own_limit(self, leases: int, now: float) -> Limit | None:
+    def own_limit(self, leases: int, now: float, *, is_gateway: bool) -> Limit | None:
         """Return what an origin with `leases` unfinished leases tells its readers, if anything."""
         if self.is_busy:
             return None
         upload_rate = self.uploaded.rate if self.uploaded.seconds >= RATE_WINDOW else 0.0
         downlink_rate = 0.0
-        if (rate := self.registry_rate(leases, now)) < math.inf:
+        rate = self.received.rate if is_gateway and not leases else self.registry_rate(leases, now)
+        if 0 < rate < math.inf:
             # Two tests must agree, because a false limit could cost alike nodes a second copy.
             spare = self._spare_rate(rate, now, without=(), attempts=2)
             downlink_rate = rate + spare if spare is not None and spare < rate else 0.0
@@ -195,7 +199,7 @@ class Bypass:
 
     @property
     def is_busy(self) -> bool:
-        return self.cpu.rate > MAX_CPU_SHARE
+        return not self.cpu.seconds or self.cpu.rate > MAX_CPU_SHARE
 
     def _limit_of(self, origin: str, now: float) -> float:
         at, rate = self._limited.get(origin, (-math.inf, 0.0))

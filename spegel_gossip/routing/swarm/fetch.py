@@ -23,8 +23,15 @@ MAX_UNANSWERED: Final = 4
 Counting reports instead of seconds keeps a pause of this process from looking like a failed owner.
 """
 
-FIRST_POLL: Final = 0.05
+FIRST_POLL: Final = 0.1
 """Seconds from the first deal to the next report. The interval doubles, because a herd forms at its start."""
+
+STALL_TIMEOUT: Final = 2.0
+STALL_FACTOR: Final = 4.0
+"""A download has stalled after this many times its longest pause, and at least `STALL_TIMEOUT` seconds."""
+
+FIRST_BYTE_TIMEOUT: Final = 10.0
+"""Seconds after which a new origin without a byte has stalled. Three times as long if its lease is queued."""
 
 
 class Ending(Enum):
@@ -137,6 +144,12 @@ class Fetch:
     @property
     def has_bytes(self) -> bool:
         return self.offset > self.start
+
+    @property
+    def stall_timeout(self) -> float:
+        if self.is_starting:
+            return FIRST_BYTE_TIMEOUT * (3 if self.is_queued else 1)
+        return max(STALL_TIMEOUT, STALL_FACTOR * self.longest_gap)
 
     def received(self, count: int, now: float) -> bool:
         """Count new bytes from a peer, and return whether they complete a piece's worth."""

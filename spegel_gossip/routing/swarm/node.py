@@ -13,7 +13,7 @@ from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.swarm.bypass import RATE_WINDOW, Bypass
-from spegel_gossip.routing.swarm.fetch import Ending, Fetch, OwnerChoice
+from spegel_gossip.routing.swarm.fetch import FIRST_BYTE_TIMEOUT, Ending, Fetch, OwnerChoice
 from spegel_gossip.routing.swarm.messages import (
     MAX_NAMES,
     REPORT_INTERVAL,
@@ -39,15 +39,8 @@ from spegel_gossip.routing.swarm.slots import MAX_BLOBS, Lease, Slots
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
-TICK_INTERVAL: Final = 0.05
+TICK_INTERVAL: Final = 0.1
 """Seconds between calls of `SwarmNode.tick`, unless the node is idle."""
-
-STALL_TIMEOUT: Final = 2.0
-STALL_FACTOR: Final = 4.0
-"""A download has stalled after this many times its longest pause, and at least `STALL_TIMEOUT` seconds."""
-
-FIRST_BYTE_TIMEOUT: Final = 10.0
-"""Seconds after which a download without a byte has stalled. Three times as long if its lease is queued."""
 
 GIVE_UP_TIMEOUT: Final = 50.0
 """Seconds without progress on this node after which it uses the registry. CRI cancels a pull after 60."""
@@ -236,10 +229,13 @@ class SwarmNode:
             fetch.stored = offset
             self._move_window(fetch)
         lease = self.slots.leases.get(digest)
-        if lease is not None and offset > lease.offset:
-            self.bypass.ingested(offset - lease.offset)
+        if lease is not None and offset > max(lease.offset, lease.fetch.offset):
+            self.bypass.ingested(offset - max(lease.offset, lease.fetch.offset))
             # An interruption may be reported late, after another pull has resumed the download.
             lease.offset, lease.is_active, lease.is_announced, self._ingested_at = offset, True, True, now
+            if offset >= lease.fetch.size and lease.fetch.registry and not lease.fetch.is_small:
+                rate = self.bypass.registry_rate(len(self.leases()), now)
+                self.bypass.registry_measured(lease.fetch.registry, rate, now)
 
     def ingest_ended(self, digest: Digest, now: float, *, is_done: bool) -> None:
         """Record that containerd has committed a blob (`is_done`), or has stopped downloading it."""
@@ -252,11 +248,14 @@ class SwarmNode:
             self._drop_window(fetch)
             self._tell(fetch, role, now)
         if (lease := self.slots.leases.get(digest)) is not None and lease.is_active:
-            if lease.fetch.registry is not None and (is_done or lease.fetch.wants_lease):
-                self.ingest_changed(digest, lease.fetch.size if is_done else 0, now)
-                self._measure_registry(lease, lease.fetch.registry, now)
+            if is_done:
+                self.ingest_changed(digest, lease.fetch.size, now)
+            elif lease.fetch.registry and lease.fetch.wants_lease and not lease.has_bytes:
+                self.bypass.registry_measured(lease.fetch.registry, 0.0, now)
             lease.is_active = False
             self._tell(lease.fetch, role, now, lease)
+        if is_done:
+            self.slots.leases.pop(digest, None)
 
     # Messages and time.
 
@@ -265,6 +264,7 @@ class SwarmNode:
         if sender not in self._directory.members:
             return None
         deal = None
+        self._silent_until.pop(sender, None)
         match message:
             case Report():
                 deal = self.owner.receive(sender, message, now)
@@ -300,7 +300,9 @@ class SwarmNode:
             self._limit_at = now
         elif now >= self._limit_at + RATE_WINDOW / 2:
             self._limit_at = now
-            if (limit := bypass.own_limit(unfinished, now)) is not None:
+            if (
+                limit := bypass.own_limit(unfinished, now, is_gateway=any(map(self.is_origin, self.fetches)))
+            ) is not None:
                 self.outbox += [(reader, limit) for reader in readers]
         for fetch in fetches:
             self._review(fetch, now)
@@ -447,11 +449,7 @@ class SwarmNode:
     def _wants_lease(self, fetch: Fetch, idle: float, now: float) -> bool:
         if not (fetch.origins or (fetch.is_small and fetch.has_deal)):
             return False  # only a reader of an origin can judge it
-        if fetch.is_starting:
-            patience = FIRST_BYTE_TIMEOUT * (3 if fetch.is_queued else 1)
-        else:
-            patience = max(STALL_TIMEOUT, STALL_FACTOR * fetch.longest_gap)
-        if idle >= patience and not self.bypass.is_busy:
+        if idle >= fetch.stall_timeout and not self.bypass.is_busy:
             return not fetch.holders or self.bypass.is_registry_serving(fetch, now)
         return (
             fetch.registry is not None
@@ -483,16 +481,12 @@ class SwarmNode:
             lease.is_active = now < max(lease.queued_at, self._ingested_at, self._received_at) + timeout
             self._tell(lease.fetch, Role.FETCHING if lease.is_active else Role.GONE, now, lease)
         for fetch in list(self._committing.values()):
-            if now < fetch.progress_at + COMMIT_TIMEOUT:
+            if now < fetch.progress_at + (
+                COMMIT_TIMEOUT if fetch.stored >= fetch.size else FIRST_BYTE_TIMEOUT
+            ):
                 self._tell(fetch, Role.COMMITTING, now)
             else:
                 self.ingest_ended(fetch.digest, now, is_done=False)
-
-    def _measure_registry(self, lease: Lease, registry: str, now: float) -> None:
-        if not lease.has_bytes:
-            self.bypass.registry_measured(registry, 0.0, now)
-        elif lease.offset >= lease.fetch.size and not lease.fetch.is_small:
-            self.bypass.registry_measured(registry, self.bypass.registry_rate(len(self.leases()), now), now)
 
     # Helpers.
 
