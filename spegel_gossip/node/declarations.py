@@ -43,7 +43,6 @@ class DeclarationControl:
                 f"an outage of {registry} is declared for another {minutes} min, so the cluster resolves the "
                 f"images that it holds, without checking logins; declared on {outage['declared_on']}",
                 f"run `spegel-gossip outage stop {registry}` once the registry works{self._exceptions()}",
-                age=outage["age_s"],
                 cause=f"an outage of {registry} is declared",
             )
 
