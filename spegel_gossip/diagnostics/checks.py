@@ -25,6 +25,9 @@ from spegel_gossip.util.health import Health
 SEED_TIMEOUT = 1.0
 """Seconds after startup to wait for a seed before reporting ready without one."""
 
+PUBLISH_TIMEOUT = 60.0
+"""Seconds after startup for which a node is not ready while it lists and publishes its images."""
+
 MAX_REMEDIES = 3
 """Maximum number of failed seeds for which a suggested fix is shown."""
 
@@ -61,9 +64,11 @@ class Readiness:
 
     _listening_at: float | None = field(default=None, init=False)
     _is_stopping: bool = field(default=False, init=False)
+    _is_publishing: Callable[[], bool] | None = field(default=None, init=False)
 
-    def listening(self, now: float) -> None:
-        """Record that all listeners are open."""
+    def listening(self, now: float, *, is_publishing: Callable[[], bool] | None = None) -> None:
+        """Record that all listeners are open. The node is first ready once `is_publishing` is False."""
+        self._is_publishing = is_publishing
         self._listening_at = now
 
     def stopping(self) -> None:
@@ -81,6 +86,12 @@ class Readiness:
         if availability.reason:
             reasons.append(availability.reason)
             is_ready = availability.is_readable
+        if self._is_publishing is not None and is_ready:
+            is_listing = not availability.is_connected and not availability.reason
+            is_early = trio.current_time() < self._listening_at + PUBLISH_TIMEOUT
+            if is_early and (is_listing or self._is_publishing()):
+                return Health(is_ready=False, reasons=("starting: announcing the images on this node",))
+            self._is_publishing = None  # a later reconnection does not make the node unready
         isolation = self._isolation()
         if isolation is not None:
             if trio.current_time() < self._listening_at + SEED_TIMEOUT:

@@ -175,7 +175,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         keeper = HostsKeeper(_hosts_config(config), remove_on_exit=config.remove_hosts_on_exit)
         await nursery.start(_keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
-    parts.readiness.listening(trio.current_time())
+    parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)
     return status
 
 

@@ -119,6 +119,7 @@ def test_a_node_starts_before_its_containerd(lab: Lab) -> None:
     a.containerd.start()
     wait_connected(a, expected=True)
     b.wait_holders(reference, "a")
+    wait_until(lambda: a.metrics().get("spegel_gossip_registry_probes_total"), what="a to reach the registry")
     lab.registry.stop()
     b.containerd.pull(reference)
     assert b.containerd.wrong_digests(image.digests) == []

@@ -342,3 +342,20 @@ def test_an_expired_certificate_is_named(bench):
 
     for node in (bench.control, bench.puller, bench.puller):
         assert "certificate has expired" in pull(node, bench.name("v1"), LOGIN).error
+
+
+def test_a_node_that_starts_with_2000_tags_answers_for_them_once_it_is_ready(bench):
+    bench.route(bench.registry.url)
+    image, tags = bench.push("v1"), [bench.name(f"t{number}") for number in range(2_000)]
+    assert pull(bench.holder, bench.name("v1"), LOGIN) == result(image)
+    for start in range(0, len(tags), 200):
+        bench.holder.containerd.ctr(
+            "images", "tag", "--local", bench.name("v1"), *tags[start : start + 200], timeout=120
+        )
+
+    bench.holder.start(seeds=[])
+    print(f"ready after {bench.holder.wait_ready():.1f} s")  # noqa: T201
+    bench.registry.stop()
+
+    for name in tags[::100]:
+        assert pull(bench.holder, name) == result(image)

@@ -228,8 +228,9 @@ def test_a_tag_pulled_before_the_mirror_was_installed_does_not_roll_back_when_it
     for node, image in ((a, old), (b, new)):
         name = lab.registry.push(image, "team/earlier")
         assert kubelet.pull(node, name).image_id
-    lab.registry.stop()
     lab.start_nodes(*FLAGS, nodes=[a, b])
+    wait_metric(a, "registry_probes_total")
+    lab.registry.stop()
     wait_spares([a, b], 2)
 
     b.stop()

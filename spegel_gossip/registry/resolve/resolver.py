@@ -61,6 +61,9 @@ BLOB_PROBE_TIMEOUT: Final = 5.0
 
 MAX_TRACKED_BLOBS: Final = 4_096
 
+BACKLOG_WORKERS: Final = 8
+"""Images that are published concurrently at startup. Each takes a call to containerd."""
+
 RETRY_GRACE: Final = 0.5
 """Seconds that an apparent retry waits for news of the earlier pull, which may be running or just done."""
 
@@ -127,6 +130,8 @@ class Resolver:
         self._published: dict[Reference, dict[FactKey, Fact]] = {}
         self._backlog: dict[Reference, ImageChanged] = {}
         self._has_backlog = trio.Event()
+        self.is_publishing = False
+        """Whether images that existed at startup are still being published."""
 
     # -- requests -------------------------------------------------------------------------------
 
@@ -352,9 +357,15 @@ class Resolver:
             while True:
                 await self._has_backlog.wait()
                 self._has_backlog = trio.Event()
-                while self._backlog:
-                    await self._publish(self._backlog.popitem()[1])
-                    await trio.lowlevel.checkpoint()
+                async with trio.open_nursery() as workers:
+                    for _ in range(BACKLOG_WORKERS):
+                        workers.start_soon(self._publish_backlog)
+                self.is_publishing = self._has_backlog.is_set()
+
+    async def _publish_backlog(self) -> None:
+        while self._backlog:
+            await self._publish(self._backlog.popitem()[1])
+            await trio.lowlevel.checkpoint()
 
     async def on_content(self, event: ContentEvent) -> None:
         match event:
@@ -399,6 +410,7 @@ class Resolver:
         else:
             self._backlog[name] = image
             self._has_backlog.set()
+            self.is_publishing = True
 
     async def _publish(self, image: ImageChanged) -> None:
         origin = await self.catalog.origin_in_store(image)

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_store import MemoryStore
-from spegel_gossip.diagnostics.checks import SEED_TIMEOUT, Readiness
+from spegel_gossip.diagnostics.checks import PUBLISH_TIMEOUT, SEED_TIMEOUT, Readiness
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.util.findings import Check, Level
@@ -41,6 +41,19 @@ async def test_alone_without_seeds_is_ready_at_once() -> None:
     node.listening(trio.current_time())
     assert node.check().is_ready
     assert node.check().reasons == ()
+
+
+async def test_a_starting_node_is_ready_once_its_images_are_published_or_after_a_minute(
+    autojump_clock: MockClock,
+) -> None:
+    prompt, stuck = readiness(), readiness()
+    prompt.listening(trio.current_time(), is_publishing=iter([True, False, True]).__next__)
+    stuck.listening(trio.current_time(), is_publishing=lambda: True)
+
+    assert [prompt.check().is_ready for _ in range(3)] == [False, True, True]
+    assert not stuck.check().is_ready
+    await trio.sleep(PUBLISH_TIMEOUT)
+    assert stuck.check().is_ready
 
 
 async def test_an_unresponsive_seed_delays_readiness_by_one_second(
