@@ -223,6 +223,12 @@ def test_a_hard_outage_costs_no_failed_pull(outage):
     assert history[-1].ended_at - history[-1].began_at <= PROBE_WAIT
 
 
+def test_a_registry_that_was_slow_from_the_start_is_covered():
+    history, _ = run([Pull(Registry.SLOW), Pull(Registry.SERVER_ERROR, after=0)])
+
+    assert history[-1].resolver == "cluster"
+
+
 def test_probes_that_never_connected_do_not_lift_the_login_check():
     blocked = Pull(Registry.HEALTHY, Path.BLOCKED)
     stranger = replace(blocked, has_login=False)

@@ -278,7 +278,7 @@ class Upstreams:
         best = self._progress(registry)
         if result.outcome.is_failure:
             return not is_outage(result.progress, best)
-        return result is not _NO_RESULT and not best
+        return result is not _NO_RESULT and best < Progress.RESPONDED
 
     # -- verdicts -------------------------------------------------------------------------------
 
@@ -360,10 +360,12 @@ class Upstreams:
         name = probe.name
         result = await self._probe_patiently(probe)
         is_late = trio.current_time() - probe.started_at > PROBE_WAIT
-        metrics.PROBES.labels(result.outcome.name.lower()).inc()
         self._publish(name, probe.depth, result)
         if result.outcome.is_failure and not is_outage(result.progress, self._progress(name.registry)):
             await self._copy_progress(name.registry)
+        is_slow = probe.depth is Depth.PING and result.outcome is Outcome.INCONCLUSIVE
+        if is_slow and self._progress(name.registry) is Progress.CONNECTED:
+            self._queue_survey(name, name.registry)  # slowness often precedes an outage
         probe.result = result
         if not result.outcome.is_failure:
             probe.event = Event.RESPONSE
@@ -371,7 +373,10 @@ class Upstreams:
             probe.event = Event.CHECK_FAILED
         else:
             probe.event = Event.LATE_FAILURE if is_late and not probe.depth.is_check else Event.FAILURE
-        self._record(probe)
+        # A mere connection adds nothing to the check before it.
+        if probe.depth is not Depth.CONNECT or result.outcome.is_failure:
+            metrics.PROBES.labels(result.outcome.name.lower()).inc()
+            self._record(probe)
         self._running.remove(probe)
         probe.done.set()
 

@@ -343,6 +343,17 @@ async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_h
         assert await mirror.resolve() == NEW.root.digest
 
 
+async def test_newly_blocked_probes_are_no_outage_until_the_evidence_expires(start):
+    mirror = await start()
+    await mirror.reach()
+    mirror.outcome = Outcome.FAILED
+    await mirror.pull(OLD)
+    assert [await mirror.resolve() for _ in range(3)] == [404] * 3
+
+    mirror.clock_offset = 601
+    assert OLD.root.digest in [await mirror.resolve(), await mirror.resolve()]
+
+
 async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired(start, tmp_path):
     day_ago, nothing = int(time.time() - 86_400) * 1000, str(Digest.of(b""))
     kinds = {"reached": day_ago, "probes-blocked": day_ago + 1, "probes-rejected": day_ago}
