@@ -111,7 +111,7 @@ class Failure:
     node: str
     container: str
     reason: str
-    has_log: bool
+    has_run: bool
 
 
 def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
@@ -124,13 +124,15 @@ def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
             if "running" in state:
                 continue
             if ended.get("exitCode"):
-                reason = f"exited with {ended['exitCode']}: {ended.get('message') or ended.get('reason')}"
+                # The chart has the kubelet put the end of the container's log into the message.
+                log = ended.get("message", "").splitlines()[-LOG_LINES:]
+                reason = "\n  ".join([f"exited with {ended['exitCode']} ({ended.get('reason')})", *log])
             elif "reason" in waiting and waiting["reason"] not in STARTING_REASONS:
                 reason = f"cannot start: {waiting['reason']}: {waiting.get('message', '')}"
             else:
                 continue
             node = pod["spec"].get("nodeName", "")
-            yield Failure(pod["metadata"]["name"], node, container["name"], reason, has_log=bool(ended))
+            yield Failure(pod["metadata"]["name"], node, container["name"], reason, has_run=bool(ended))
 
 
 @dataclass(frozen=True)
@@ -254,12 +256,9 @@ class Cluster:
         others = len({failure.pod for failure in found}) - 1
         where = first.node + (f" (failures on other nodes: {others})" if others else "")
         lines = [f"container {first.container} on {where} {first.reason}"]
-        if first.has_log:
-            argv = self._kubectl("logs", first.pod, f"--container={first.container}", f"--tail={LOG_LINES}")
-            lines += subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()  # noqa: S603
         uninstall = f"helm uninstall {RELEASE} --kube-context {self.context} --namespace {self.namespace}"
         lines.append(f"Fix this and run the installer again, or back out with: {uninstall}")
-        if not first.has_log:
+        if not first.has_run:
             lines.append(
                 "If the mirror has never run in this cluster, add --no-hooks: there is nothing to undo."
             )

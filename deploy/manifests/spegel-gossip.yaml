@@ -138,6 +138,7 @@ spec:
         - name: hosts
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
           imagePullPolicy: "IfNotPresent"
+          terminationMessagePolicy: FallbackToLogsOnError
           # --lenient: one unreadable file must not disable the mirror for other registries.
           args:
             - hosts
@@ -179,6 +180,7 @@ spec:
         - name: mirror
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
           imagePullPolicy: "IfNotPresent"
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - run
             - --node-name=$(NODE_NAME)

@@ -177,7 +177,7 @@ def test_settings_that_the_mirror_would_refuse_are_refused_first(render, values,
         check_settings(render, "--set", values)
 
 
-CRASHED = {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}
+CRASHED = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "message": "last words\n"}}
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ CRASHED = {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}
         ),
         (
             {"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": CRASHED},
-            ["exited with 137: OOMKilled"],
+            ["exited with 137 (OOMKilled)\n  last words"],
         ),
     ],
 )

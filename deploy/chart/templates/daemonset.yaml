@@ -70,6 +70,7 @@ spec:
         - name: hosts
           image: {{ include "spegel-gossip.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
+          terminationMessagePolicy: FallbackToLogsOnError
           # --lenient: one unreadable file must not disable the mirror for other registries.
           args:
             - hosts
@@ -103,6 +104,7 @@ spec:
         - name: mirror
           image: {{ include "spegel-gossip.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - run
             - --node-name=$(NODE_NAME)
@@ -275,6 +277,7 @@ spec:
         - name: untaint
           image: {{ include "spegel-gossip.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - untaint
             - --node-name=$(NODE_NAME)
