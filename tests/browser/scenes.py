@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 import time
 from collections.abc import Mapping
@@ -152,6 +153,10 @@ async def run(scene: str, port: int) -> None:
         async with trio.open_nursery() as nursery:
             cluster = ReportingMembers(nursery, stack)
             await start_members(scene, cluster)
+            if scene == "broken":
+                dead_seed = stack.enter_context(socket.socket())
+                dead_seed.bind(("127.0.0.1", 0))
+                cluster.seeds = [Address(*dead_seed.getsockname())]
             if scene in {"busy", "thousand"}:
                 nursery.start_soon(partial(roll_out, cluster, fan_out=2 if scene == "busy" else 1))
             view = cluster.view(min_copies=2 if scene == "thousand" else 1)

@@ -176,8 +176,8 @@ def test_a_roll_out_is_drawn_live_as_a_tree(stage: Stage) -> None:
 def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) -> None:
     stage.show("broken")
 
-    assert [stage.text(id_) for id_ in ("verdict", "healthy")] == ["unhealthy", "3 of 5"]
-    assert "containerd bypasses the mirror on 2 of 5 nodes: node-2 and node-5" in stage.text("problems")
+    assert [stage.text(id_) for id_ in ("verdict", "healthy")] == ["unhealthy", "3 of 6"]
+    assert "containerd bypasses the mirror on 2 of 6 nodes: node-2 and node-5" in stage.text("problems")
     assert stage.text("down-note") == "registry.example (from 2 nodes)"
     assert "stalled at 11 %" in stage.text("rollouts")
     summary, remedy, *_ = [line for line in stage.text("findings").splitlines() if line]
