@@ -125,6 +125,7 @@ def test_only_the_latest_build_stays_within_the_budget_in_the_nodes_own_snapshot
         wait_warm(b, image)
     wait_until(lambda: len(snapshots(b, "native")) == 1, what="the older snapshot to go")
     assert not snapshots(b)
+    wait_idle(b)
     assert 2 * MIB < b.metrics()["spegel_gossip_spare_bytes"] < 3 * MIB
 
     assert kubelet.pull(a, lab.registry.push(images.image(4407, [6 * MIB]), "team/app")).image_id

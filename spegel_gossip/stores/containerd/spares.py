@@ -130,7 +130,8 @@ class ContainerdSpares:
                 if (spare := await self._spare(record)) is None:
                     continue
                 if spare.is_warm:
-                    await self._measure(spare)
+                    with suppress(ContentStoreError):  # The estimate stands until the next refresh.
+                        await self._measure(spare)
                 if spare.key in images and await self._is_kept_by_containerd(spare):
                     await self._delete(spare)
                 else:
