@@ -4,6 +4,7 @@ import itertools
 import json
 import shutil
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -113,6 +114,35 @@ def test_a_moved_tag_is_never_stale_and_does_not_roll_back_in_an_outage(scene):
     scene.registry.stop()
     with pytest.raises(CommandError, match="connection refused"):
         scene.pull(name)
+
+
+@pytest.mark.matrix
+def test_a_signed_image_pulls_and_verifies(scene, tmp_path):
+    if scene.program != "skopeo" or "generate-sigstore-key" not in scene.node.namespace.run(
+        "skopeo", "--help"
+    ):
+        pytest.skip("needs a skopeo that creates and verifies cosign signatures")
+    scene.registry.start()
+    unsigned, image = scene.push()
+    name, key, secret = unsigned.replace(":v1", ":signed"), tmp_path / "key", tmp_path / "passphrase"
+    secret.write_text("lab")
+    (tmp_path / "default.yaml").write_text("default-docker: {use-sigstore-attachments: true}\n")
+    rule = {"type": "sigstoreSigned", "keyPath": f"{key}.pub", "signedIdentity": {"type": "matchRepository"}}
+    (tmp_path / "policy.json").write_text(json.dumps({"default": [rule]}))
+    skopeo = partial(
+        scene.node.namespace.run, "skopeo", f"--registries.d={tmp_path}", f"--registries-conf={scene.conf}"
+    )
+    skopeo("generate-sigstore-key", f"--output-prefix={key}", f"--passphrase-file={secret}")
+    skopeo(
+        *("--insecure-policy", "copy", "--dest-tls-verify=false", f"--sign-identity={name}"),
+        *(f"--sign-by-sigstore-private-key={key}.private", f"--sign-passphrase-file={secret}"),
+        *(f"docker://{unsigned}", f"docker://{name.replace(HOST, scene.address)}"),
+    )
+    assert kubelet.pull(scene.holder, name).image_id
+    for held in (name, *image.digests & scene.holder.containerd.digests()):
+        scene.node.wait_holders(held, scene.holder.name)
+
+    skopeo(f"--policy={tmp_path / 'policy.json'}", "copy", f"docker://{name}", f"dir:{tmp_path / 'copy'}")
 
 
 def test_a_private_image_needs_the_registry_and_a_login(scene):

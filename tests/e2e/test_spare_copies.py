@@ -229,7 +229,8 @@ def test_a_tag_pulled_before_the_mirror_was_installed_does_not_roll_back_when_it
         name = lab.registry.push(image, "team/earlier")
         assert kubelet.pull(node, name).image_id
     lab.start_nodes(*FLAGS, nodes=[a, b])
-    wait_metric(a, "registry_probes_total")
+    probes = "spegel_gossip_registry_probes_total"
+    wait_until(lambda: any(node.metrics().get(probes) for node in (a, b)), what="a probe of the registry")
     lab.registry.stop()
     wait_spares([a, b], 2)
 
