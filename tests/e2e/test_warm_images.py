@@ -148,7 +148,7 @@ def test_a_pull_takes_over_an_image_that_is_being_unpacked(lab):
     wait_until(lambda: not b.containerd.ctr("leases", "ls", "-q") and not warm(b), what="warming to end")
     wait_until(lambda: len(snapshots(b)) == 3, what="unfinished snapshots to go", logs=[b.log])
     assert not b.containerd.wrong_digests(image.digests)
-    assert "cannot warm" not in b.log.read_text()
+    assert "cannot warm" not in json.dumps(b.admin("/findings"))
 
 
 @pytest.mark.matrix
