@@ -121,8 +121,10 @@ def _is_warm(node: KubeNode) -> bool:
     return "spare.invalid/team/app/warm-" in node.ctr("images", "ls", "-q")
 
 
-def roll_out(bench: Bench, cluster: KubeCluster, image: Artifact, reference: str) -> list[float]:
-    """Update the DaemonSet, record its figures, and return the pull times after the first."""
+def roll_out(
+    bench: Bench, cluster: KubeCluster, image: Artifact, reference: str
+) -> tuple[list[float], float]:
+    """Update the DaemonSet and record its figures. Return the later pulls' times and the registry copies."""
     size, updated = sum(blob.size for blob in image.blobs), _application(reference)
     updated["spec"]["minReadySeconds"] = MIN_READY_SECONDS
     cluster.registry.forget()
@@ -139,8 +141,8 @@ def roll_out(bench: Bench, cluster: KubeCluster, image: Artifact, reference: str
     bench.figure("creation to running, seconds", [_start_seconds(one) for one in pods])
     bench.figure("first pull, seconds", first)
     bench.figure(LATER_PULLS, later)
-    bench.at_most("registry copies", cluster.registry.blob_bytes(image) / size, MAX_SENT)
-    return later
+    bench.figure("registry copies", copies := cluster.registry.blob_bytes(image) / size)
+    return later, copies
 
 
 def check_secret(bench: Bench, cluster: KubeCluster, reference: str) -> None:
@@ -183,8 +185,9 @@ def measure_update(bench: Bench, part: str) -> None:
             lambda: holds_yet(lambda: is_rolled_out(cluster.get("daemonset", "app"), NODES)),
             what="the first release",
         )
-        later = roll_out(bench, cluster, image, new)
+        later, copies = roll_out(bench, cluster, image, new)
         if part == "ours":
+            bench.at_most("registry copies", copies, MAX_SENT)
             _compare(bench, later)
             check_secret(bench, cluster, further)
 
