@@ -72,6 +72,13 @@ LIMITS = [
     ("request nonces per sender", "net.wire", "MAX_NONCES_PER_SENDER", "503"),
     ("datagram senders", "net.wire", "MAX_SENDERS", "the least recent is evicted"),
     ("cluster keys", "net.wire", "MAX_KEYS", "refused"),
+    ("directory records", "routing.directory", "MAX_RECORDS", "dropped, so lookups miss holders"),
+    ("advertised blobs and tags", "routing.directory", "MAX_OWN_RECORDS", "not advertised"),
+    ("blobs with a coordinated download", "routing.swarm", "MAX_ROLLOUTS", "the least recent is forgotten"),
+    ("bytes of pieces in memory", "routing.swarm", "MEMORY_BUDGET", "the windows shrink"),
+    ("declared outages and the pause", "membership", "MAX_TOPICS", "an ended outage is evicted"),
+    ("images listed by `images`", "diagnostics.cluster", "MAX_IMAGES", "the list is truncated"),
+    ("repositories tracked for warming", "replication.spares", "MAX_REPOSITORIES", "one is forgotten"),
     ("queued prefetches", "replication", "MAX_JOBS", "refused as `busy`"),
     ("bytes of a manifest", "oci", "MAX_MANIFEST_BYTES", "not shared"),
 ]

@@ -1,5 +1,5 @@
 # Values that also exist in Spegel's chart have the same name and meaning.
-# A null value selects the program's default, listed in docs/configuration.md.
+# A null value selects the program's default, listed in docs/reference.md.
 
 image:
   # -- No image is published under this name yet. scripts/install builds one and sets this value.
@@ -82,7 +82,7 @@ spegelGossip:
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
   # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|registry|cluster. The first match
-  # wins (docs/resolution.md).
+  # wins (docs/security.md).
   resolvePolicies: []
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
   tagPolicies: []

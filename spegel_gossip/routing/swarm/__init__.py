@@ -1,7 +1,7 @@
 """The swarm: the registry sends a blob once, and the nodes exchange it in pieces as it arrives.
 
 This package does no I/O. `transfer/` drives it on a node, and the tests drive it in a simulator. The rules
-and their reasons are in docs/design.md.
+and their reasons are in docs/architecture.md#the-swarm.
 
     node      one member's state machine, which connects the rest
     messages  what members tell each other
