@@ -21,7 +21,8 @@ def test_the_traffic_totals_equal_the_registrys_count_and_outlive_nodes(lab: Lab
 
     def is_exact(observer) -> bool:
         cluster = observer.admin("/cluster")
-        sent = sum(one.size for one in lab.registry.requests() if one.method == "GET" and one.status < 300)
+        content = [one for one in lab.registry.requests() if one.is_blob or one.is_manifest]
+        sent = sum(one.size for one in content if one.method == "GET" and one.status < 300)
         pulled = 3 * sum(blob.size for blob in (image.root, *image.blobs))
         return (cluster["upstream"], cluster["peers"]) == (sent, pulled - sent)
 
