@@ -21,7 +21,7 @@ def test_the_help_has_every_command_in_one_group():
 def test_the_help_of_run_begins_with_the_key_and_has_every_flag_once(capsys):
     assert run_cli(["run", "--help"]) == 0
 
-    flags = re.findall(r"^  --([a-z-]+)", capsys.readouterr().out, re.MULTILINE)
+    flags = re.findall(r"^  --(?!help)([a-z-]+)", capsys.readouterr().out, re.MULTILINE)
     assert flags[:3] == ["config", "cluster-key-file", "seed"]
     assert sorted(flags[1:]) == sorted(setting.flag for setting in SETTINGS.values())
 

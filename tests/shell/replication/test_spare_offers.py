@@ -92,7 +92,7 @@ class Store:
 def receiver(requests):
     """Has room for one image, and finds no holder for `IMAGE`."""
 
-    async def open_blob(digest, **_):
+    async def read_blob(digest, **_):
         requests.append(digest)
         raise NoHolderError(digest)
 
@@ -107,7 +107,7 @@ def receiver(requests):
         store=store,
         room=Room(store),
         is_used=is_used,
-        fetcher=SimpleNamespace(open=open_blob),
+        fetcher=SimpleNamespace(read=read_blob),
         copies_wanted=lambda _name: 2,
         retry_interval=30,
         prepare=prepare,
