@@ -180,7 +180,8 @@ class TransferServer:
             raise _RefusedError(409, "refused")
         sock = await exchange.start(200, NO_HEADERS, content_length=0)
         writer = self._pump.writer(sock, self._throttle)
-        link = SourceLink(swarm.engine.supply(digest, size=size, stored=stored), source, writer, self._pump)
+        supply = swarm.engine.supply(digest, size=size, stored=stored)
+        link = SourceLink(request.sender, supply, source, writer, self._pump)
         self._partial += is_partial
         try:
             with self.uploads.active(digest, request.sender, writer, link):

@@ -33,9 +33,9 @@ class SourceLink:
     """Answers one reader's frames."""
 
     def __init__(
-        self, supply: Supply, source: BlobReader | PartialBlob, writer: BodyWriter, pump: Pump
+        self, reader: str, supply: Supply, source: BlobReader | PartialBlob, writer: BodyWriter, pump: Pump
     ) -> None:
-        self.upload = Upload()
+        self.upload = Upload(reader)
         self.scope = trio.CancelScope()
         self.sent = 0
         self._supply, self._source, self._writer, self._pump = supply, source, writer, pump

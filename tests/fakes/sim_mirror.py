@@ -184,6 +184,7 @@ class SimMirror:
             if name not in response.connections:
                 source = self._swarm.nodes[name].mirror
                 connection = response.connections[name] = Connection(self, source, response, self._clock.now)
+                connection.upload.reader = self.name
                 connection.link = None if is_stream else Link(name)
                 self._net.send(self.host, source.host, source.accept, connection)
 

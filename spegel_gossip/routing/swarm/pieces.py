@@ -211,6 +211,7 @@ class Window:
 class Upload:
     """A source's view of one reader."""
 
+    reader: str = ""
     wanted: int = 0
     suggested: int = NONE
     told: int | None = None
@@ -245,9 +246,12 @@ class Supply:
         return self._offer(upload, sent, have)
 
     def news(self, upload: Upload) -> Offer | None:
-        """Return an offer if this node has gained a piece that the reader has not heard of."""
-        have = self.have
-        return None if upload.told is None or not have & ~upload.told else self._offer(upload, NONE, have)
+        """Return an offer if this node has gained a piece that the reader has not heard of, and may lack."""
+        if upload.told is None:
+            return None
+        have, reverse = self.have, None if self.window is None else self.window.links.get(upload.reader)
+        news = have & ~upload.told & ~(0 if reverse is None else reverse.have)
+        return self._offer(upload, NONE, have) if news else None
 
     def close(self, upload: Upload) -> None:
         self._suggest(upload, NONE)
