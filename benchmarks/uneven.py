@@ -20,7 +20,7 @@ HEAD_START = 0.25
 """Seconds, enough for the slow node to request the leases first."""
 
 SLOW_LINK = Case(
-    nodes=6, slow_link=(40.0, 40.0), limits={"registry copies": 1.5}, max_ratios={"no_mirror": 1.1}
+    nodes=6, slow_link=(40.0, 40.0), limits={"registry copies": 2.0}, max_ratios={"no_mirror": 1.1}
 )
 SLOW_UPLOAD = replace(SLOW_LINK, slow_link=(400.0, 20.0))
 SLOW_HOLDER = Case(

@@ -24,6 +24,13 @@ def test_a_warm_roll_out_among_alike_nodes_costs_nothing(count):
     assert swarm.copies(IMAGE) == 0
 
 
+def test_a_registry_that_answers_late_sends_one_manifest():
+    swarm = cold(cluster())
+    swarm.registry_latency = 4.0
+    swarm.run()
+    assert (swarm.copies(IMAGE), swarm.from_registry[IMAGE.manifest]) == (1, IMAGE.manifest.size)
+
+
 def test_a_cluster_that_has_just_formed_gets_one_copy():
     swarm = cold(cluster())
     swarm.is_young = True

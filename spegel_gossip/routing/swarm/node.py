@@ -352,9 +352,7 @@ class SwarmNode:
             failed=tuple(map(name_hash, fetch.failed))[-MAX_NAMES:],
             slow=tuple(map(name_hash, fetch.slow))[-MAX_NAMES:],
             wants_lease=fetch.wants_lease,
-            is_queued=lease is not None
-            and not lease.has_bytes
-            and now < self._ingested_at + FIRST_BYTE_TIMEOUT,
+            is_queued=lease is not None and self.slots.is_queued(lease),
             must_decide=fetch.owner.must_decide,
         )
         # Every owner hears of a lease, so that the next one does not grant another.

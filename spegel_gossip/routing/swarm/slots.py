@@ -24,9 +24,6 @@ STEP_BYTES: Final = 1 << 20
 QUEUE_TIMEOUT: Final = 0.3
 """Seconds without a byte after which a lease counts as waiting for a slot."""
 
-MANIFEST_TIMEOUT: Final = 1.0
-"""Seconds that a request waits for another node to fetch a manifest."""
-
 MAX_EMPTY_RESPONSES: Final = 2
 """Maximum number of responses without a byte in a row. containerd fails the pull after the fourth."""
 
@@ -74,14 +71,22 @@ class Slots:
         ended_at, empty = self._ended.get(fetch.digest, (-math.inf, 0))
         if not self._can_yield or (empty >= MAX_EMPTY_RESPONSES and not fetch.has_bytes):
             return False
-        if fetch.is_queued and not fetch.has_bytes and now >= fetch.started_at + QUEUE_TIMEOUT:
+        if _waits_for_queue(fetch, now):
             return True
         # A request that stepped aside after a lease was queued is behind that lease.
         return any(ended_at < at <= now - QUEUE_TIMEOUT for at in self._queued_at())
 
     def must_fetch_itself(self, fetch: Fetch, now: float) -> bool:
         """Return whether to stop waiting for a manifest. A second copy costs less than a blocked slot."""
-        return not fetch.sources and (now >= fetch.started_at + MANIFEST_TIMEOUT or bool(self._queued_at()))
+        return not fetch.sources and (_waits_for_queue(fetch, now) or bool(self._queued_at()))
+
+    def is_queued(self, lease: Lease) -> bool:
+        """Return whether a lease has no byte while containerd is busy with this node's other leases."""
+        if lease.has_bytes:
+            return False
+        others = [other for other in self.leases.values() if other.is_unfinished and other is not lease]
+        earlier = sum(other.queued_at < lease.queued_at for other in others)
+        return earlier >= SLOTS or any(other.has_bytes for other in others)
 
     def stepped_aside(self, fetch: Fetch, now: float) -> None:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
@@ -94,3 +99,7 @@ class Slots:
 
     def _queued_at(self) -> list[float]:
         return [lease.queued_at for lease in self.leases.values() if lease.is_active and not lease.has_bytes]
+
+
+def _waits_for_queue(fetch: Fetch, now: float) -> bool:
+    return fetch.is_queued and not fetch.has_bytes and now >= fetch.started_at + QUEUE_TIMEOUT
