@@ -13,7 +13,7 @@ from fakes.sim_links import MBIT, Host
 from fakes.sim_swarm import SimSwarm
 
 RATE = 1_000 * MBIT
-SIZE = 500_000_000
+SIZE = 1_000_000_000
 DRAWN_CLUSTERS = 200
 
 
@@ -33,7 +33,7 @@ def measure_drawn(bench: Bench) -> None:
 
 def measure_herd(bench: Bench, slow_every: int) -> None:
     """Send one layer over 1 Gbit/s links. Every `slow_every`-th node has a tenth, and is not timed."""
-    count, size = (50, SIZE // 5) if bench.is_short else (1_000, SIZE)
+    count, size = (50, SIZE // 10) if bench.is_short else (1_000, SIZE)
     rates = [RATE / 10 if slow_every and not number % slow_every else RATE for number in range(count)]
     swarm = SimSwarm(
         [Host(rate, rate) for rate in rates], registry_rate=RATE, seed=bench.seed, chunk=256 << 10

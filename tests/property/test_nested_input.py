@@ -73,7 +73,7 @@ MESSAGES: list[tuple[Decode, bytes]] = [
     *(
         (swarm_messages.decode_untrusted, encode(one))
         for one in (
-            swarm_messages.Report(1, KEY, swarm_messages.Role.READING, failed=(1,), slow=(2,)),
+            swarm_messages.Report(1, KEY, swarm_messages.Role.READING, failed=(1,)),
             swarm_messages.Deal(1, swarm_messages.Verdict.READ, (3,), (3,), (3,)),
             swarm_messages.Limit(1, 2, 3),
         )

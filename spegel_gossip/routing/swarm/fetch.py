@@ -113,7 +113,6 @@ class Fetch:
     is_queued: bool = False
     wants_lease: bool = False
     failed: dict[str, None] = field(default_factory=dict)
-    slow: dict[str, None] = field(default_factory=dict)
 
     window: Window | None = None
     """The pieces in memory, once the request reads pieces. Until then it streams from one of `holders`."""

@@ -61,9 +61,6 @@ class Report(WireStruct, frozen=True, tag=40):
     failed: Names = ()
     """The sources that failed for this download."""
 
-    slow: Names = ()
-    """The sources to replace, unless they are origins."""
-
     wants_lease: bool = False
     """Whether the reader would rather use the registry than its origins."""
 

@@ -51,9 +51,6 @@ COMMIT_TIMEOUT: Final = 600.0
 SILENT_PAUSE: Final = 10.0
 """Seconds for which an owner that did not respond is asked last."""
 
-MAX_OUTRUN: Final = 2
-"""A relay is replaced when other sources deliver this many of its pieces in a row first."""
-
 
 class SwarmNode:
     """Coordinates this node's downloads, and those of the blobs that it owns on the ring.
@@ -194,8 +191,6 @@ class SwarmNode:
         is_new = fetch.window.receive(link, offer, data, now)
         if is_new:
             self._received(fetch, fetch.window.layout.length_of(offer.sent), now)
-        elif link.outrun >= MAX_OUTRUN and link.source not in fetch.origins:
-            fetch.slow[link.source] = None
         return is_new
 
     def supply(self, digest: Digest, *, size: int, stored: int) -> Supply:
@@ -350,7 +345,6 @@ class SwarmNode:
             fetch.size,
             can_serve=fetch.can_serve and not fetch.is_small,
             failed=tuple(map(name_hash, fetch.failed))[-MAX_NAMES:],
-            slow=tuple(map(name_hash, fetch.slow))[-MAX_NAMES:],
             wants_lease=fetch.wants_lease,
             is_queued=lease is not None and self.slots.is_queued(lease),
             must_decide=fetch.owner.must_decide,

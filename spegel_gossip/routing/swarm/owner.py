@@ -226,19 +226,18 @@ class Owner:
 
     def _read_from(self, rollout: Rollout, reader: Participant, upstream: Participant) -> Deal:
         """Deal the reader sources in the zone of `upstream`."""
-        report = reader.report
 
         def is_source(name: str) -> bool:
             node = rollout.nodes[name]
-            if reader.role is Role.WAITING and node.role is not Role.HOLDING:
-                return False
-            return self._is_usable(node, reader) and (node.is_origin or name_hash(name) not in report.slow)
+            return (reader.role is Role.READING or node.role is Role.HOLDING) and self._is_usable(
+                node, reader
+            )
 
         sources = [
             rollout.nodes[name] for name in rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
         ]
         return Deal(
-            report.id,
+            reader.report.id,
             Verdict.READ,
             sources=tuple(name_hash(node.name) for node in sources),
             origins=tuple(name_hash(node.name) for node in sources if node.is_origin),

@@ -121,8 +121,6 @@ class Link:
     """Whether a `Want` is unanswered."""
 
     asked_at: float = -math.inf
-    outrun: int = 0
-    """How many pieces in a row another source delivered first."""
 
 
 class Window:
@@ -187,14 +185,11 @@ class Window:
         if offer.sent == NONE and link.taking != NONE:
             return False  # the offer crossed this reader's take
         link.taking, link.is_asking = NONE, False
-        if offer.sent < 0:
-            return False
-        if not (self._span(self._next) & ~self.have) >> offer.sent & 1:
-            link.outrun += 1
+        if offer.sent < 0 or not (self._span(self._next) & ~self.have) >> offer.sent & 1:
             return False
         seconds = now - link.asked_at
         mean = seconds if self._mean_time == math.inf else self._mean_time
-        self._mean_time, link.outrun = mean + _MEAN_WEIGHT * (seconds - mean), 0
+        self._mean_time = mean + _MEAN_WEIGHT * (seconds - mean)
         self.pieces[offer.sent] = data
         self.have |= 1 << offer.sent
         return True

@@ -12,7 +12,7 @@ from spegel_gossip.routing.swarm.messages import Deal, Limit, Report, Role, Verd
 GOLDEN = json.loads((Path(__file__).parents[3] / "golden" / "swarm.json").read_text())
 KEY = bytes([1, *range(32)])
 MESSAGES = {
-    "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), (5,), True, False, True),
+    "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), True, False, True),
     "deal": Deal(1, Verdict.READ, (2, 3, 4), (2, 3), (2,), True),
     "limit": Limit(0, 1_000, 2_000),
 }
