@@ -74,6 +74,30 @@ def test_a_lease_holder_whose_copy_cannot_be_read_is_not_waited_for():
     assert swarm.copies(IMAGE) <= 2
 
 
+def test_nodes_whose_copies_cannot_be_read_wait_for_a_complete_one():
+    swarm = cold(cluster())
+    for node in swarm.nodes.values():
+        node.can_serve = False
+    swarm.run()
+    assert swarm.copies(IMAGE) == 1
+
+
+def test_a_stalled_gateway_is_not_left_for_a_registry_whose_blobs_fail():
+    swarm = cluster(4, zones=("near", "far"), rate=100)
+    swarm.serves_blobs = False
+    for holder in (swarm[0], swarm[2]):
+        swarm.hold(holder, LAYER)
+    swarm.pull([swarm[1]], LAYER)
+    swarm.pull([swarm[3]], LAYER, after=0.2)
+    swarm.run_for(1.0)
+    for holder in (swarm[0], swarm[2]):
+        holder.host.up_free_at = swarm.clock.now + 2.7  # a pause just short of a link's failure
+
+    swarm.run()
+
+    assert swarm.failures == 0
+
+
 def test_a_pull_that_is_far_ahead_does_not_wait_for_a_new_lease():
     swarm = cluster(2, registry=100)
     swarm[1].kept[LAYER.layers[0]] = 90 << 20

@@ -111,6 +111,7 @@ class Fetch:
     origins: tuple[str, ...] = ()
     holders: tuple[str, ...] = ()
     is_queued: bool = False
+    is_held: bool = False
     wants_lease: bool = False
     failed: dict[str, None] = field(default_factory=dict)
 

@@ -97,6 +97,9 @@ class Deal(WireStruct, frozen=True, tag=41):
     is_queued: bool = False
     """Whether every origin's lease is queued."""
 
+    is_held: bool = False
+    """Whether the blob has a holder in any zone, so that it does not depend on the registry."""
+
 
 class Limit(WireStruct, frozen=True, tag=42):
     """An origin's rates in bytes/s, sent to its readers."""

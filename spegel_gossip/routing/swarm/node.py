@@ -235,8 +235,11 @@ class SwarmNode:
     def ingest_ended(self, digest: Digest, now: float, *, is_done: bool) -> None:
         """Record that containerd has committed a blob (`is_done`), or has stopped downloading it."""
         role = Role.HOLDING if is_done else Role.GONE
-        if digest not in self.fetches:
+        if (fetch := self.fetches.get(digest)) is None:
             self.slots.forget(digest)
+        elif fetch.has_bytes and not (is_done or fetch.ending):
+            # Only a write would notice that the pull is cancelled. After a late event, containerd retries.
+            self._finish(fetch, Ending.STEP_ASIDE)
         if is_done and (supply := self.supplies.get(digest)) is not None:
             supply.stored = supply.layout.size
         if (fetch := self._committing.pop(digest, None)) is not None:
@@ -380,7 +383,7 @@ class SwarmNode:
             self.verdicts[
                 "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
             ] += 1
-        fetch.has_deal, fetch.is_queued = True, deal.is_queued
+        fetch.has_deal, fetch.is_queued, fetch.is_held = True, deal.is_queued, deal.is_held
         sources = self._names(deal.sources)
         unusable = [
             hashed
@@ -442,7 +445,7 @@ class SwarmNode:
         if not (fetch.origins or (fetch.is_small and fetch.has_deal)):
             return False  # only a reader of an origin can judge it
         if idle >= fetch.stall_timeout and not self.bypass.is_busy:
-            return not fetch.holders or self.bypass.is_registry_serving(fetch, now)
+            return not fetch.is_held or self.bypass.is_registry_serving(fetch, now)
         return (
             fetch.registry is not None
             and not fetch.is_small

@@ -202,13 +202,16 @@ class Owner:
         return deal
 
     def _origin_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
-        """Return an origin that the reader can use, in its own zone if there is one."""
+        """Return an origin that the reader can use, in its own zone if there is one.
+
+        A reader that cannot share a partial copy gains the cluster nothing by a lease, so it waits for any.
+        """
         for zone in sorted(rollout.origins, key=lambda zone: zone != reader.zone):
             usable = (
                 node
                 for node in rollout.origins[zone].values()
                 if self._is_usable(node, reader)
-                and (node.can_serve or reader.role is Role.WAITING)
+                and (node.can_serve or not reader.can_serve)
                 and (not node.is_gateway or (zone == reader.zone and reader.role is Role.READING))
             )
             # A queued lease is returned only if the zone has no other origin.
@@ -243,6 +246,11 @@ class Owner:
             origins=tuple(name_hash(node.name) for node in sources if node.is_origin),
             holders=tuple(name_hash(node.name) for node in sources if node.role is Role.HOLDING),
             is_queued=upstream.report.is_queued,
+            is_held=any(
+                node.role is Role.HOLDING and self._is_usable(node, reader)
+                for origins in rollout.origins.values()
+                for node in origins.values()
+            ),
         )
 
     def _is_usable(self, node: Participant, reader: Participant) -> bool:
@@ -303,7 +311,8 @@ class Owner:
         node = rollout.nodes.get(name)
         if node is not None and node.role is Role.FETCHING:
             self.counts[f"lost_{why}"] += 1
-            if rollout.bypasser == name:
+            # A second lease that containerd ended may have failed at the registry, and so would the next.
+            if rollout.bypasser == name and why == "silent":
                 rollout.bypasser = None
         rollout.remove(name)
 
@@ -340,7 +349,7 @@ class Owner:
             for node in nodes[:MAX_DOWNLOADS_LISTED]
         )
         zone = self._directory.members.get(requester, "")
-        reader = Participant(requester, zone, Report(0, key, Role.READING), now, Role.READING)
+        reader = Participant(requester, zone, Report(0, key, Role.READING, can_serve=True), now, Role.READING)
         origin = self._origin_for(rollout, reader)
         if origin is None:
             advice = Advice((), False, "no peer has the blob, so this node fetches it for the cluster")

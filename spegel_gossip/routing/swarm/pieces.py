@@ -135,7 +135,7 @@ class Window:
         self.links: dict[str, Link] = {}
         self.pieces: dict[int, bytes] = {}
         self.have = 0
-        self._next = self._first = self._stored = layout.pieces_within(offset)
+        self._next = self._first = layout.pieces_within(offset)
         self._length = 1
         self._mean_time = math.inf
 

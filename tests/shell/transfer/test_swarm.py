@@ -10,6 +10,7 @@ import trio.testing
 from shell.routing.lookup.nodes import until_true
 from shell.transfer.swarms import PATIENT, hold, join
 from spegel_gossip.interfaces.routing import FetchLeasedError
+from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bypass import LinkTest
 from spegel_gossip.routing.swarm.pieces import END, FRAME, NONE, pack_frame
@@ -109,6 +110,24 @@ async def test_the_readers_resume_from_the_registry_when_the_lease_holder_dies(n
         first.kill()
 
     assert sum(member.from_registry for member in others) == SIZE - MIB
+
+
+async def test_a_request_ends_when_its_pull_is_cancelled(nodes, running, blob):
+    first, second = await join(nodes, running, "a", "b")
+    data = blob(SIZE)
+    running.start_soon(partial(first.pull, data, pause_at=MIB, resume=trio.Event()))
+    await until_true(lambda: progress(first, data) == MIB)
+    ingest = second.store.begin_ingest(Digest.of(data), total=SIZE)
+    download, offset = await second.fetcher.open(Digest.of(data)), 0
+    while offset < MIB:
+        offset += len(await download.next_segment(offset))
+
+    ingest.abort()
+
+    with pytest.raises(SlotYieldedError):
+        await download.next_segment(offset)
+    await download.aclose(delivered=offset)
+    assert second.swarm.engine.leases() == []
 
 
 async def test_a_corrupt_blob_from_several_sources_costs_one_pull(nodes, running, blob):
