@@ -18,7 +18,8 @@ def test_the_registry_sends_content_for_the_first_pull_only(running_lab: Lab) ->
         node.wait_holders(reference, "a")
         node.containerd.pull(reference)
 
-    assert {one.client for one in running_lab.registry.requests() if one.method != "HEAD"} == {a.address}
+    content = [one for one in running_lab.registry.requests() if one.is_blob or one.is_manifest]
+    assert {one.client for one in content if one.method != "HEAD"} == {a.address}
     for node in (a, b, c):
         assert node.containerd.wrong_digests(image.digests) == []
 
