@@ -172,8 +172,7 @@ async def _look_up(host: str, root: Path) -> list[str]:
 
 def _look_up_on_node(host: str, root: Path) -> list[str]:
     # Imported on demand, because dnspython takes several megabytes.
-    from dns.exception import DNSException
-    from dns.resolver import Resolver
+    from spegel_gossip.registry.resolve.node_dns import addresses_of
 
     # The kubelet copies the node's hosts file into a pod on the host network.
     lines = (
@@ -183,11 +182,7 @@ def _look_up_on_node(host: str, root: Path) -> list[str]:
     )
     if addresses := [fields[0] for fields in lines if host.lower() in fields[1:]]:
         return addresses
-    with suppress(DNSException, OSError, ValueError):
-        resolver = Resolver(str(root / "etc/resolv.conf"))
-        for kind in ("A", "AAAA"):
-            addresses += map(str, resolver.resolve(host, kind, search=True, raise_on_no_answer=False))
-    return addresses
+    return addresses_of(host, root / "etc/resolv.conf")
 
 
 def _read_all(paths: Iterable[str | Path]) -> Iterator[str]:
