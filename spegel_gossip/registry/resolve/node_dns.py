@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import dns.inet
 import dns.query
@@ -29,7 +28,7 @@ def addresses_of(host: str, resolv_conf: Path, *, port: int = 53) -> list[str]:
 class _Nameserver(Do53Nameserver):
     """Queries over a connected socket, so that a closed port fails at once, as it does for containerd."""
 
-    def query(self, request: QueryMessage, timeout: float, *_: Any, **options: Any) -> Message:
+    def query(self, request: QueryMessage, timeout: float, *_: object, **options: object) -> Message:
         if options["max_size"]:
             return dns.query.tcp(request, self.address, timeout, self.port)
         family = dns.inet.af_for_address(self.address)
