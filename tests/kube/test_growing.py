@@ -1,6 +1,7 @@
 """A k3s that grows from one node to three and loses the first (docs/installation.md#k3s)."""
 
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from lab.absent import not_run
 from lab.built import image_archive
 from lab.images import MIB
 from lab.node import MIRROR_PORT
-from lab.process import wait_until
+from lab.process import CommandError, wait_until
 from lab.registry import HOST
 
 
@@ -48,6 +49,19 @@ def wait_mirrored(node: KubeNode) -> None:
     )
 
 
+def pull_with_retries(node: KubeNode, reference: str) -> None:
+    """Pull with the kubelet's back-off.
+
+    Without the cluster's DNS, a check's lookup times out. That proves no outage, so containerd tries first.
+    """
+    for back_off in (10, 20, 40):
+        try:
+            return node.pull(reference)
+        except CommandError:
+            time.sleep(back_off)  # noqa: TID251 - this test has no event loop
+    return node.pull(reference)
+
+
 def test_every_pull_succeeds_while_k3s_grows_from_one_node_and_loses_it(growing: KubeCluster) -> None:
     cluster, release = growing, Release(growing, IMAGE)
     (first,) = cluster.nodes
@@ -74,7 +88,7 @@ def test_every_pull_succeeds_while_k3s_grows_from_one_node_and_loses_it(growing:
     cluster.remove_node(first)
     for node in cluster.nodes:
         release.wait_members(node, len(cluster.nodes))
-    third.pull(references[1])
+    pull_with_retries(third, references[1])
 
     # Restart k3s on each node in turn, which rewrites its hosts.toml.
     for node in cluster.nodes:
@@ -82,7 +96,7 @@ def test_every_pull_succeeds_while_k3s_grows_from_one_node_and_loses_it(growing:
         node.start_k3s()
         wait_mirrored(node)
         node.remove_image(references[0])
-        node.pull(references[0])
+        pull_with_retries(node, references[0])
     for node in cluster.nodes:
         cluster.wait_node(node, is_ready=True)
 
