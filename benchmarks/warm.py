@@ -14,17 +14,19 @@ import gzip
 import io
 import json
 import re
-import statistics
+import subprocess
 import tarfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import RESULTS, Bench, run
-from kube.objects import daemon_set, is_rolled_out, pod
+from benchmarks.k3s import Workload
+from kube.objects import daemon_set, pod
 from kube.release import IMAGE, Release
 from kubelab.archives import program_image, read_archive, with_note
 from kubelab.cluster import KubeCluster, holds_yet, missing_for_cluster
@@ -37,7 +39,6 @@ from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.images import CONFIG, LAYER, LAYER_GZIP, MANIFEST, Artifact, Blob
 from lab.node import Node
-from lab.process import run as run_command
 from lab.process import wait_until
 from lab.registry import HOST
 from lab.tokens import LOGIN
@@ -47,10 +48,16 @@ IMAGE_BYTES = 300_000_000
 UNPACKED_LAYER_BYTES = 100_000_000
 FILES = ("/usr/lib", "/usr/bin", "/usr/share")
 
-MIN_READY_SECONDS = 45
-"""Longer than one pull, even while all nodes share two cores."""
+MIN_READY_SECONDS = {"no_mirror": 45, "built_in": 45, "ours": 90}
+"""Longer than one pull. Two nodes that warm at once on shared cores take twice as long as one.
 
-ROLL_OUT_TIMEOUT = 600.0
+The other parts are idle between two pods, so a longer pause would not change their figures.
+"""
+
+POLL_INTERVAL = 5.0
+"""Long, because kubectl competes with the pulls for the CPU."""
+
+ROLL_OUT_TIMEOUT = 900.0
 MAX_SHARE = 0.1
 MAX_SENT = 1.1
 LATER_PULLS = "later pulls, seconds"
@@ -88,27 +95,45 @@ def _with_secret(spec: dict[str, Any]) -> None:
     spec["imagePullSecrets"] = [{"name": "login"}]
 
 
-def _application(reference: str) -> dict[str, Any]:
+def _application(reference: str, min_ready_seconds: int) -> dict[str, Any]:
     application = daemon_set("app", reference)
+    application["spec"]["minReadySeconds"] = min_ready_seconds
     _with_secret(application["spec"]["template"]["spec"])
     return application
 
 
-def _running(cluster: KubeCluster, reference: str) -> list[dict[str, Any]]:
-    """Return the running pods of an image, oldest first."""
-    pods = [
-        one
-        for one in cluster.get("pods")["items"]
-        if one["spec"]["containers"][0]["image"] == reference and one["status"]["phase"] == "Running"
-    ]
-    return sorted(pods, key=lambda one: one["metadata"]["creationTimestamp"])
+def _poll(cluster: KubeCluster, condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + ROLL_OUT_TIMEOUT
+    while not holds_yet(condition):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"gave up waiting for {what}\n{cluster.describe()}")
+        time.sleep(POLL_INTERVAL)
+
+
+def _pods(cluster: KubeCluster, reference: str) -> list[dict[str, Any]]:
+    """Return the pods of an image, oldest first."""
+    pods = [one for one in cluster.get("pods")["items"] if one["spec"]["containers"][0]["image"] == reference]
+    return sorted(pods, key=_created_at)
+
+
+def _created_at(found: dict[str, Any]) -> float:
+    return datetime.fromisoformat(found["metadata"]["creationTimestamp"]).timestamp()
+
+
+def _megabytes(directory: Path) -> float:
+    # du still prints a total if it exits with 1 because containerd deleted a file meanwhile.
+    done = subprocess.run(["du", "-sB1", directory], capture_output=True, text=True, check=False)
+    return int(done.stdout.split()[0]) / 1e6
+
+
+def _disk_megabytes(node: KubeNode) -> float:
+    return _megabytes(node.machine.directory / "var/lib/rancher/k3s/agent/containerd")
 
 
 def _start_seconds(running: dict[str, Any]) -> float:
     """Return the time from a pod's creation to its container's start. Kubernetes reports whole seconds."""
     started_at = running["status"]["containerStatuses"][0]["state"]["running"]["startedAt"]
-    created_at = running["metadata"]["creationTimestamp"]
-    return (datetime.fromisoformat(started_at) - datetime.fromisoformat(created_at)).total_seconds()
+    return datetime.fromisoformat(started_at).timestamp() - _created_at(running)
 
 
 def _pull_seconds(cluster: KubeCluster, running: dict[str, Any]) -> float:
@@ -121,28 +146,35 @@ def _is_warm(node: KubeNode) -> bool:
     return "spare.invalid/team/app/warm-" in node.ctr("images", "ls", "-q")
 
 
-def roll_out(
-    bench: Bench, cluster: KubeCluster, image: Artifact, reference: str
-) -> tuple[list[float], float]:
-    """Update the DaemonSet and record its figures. Return the later pulls' times and the registry copies."""
-    size, updated = sum(blob.size for blob in image.blobs), _application(reference)
-    updated["spec"]["minReadySeconds"] = MIN_READY_SECONDS
-    cluster.registry.forget()
-    cluster.apply(updated)
-    deadline = time.monotonic() + ROLL_OUT_TIMEOUT
-    # Polled rarely, because kubectl would compete with the pulls for the CPU.
-    while not holds_yet(lambda: len(_running(cluster, reference)) == NODES):
-        if time.monotonic() > deadline:
-            raise TimeoutError(cluster.describe())
-        time.sleep(10)
-    pods = _running(cluster, reference)
+def roll_out(bench: Bench, cluster: KubeCluster, reference: str, min_ready_seconds: int) -> list[float]:
+    """Update the DaemonSet and record its figures. Return the times of the pulls after the first."""
+    before = {node.name: _disk_megabytes(node) for node in cluster.nodes}
+
+    def added(node: KubeNode) -> float:
+        return _disk_megabytes(node) - before[node.name]
+
+    ahead: list[float] = []
+
+    def is_updated() -> bool:
+        pods = _pods(cluster, reference)
+        updated = {one["spec"]["nodeName"] for one in pods if one["status"]["phase"] == "Running"}
+        if len(pods) == len(updated) == NODES - 1:
+            ahead[:] = [added(node) for node in cluster.nodes if node.name not in updated]
+        return len(updated) == NODES
+
+    cluster.apply(_application(reference, min_ready_seconds))
+    _poll(cluster, is_updated, "the update")
+    pods = _pods(cluster, reference)
+    if any(_created_at(later) - _created_at(one) < min_ready_seconds for one, later in pairwise(pods)):
+        raise RuntimeError(f"the pods were not replaced one at a time\n{cluster.describe()}")
     first, *later = (_pull_seconds(cluster, one) for one in pods)
-    bench.figure("image, MB", size / 1e6)
+    bench.figure("minReadySeconds", min_ready_seconds)
     bench.figure("creation to running, seconds", [_start_seconds(one) for one in pods])
     bench.figure("first pull, seconds", first)
     bench.figure(LATER_PULLS, later)
-    bench.figure("registry copies", copies := cluster.registry.blob_bytes(image) / size)
-    return later, copies
+    bench.figure("disk added on the last node before its pull, MB", ahead)
+    bench.figure("disk added on each node in the end, MB", [added(node) for node in cluster.nodes])
+    return later
 
 
 def check_secret(bench: Bench, cluster: KubeCluster, reference: str) -> None:
@@ -168,36 +200,47 @@ def check_secret(bench: Bench, cluster: KubeCluster, reference: str) -> None:
 
 
 def measure_update(bench: Bench, part: str) -> None:
-    image = release_image(IMAGE_BYTES // (30 if bench.is_short else 1))
+    min_ready_seconds = MIN_READY_SECONDS[part] // (5 if bench.is_short else 1)
     config = {"embedded-registry": part == "built_in"}
     with KubeCluster(nodes=NODES, containerd=EMBEDDED, config=config) as cluster:
+        login = (f"--docker-server={HOST}", f"--docker-username={LOGIN[0]}", f"--docker-password={LOGIN[1]}")
+        cluster.kubectl("create", "secret", "docker-registry", "login", *login)
+        # Started first, so that its minReadySeconds pass during the rest of the setup.
+        old = cluster.push(program_image(program("pause"), note="v1"), "team/app", "v1")
+        cluster.apply(_application(old, min_ready_seconds))
         if part == "ours":
             cluster.push(read_archive(image_archive()), "spegel-gossip", "dev")
             Release(cluster, IMAGE).install("spegelGossip.warmUpdates=true")
-        old = cluster.push(program_image(program("pause"), note="v1"), "team/app", "v1")
+        elif part == "built_in":
+            Workload(bench, cluster).warm_up()
+        image = release_image(IMAGE_BYTES // (30 if bench.is_short else 1))
+        size = sum(blob.size for blob in image.blobs)
         new = cluster.push(image, "team/app", "v2")
-        further = cluster.push(with_note(image, "v3"), "team/app", "v3")
-        cluster.registry.start(is_private=True)
-        login = (f"--docker-server={HOST}", f"--docker-username={LOGIN[0]}", f"--docker-password={LOGIN[1]}")
-        cluster.kubectl("create", "secret", "docker-registry", "login", *login)
-        cluster.apply(_application(old))
-        wait_until(
-            lambda: holds_yet(lambda: is_rolled_out(cluster.get("daemonset", "app"), NODES)),
-            what="the first release",
+        # An update replaces all pods at once that have been ready for less than minReadySeconds.
+        _poll(
+            cluster,
+            lambda: cluster.get("daemonset", "app")["status"].get("numberAvailable") == NODES,
+            "the first release",
         )
-        later, copies = roll_out(bench, cluster, image, new)
+        cluster.registry.start(is_private=True)
+        cluster.registry.forget()
+        bench.figure("image, MB", size / 1e6)
+        later = roll_out(bench, cluster, new, min_ready_seconds)
+        bench.figure("registry copies", copies := cluster.registry.blob_bytes(image) / size)
         if part == "ours":
             bench.at_most("registry copies", copies, MAX_SENT)
             _compare(bench, later)
-            check_secret(bench, cluster, further)
+            check_secret(bench, cluster, cluster.push(with_note(image, "v3"), "team/app", "v3"))
 
 
 def _compare(bench: Bench, later: list[float]) -> None:
     path = RESULTS / "warm.json"
     baseline = json.loads(path.read_text()).get("no_mirror") if path.exists() else None
-    if baseline is not None and not bench.is_short:
-        share = max(later) / statistics.median(baseline["figures"][LATER_PULLS])
-        bench.at_most("slowest later pull, relative to no mirror", share, MAX_SHARE)
+    if baseline is None or bench.is_short:
+        bench.progress("  no comparison: it needs a saved result of `no_mirror` at the same size")
+        return
+    share = max(later) / min(baseline["figures"][LATER_PULLS])
+    bench.at_most("slowest later pull, relative to no mirror", share, MAX_SHARE)
 
 
 def _timed_pull(node: Node, reference: str) -> float:
@@ -205,10 +248,6 @@ def _timed_pull(node: Node, reference: str) -> float:
     if not (outcome := kubelet.pull(node, reference, LOGIN)).image_id:
         raise RuntimeError(outcome.error)
     return time.monotonic() - began_at
-
-
-def _disk_megabytes(node: Node) -> float:
-    return int(run_command("du", "-sB1", str(node.containerd.root)).split()[0]) / 1e6
 
 
 def measure_cri(bench: Bench) -> None:
@@ -235,20 +274,20 @@ def measure_cri(bench: Bench) -> None:
             timeout=ROLL_OUT_TIMEOUT,
         )
         bench.figure("from the first pull's end until both nodes are warm, seconds", seconds)
-        bench.figure("disk of a warm node, MB", _disk_megabytes(others[0]))
+        bench.figure("disk of a warm node, MB", _megabytes(others[0].containerd.root))
         bench.at_most(
             "pulls without the login", sum(bool(kubelet.pull(one, new).image_id) for one in others), 0
         )
         later = [_timed_pull(node, new) for node in others]
         bench.figure(LATER_PULLS, later)
-        bench.figure("disk after its pull, MB", _disk_megabytes(others[0]))
+        bench.figure("disk after its pull, MB", _megabytes(others[0].containerd.root))
         bench.at_most("slowest later pull, relative to no mirror", max(later) / min(baseline), MAX_SHARE)
         bench.at_most("registry copies", lab.registry.blob_bytes(image) / size, MAX_SENT)
 
 
 def measure(bench: Bench) -> None:
     bench.run_part("cri", measure_cri)
-    for part in ("no_mirror", "built_in", "ours"):
+    for part in MIN_READY_SECONDS:
         if bench.wants(part) and (reason := missing_for_cluster(EMBEDDED)):
             raise SystemExit(f"{part} not run: {reason}")
         bench.run_part(part, measure_update, part)
