@@ -17,23 +17,19 @@ import trio
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.admin.shapes import (
     DecisionShape,
-    ExplainedArrivalShape,
-    ExplainedHolderShape,
-    ExplainedLeaseShape,
-    ExplainedOwnerShape,
     ExplainedPartShape,
     ExplainedTagShape,
     ExplainShape,
-    NamingShape,
     PullShape,
 )
 from spegel_gossip.diagnostics.doctor.image import summarize
 from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import map_concurrently
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
-from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
+from spegel_gossip.interfaces.routing import NoHolderError, Purpose, RoutingError, parse_key
 from spegel_gossip.ledger.pulls import Pull
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -46,7 +42,6 @@ from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import ExcludedError, check_name
-from spegel_gossip.routing.lookup.views import HolderView, KeyView, digest_of, preview
 from spegel_gossip.util.findings import Check, format_names
 
 MAX_PARTS: Final = 256
@@ -154,26 +149,26 @@ class Explainer:
         self, name: TagName, bypass: DecisionShape | None
     ) -> tuple[ExplainedTagShape, Digest | None]:
         parts = self._parts
-        view = await parts.lookup.survey(name)
-        decision, known = await self._decide_tag(name, view, bypass)
+        report = KeyReport(await parts.lookup.survey(name), parts.gossip)
+        decision, known = await self._decide_tag(name, report, bypass)
         # Show the last known digest even if the cluster would not resolve the tag to it.
-        if known is None and view.digest:
-            known = Candidate.of_tag_record(Digest.parse(view.digest), view.observed_at)
+        if known is None and report.digest is not None:
+            known = Candidate.of_tag_record(report.digest, report.observed_at)
         tag: ExplainedTagShape = {
             "name": str(name),
             "policy": str(parts.config.tag_policies.policy_of(name)),
             "digest": "" if known is None else str(known.digest),
             "observed_at": 0.0 if known is None else known.confirmed_at,
-            "purged_at": view.purged_at,
-            "namings": _tag_versions(view),
-            "owners": self._owners(view),
-            "holders": [self._holder(holder) for holder in view.holders],
+            "purged_at": report.purged_at,
+            "namings": report.namings(),
+            "owners": report.owners(),
+            "holders": report.holders(),
             "decision": decision,
         }
         return tag, None if known is None else known.digest
 
     async def _decide_tag(
-        self, name: TagName, view: KeyView, bypass: DecisionShape | None
+        self, name: TagName, report: KeyReport, bypass: DecisionShape | None
     ) -> tuple[DecisionShape, Candidate | None]:
         """Predict whether the upstream registry or the cluster would resolve a tag.
 
@@ -185,8 +180,8 @@ class Explainer:
         reference = Reference(name.registry, name.repository, name.tag, None)
         if self._has_resolver(reference):
             decision, known = await self._resolve(reference)
-            if known is None and not view.digest:
-                decision = self._not_found(NoHolderError(name), view)
+            if known is None and report.digest is None:
+                decision = self._not_found(NoHolderError(name), report)
                 registry = self._parts.resolver.upstreams.last_assessment(name.registry)
                 if registry.state is RegistryState.DOWN:
                     decision["why"] += f", and the registry is down ({registry.detail})"
@@ -198,7 +193,7 @@ class Explainer:
             remedy = "set a --tag-policy that lets the cluster resolve this tag" if policy.is_never else ""
             return from_registry(exc.why, remedy), None
         except RoutingError as exc:
-            return self._not_found(exc, view), None
+            return self._not_found(exc, report), None
         source = "local" if known.digest in self._parts.store.blobs() else "peer"
         return {"source": source, "members": [], "why": policy.reason(known.confirmed_at, now)}, known
 
@@ -212,13 +207,13 @@ class Explainer:
         holder = "local" if candidate.digest in self._parts.store.blobs() else "peer"
         return {"source": holder if is_served else "upstream", "members": [], "why": why}, candidate
 
-    def _not_found(self, failure: RoutingError, view: KeyView) -> DecisionShape:
+    def _not_found(self, failure: RoutingError, report: KeyReport) -> DecisionShape:
         """Explain why no peer can serve the content, so that a pull would use the registry."""
-        if view.purged_at > 0:
+        if report.purged_at > 0:
             return from_registry("the tag was purged, and no node has pulled it since")
-        for holder in view.holders:
-            if (tcp_failure := self._parts.gossip.tcp_failure(holder.name)) is not None:
-                why = f"{holder.name} has a copy but is unreachable over TCP: {tcp_failure.symptom}"
+        for name in (holder["name"] for holder in report.holders()):
+            if (tcp_failure := self._parts.gossip.tcp_failure(name)) is not None:
+                why = f"{name} has a copy but is unreachable over TCP: {tcp_failure.symptom}"
                 return from_registry(why, tcp_failure.remedy())
         if failure.remedy:
             return from_registry(str(failure), failure.remedy)
@@ -260,24 +255,24 @@ class Explainer:
         self, parts: Sequence[_ImagePart], reference: Reference | None, bypass: DecisionShape | None
     ) -> list[ExplainedPartShape]:
         async def explain(part: _ImagePart) -> ExplainedPartShape:
-            view = await self._parts.lookup.survey(part.digest)
+            report = KeyReport(await self._parts.lookup.survey(part.digest), self._parts.gossip)
             return {
                 "role": part.role,
                 "digest": str(part.digest),
-                "size": part.size or view.size or self._parts.store.blobs().get(part.digest, 0),
+                "size": part.size or report.survey.size or self._parts.store.blobs().get(part.digest, 0),
                 "platform": part.platform,
-                "owners": self._owners(view),
-                "holders": [self._holder(holder) for holder in view.holders],
-                "leases": _leases(view),
-                "partials": self._partials(view),
-                "waiting": view.waiting,
-                "decision": await self._blob_source(part.digest, view, reference, bypass),
+                "owners": report.owners(),
+                "holders": report.holders(),
+                "leases": report.leases(),
+                "partials": report.partials(),
+                "waiting": report.waiting,
+                "decision": await self._blob_source(part.digest, report, reference, bypass),
             }
 
         return await map_concurrently(parts, explain)
 
     async def _blob_source(
-        self, digest: Digest, view: KeyView, reference: Reference | None, bypass: DecisionShape | None
+        self, digest: Digest, report: KeyReport, reference: Reference | None, bypass: DecisionShape | None
     ) -> DecisionShape:
         parts = self._parts
         excluded = reference and self._exclusion(reference.registry, reference.repository, digest)
@@ -285,13 +280,17 @@ class Explainer:
             return decision
         if digest in parts.store.blobs():
             return {"source": "local", "members": [], "why": "stored on this node"}
-        advice = view.advice if parts.config.swarm else None
+        if parts.config.swarm and (advice := report.advice) is not None:
+            sources = report.survey.names(advice.sources)
+            if all(map(parts.lookup.can_reach, sources)):
+                source = "peer" if sources else "wait" if advice.must_wait else "upstream"
+                return {"source": source, "members": sources, "why": advice.why}
         try:
-            advice = await preview(digest, advice, parts.lookup, can_reach=parts.lookup.can_reach)
+            holders = (await parts.lookup.lookup(digest, Purpose.READ)).holders
         except RoutingError as exc:
-            return self._not_found(exc, view)
-        source = "peer" if advice.sources else "wait" if advice.must_wait else "upstream"
-        return {"source": source, "members": list(advice.sources), "why": advice.why}
+            return self._not_found(exc, report)
+        why = "these peers have the blob, and would be tried in the order listed"
+        return {"source": "peer", "members": [peer.name for peer in holders], "why": why}
 
     def _exclusion(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:
         """Return why the mirror's settings forbid serving this blob or tag, or None if they allow it."""
@@ -303,50 +302,6 @@ class Explainer:
             return from_registry(str(exc), exc.remedy)
         return None
 
-    def _owners(self, view: KeyView) -> list[ExplainedOwnerShape]:
-        return [
-            {
-                "name": owner.name,
-                "state": self._state_of(owner.name),
-                "answered": owner.has_answered,
-                "young": owner.is_young,
-                "agrees": owner.has_same_view,
-                "hidden": list(owner.hidden),
-            }
-            for owner in view.owners
-        ]
-
-    def _holder(self, holder: HolderView) -> ExplainedHolderShape:
-        shape: ExplainedHolderShape = {
-            "name": holder.name,
-            "zone": holder.zone,
-            "kind": "complete" if holder.is_complete else "partial",
-            "state": self._state_of(holder.name),
-        }
-        tcp_failure = self._parts.gossip.tcp_failure(holder.name)
-        if tcp_failure is not None:
-            shape["trouble"] = tcp_failure.fault.value
-            shape["remedy"] = tcp_failure.remedy()
-        return shape
-
-    def _partials(self, view: KeyView) -> list[ExplainedArrivalShape]:
-        return [
-            {
-                "name": name,
-                "zone": member.record.zone if (member := self._parts.gossip.get(name)) else "",
-                "state": self._state_of(name),
-                "offset": download.offset,
-                "total": download.total,
-                "reads_from": view.name_of(download.parent) or "",
-            }
-            for download in view.arrivals
-            if (name := view.name_of(download.holder))
-        ]
-
-    def _state_of(self, name: str) -> str:
-        member = self._parts.gossip.get(name)
-        return "unknown" if member is None else member.state.name.lower()
-
 
 def _name_of(text: str, key: Digest | TagName) -> Reference | None:
     """Return the image name that a runtime would resolve, or None if `text` is only a digest.
@@ -356,31 +311,6 @@ def _name_of(text: str, key: Digest | TagName) -> Reference | None:
     if isinstance(key, TagName):
         return Reference(key.registry, key.repository, key.tag, None)
     return pinned(Reference.parse(text), key) if "@" in text else None
-
-
-def _tag_versions(view: KeyView) -> list[NamingShape]:
-    return [
-        {
-            "digest": str(digest),
-            "observed_at": version.observed_at_ms / 1000,
-            "holders": sorted(filter(None, map(view.name_of, version.holders))),
-        }
-        for version in view.versions
-        if (digest := digest_of(version.digest)) is not None
-    ]
-
-
-def _leases(view: KeyView) -> list[ExplainedLeaseShape]:
-    return [
-        {
-            "holder": view.name_of(download.holder) or "",
-            "offset": download.offset,
-            "total": download.total,
-            "age": download.lease_age_ms / 1000,
-        }
-        for download in view.arrivals
-        if download.lease_age_ms is not None
-    ]
 
 
 def _children(manifest: Manifest) -> list[_ImagePart]:

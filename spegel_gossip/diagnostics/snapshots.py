@@ -21,7 +21,6 @@ from spegel_gossip.diagnostics.admin.shapes import (
     HoldersShape,
     ImageShape,
     ImagesShape,
-    KeyOwnersShape,
     LeasesShape,
     MemberShape,
     MembersShape,
@@ -33,6 +32,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.diagnostics.cluster.traffic import Traffic
 from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.content import TagChanged, walk_local
 from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
@@ -87,7 +87,6 @@ class Snapshots:
         }
 
     async def members(self, _query: Mapping[str, str]) -> MembersShape:
-        """Return the membership table."""
         gossip = self._parts.gossip
         own = gossip.own.name
         return {
@@ -104,10 +103,7 @@ class Snapshots:
         }
 
     async def ring(self, query: Mapping[str, str]) -> RingShape:
-        """Return each member's share of the consistent-hash ring.
-
-        If the query has a `key` (a digest or tag), also return the members that are responsible for that key.
-        """
+        """Return each member's share of the ring, and the owners of the `key` query parameter, if any."""
         lookup, ring = self._parts.lookup, self._parts.lookup.ring
         tokens = virtual_nodes(len(ring.zones))
         shape: RingShape = {
@@ -119,12 +115,11 @@ class Snapshots:
         }
         if query.get("key"):
             key = parse_key(query["key"])
-            view = await lookup.survey(key)
-            owners: KeyOwnersShape = {
+            owners = KeyReport(await lookup.survey(key), self._parts.gossip).owners()
+            shape["key"] = {
                 "key": str(key),
-                "owners": [{"name": owner.name, "young": owner.is_young} for owner in view.owners],
+                "owners": [{"name": owner["name"], "young": owner["young"]} for owner in owners],
             }
-            shape["key"] = owners
         return shape
 
     async def holders(self, query: Mapping[str, str]) -> HoldersShape:
@@ -133,30 +128,22 @@ class Snapshots:
         if not text:
             raise InvalidReferenceError(text, "pass a digest or an image name as ?key=")
         key = parse_key(text)
-        view = await self._parts.lookup.survey(key)
+        survey = await self._parts.lookup.survey(key)
+        report = KeyReport(survey, self._parts.gossip)
         shape: HoldersShape = {
             "key": str(key),
-            "owners": [owner.name for owner in view.owners],
+            "owners": list(survey.owners),
             "holders": [
-                {
-                    "name": holder.name,
-                    "zone": holder.zone,
-                    "kind": "complete" if holder.is_complete else "partial",
-                    "size": view.size,
-                }
-                for holder in view.holders
+                {"name": holder["name"], "zone": holder["zone"], "kind": holder["kind"], "size": survey.size}
+                for holder in report.holders()
             ],
-            "named_by": {owner.name: list(owner.holders) for owner in view.owners if owner.has_answered},
+            "named_by": {owner: survey.names(answer.holders) for owner, answer in survey.answers.items()},
         }
-        if view.digest:
-            shape["digest"] = view.digest
+        if report.digest is not None:
+            shape["digest"] = str(report.digest)
         return shape
 
     async def leases(self, _query: Mapping[str, str]) -> LeasesShape:
-        """Return the leases that this node has granted or holds, and statistics about them.
-
-        A lease permits one node to fetch a blob from the upstream registry for the whole cluster.
-        """
         engine, now = self._parts.swarm.engine, trio.current_time()
         leases = engine.owner
         return {
@@ -308,15 +295,14 @@ class Snapshots:
 
     async def _describe_images(self, tags: Sequence[TagChanged]) -> list[ImageShape]:
         async def describe(tag: TagChanged) -> ImageShape:
-            view = await self._parts.lookup.survey(tag.name)
-            complete = {holder.name for holder in view.holders if holder.is_complete}
+            survey = await self._parts.lookup.survey(tag.name)
             return {
                 "name": str(tag.name),
                 "digest": str(tag.target.digest),
                 "size": await self._size(tag.target.digest),
                 # A filtered tag is not advertised, but this node still holds it.
-                "nodes": len(complete | {self._parts.config.node_name}),
-                "has_more": any(len(owner.holders) >= MAX_HOLDERS_ANSWERED for owner in view.owners),
+                "nodes": len({*survey.holders, self._parts.config.node_name}),
+                "has_more": any(len(one.holders) >= MAX_HOLDERS_ANSWERED for one in survey.answers.values()),
             }
 
         return await map_concurrently(tags, describe)

@@ -23,7 +23,7 @@ def make_pull_log(parts: InspectedParts) -> PullLog:
         return await parts.resolver.catalog.origin_in_store(image) is Origin.PULLED
 
     async def has_complete_copy(digest: Digest) -> bool:
-        return any(holder.is_complete for holder in (await parts.lookup.survey(digest)).holders)
+        return bool((await parts.lookup.survey(digest)).holders)
 
     return PullLog(
         ledger=parts.ledger,

@@ -49,7 +49,7 @@ from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.queries import HolderFinder
 from spegel_gossip.routing.lookup.tags import TagAdvertiser
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
-from spegel_gossip.routing.lookup.views import KeyView, PurgeView, digest_of, survey
+from spegel_gossip.routing.lookup.views import PurgeView, Survey, digest_of, survey
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import (
     BootRaised,
@@ -292,12 +292,8 @@ class Lookup:
         """
         return self._directory.owners(pack_key(key))
 
-    async def survey(self, key: Key) -> KeyView:
-        """Ask all of a key's owners on the hash ring which nodes have the blob or tag.
-
-        Returns the merged responses that arrive within one second.
-        """
-        return await survey(key, self._directory, self._directory_client, zone_of=self._zone_of)
+    async def survey(self, key: Key) -> Survey:
+        return await survey(key, self._directory, self._directory_client)
 
     async def purge(self, name: TagName) -> PurgeView:
         """Make all members forget a tag's known digests, and report how many acknowledge within 2 s."""
@@ -323,8 +319,7 @@ class Lookup:
 
     async def _search(self, digest: Digest) -> Holders:
         view = await self.survey(digest)
-        names = (holder.name for holder in view.holders if holder.is_complete)
-        found = [peer for peer in map(self._transport.peer, names) if peer is not None]
+        found = [peer for peer in map(self._transport.peer, view.holders) if peer is not None]
         if not found:
             raise NoHolderError(digest)
         return Holders(digest, tuple(self._choice.order(found, trio.current_time())), view.size)
@@ -333,9 +328,6 @@ class Lookup:
         names = (self._directory.name_of(hashed) for hashed in answer.holders)
         peers = (self._transport.peer(name) for name in names if name is not None)
         return [peer for peer in peers if peer is not None]
-
-    def _zone_of(self, name: str) -> str:
-        return self._directory.members.get(name, "")
 
     def _member_alive(self, member: Member, now: float) -> None:
         record = member.record

@@ -9,7 +9,8 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.media_type import OCI_MANIFEST
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.routing.lookup.views import HolderView, KeyView, OwnerView
+from spegel_gossip.routing.directory.messages import KeyResult
+from spegel_gossip.routing.lookup.views import Survey
 
 NAME = Reference.parse("registry.lab/team/app:v1").tag_name
 IMAGE = TagChanged(NAME, Descriptor(Digest.of(b"a manifest"), 10, OCI_MANIFEST), updated_at=0.0)
@@ -19,11 +20,11 @@ IMAGE = TagChanged(NAME, Descriptor(Digest.of(b"a manifest"), 10, OCI_MANIFEST),
 async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     holders: int, has_more: bool
 ) -> None:
-    names = tuple(f"node-{number}" for number in range(holders))
-    owner = OwnerView("o", has_answered=True, is_young=False, has_same_view=True, holders=names)
+    names = {number: f"node-{number}" for number in range(holders)}
+    answer = KeyResult(is_young=False, has_same_view=True, holders=tuple(names), size=10)
 
-    async def survey(key):
-        return KeyView(key, (owner,), tuple(HolderView(one, "", is_complete=True) for one in names), size=10)
+    async def survey(_key):
+        return Survey(("o",), {"o": answer}, sorted(names.values()), names.get)
 
     # The image was collected a moment ago, so its size is not known.
     empty = MemoryStore()

@@ -78,8 +78,9 @@ async def until_advertised(node: Node, owners: tuple[Node, ...], key: Digest | T
     """Wait until all owners name a node as a holder."""
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
-            views = (await owners[0].lookup.survey(key)).owners
-            if all(node.name in view.holders for view in views):
+            survey = await owners[0].lookup.survey(key)
+            naming = [one for one in survey.answers.values() if node.name in survey.names(one.holders)]
+            if len(naming) == len(survey.owners):
                 return
             await trio.sleep(0.02)
 
@@ -420,11 +421,10 @@ async def test_a_survey_shows_what_each_owner_says(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB, size=9)
     await until_advertised(a, (b, c), BLOB)
-    view = await b.lookup.survey(BLOB)
-    assert [owner.name for owner in view.owners] == list(b.lookup.owners(BLOB))
-    assert all(owner.has_answered and owner.has_same_view for owner in view.owners)
-    assert [(holder.name, holder.is_complete) for holder in view.holders] == [("a", True)]
-    assert view.size == 9
+    survey = await b.lookup.survey(BLOB)
+    assert survey.owners == tuple(survey.answers) == b.lookup.owners(BLOB)
+    assert all(answer.has_same_view for answer in survey.answers.values())
+    assert (survey.holders, survey.size) == (["a"], 9)
 
 
 async def test_a_search_finds_what_any_owner_knows(nodes: Nodes) -> None:

@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from shell.routing.lookup.nodes import Node, Nodes, until_true
+from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.interfaces.content import BlobAdded, TagChanged
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.router import LookupConfig
-from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import ClockDiffers
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
@@ -117,11 +117,13 @@ async def test_conflicting_digests_are_shown_newest_first(nodes: Nodes) -> None:
     await pulled(b, NEW)
     await until_named(c, NEW)
 
-    view = await c.lookup.survey(TAG)
+    report = KeyReport(await c.lookup.survey(TAG), None)
 
-    versions = [(digest_of(version.digest), *map(view.name_of, version.holders)) for version in view.versions]
-    assert versions == [(NEW, "b"), (OLD, "a")]
-    assert view.digest == str(NEW)
+    assert [(one["digest"], *one["holders"]) for one in report.namings()] == [
+        (str(NEW), "b"),
+        (str(OLD), "a"),
+    ]
+    assert report.digest == NEW
 
 
 async def test_observations_and_purges_survive_a_restart(nodes: Nodes, tmp_path: Path) -> None:
