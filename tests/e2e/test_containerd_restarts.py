@@ -119,7 +119,9 @@ def test_a_node_starts_before_its_containerd(lab: Lab) -> None:
     a.containerd.start()
     wait_connected(a, expected=True)
     b.wait_holders(reference, "a")
-    wait_until(lambda: a.metrics().get("spegel_gossip_registry_probes_total"), what="a to reach the registry")
+    # Both nodes hold images of this registry, and the first probe serves the whole cluster.
+    probes = "spegel_gossip_registry_probes_total"
+    wait_until(lambda: any(node.metrics().get(probes) for node in (a, b)), what="a probe of the registry")
     lab.registry.stop()
     b.containerd.pull(reference)
     assert b.containerd.wrong_digests(image.digests) == []
