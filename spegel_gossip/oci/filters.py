@@ -65,10 +65,14 @@ def _compile(pattern: str) -> re.Pattern[str]:
             "an empty filter expression would exclude every image: remove it, or use one such as "
             "'^docker\\.io/private/'"
         )
+    return compile_pattern(pattern)
+
+
+def compile_pattern(
+    expression: str, *, remedy: str = "give a pattern to match against 'registry/repository:tag'"
+) -> re.Pattern[str]:
+    """Compile an operator's regular expression, or raise `ConfigError` with `remedy`."""
     try:
-        return re.compile(pattern)
-    except (re.error, OverflowError, RecursionError) as exc:
-        raise ConfigError(
-            f"{pattern!r} is not a regular expression ({exc}): give a pattern to match against "
-            "'registry/repository:tag'"
-        ) from exc
+        return re.compile(expression)
+    except (re.error, OverflowError, RecursionError, ValueError) as exc:
+        raise ConfigError(f"{expression!r} is not a regular expression ({exc}): {remedy}") from exc

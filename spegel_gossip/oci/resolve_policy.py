@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Self
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.oci.filters import compile_pattern
 from spegel_gossip.oci.reference import Reference
 
 
@@ -58,12 +59,7 @@ def _parse_rule(rule: str) -> tuple[re.Pattern[str], ResolvePolicy]:
     expression, _, policy = rule.rpartition("=")
     if not expression:
         raise ConfigError(f"{rule!r} is not REGEX=POLICY: write for example '^registry.example/=registry'")
-    try:
-        pattern = re.compile(expression)
-    except (re.error, OverflowError, RecursionError, ValueError) as exc:
-        raise ConfigError(
-            f"{expression!r} is not a regular expression ({exc}): use '.*' to match all images"
-        ) from exc
+    pattern = compile_pattern(expression, remedy="use '.*' to match all images")
     try:
         return pattern, ResolvePolicy(policy.strip().lower())
     except ValueError:

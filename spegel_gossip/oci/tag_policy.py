@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.oci.filters import compile_pattern
 from spegel_gossip.oci.reference import TagName
 
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
@@ -108,13 +109,7 @@ def _parse_rule(rule: str) -> tuple[re.Pattern[str], TagPolicy]:
     expression, equals, policy = rule.rpartition("=")
     if not equals or not expression:
         raise ConfigError(f"{rule!r} is not REGEX=POLICY: write for example ':latest$=fresh:5m'")
-    try:
-        return re.compile(expression), _parse_policy(policy)
-    except (re.error, OverflowError, RecursionError) as exc:
-        raise ConfigError(
-            f"{expression!r} is not a regular expression ({exc}): give a pattern to match against "
-            "'registry/repository:tag'"
-        ) from exc
+    return compile_pattern(expression), _parse_policy(policy)
 
 
 def _parse_policy(text: str) -> TagPolicy:

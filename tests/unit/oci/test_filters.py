@@ -64,7 +64,7 @@ def test_an_expression_wins_over_a_mirrored_registry() -> None:
     assert not content_filter.allows("ghcr.io", "private/app")
 
 
-@pytest.mark.parametrize("pattern", ["(", "[a-", "*", "(?P<a>x)(?P<a>y)", "a{2,1}", ""])
+@pytest.mark.parametrize("pattern", ["(", "[a-", "*", "(?P<a>x)(?P<a>y)", "a{2,1}", "(?a)(?u)x", ""])
 def test_an_expression_that_does_not_compile_is_refused_with_a_remedy(pattern: str) -> None:
     with pytest.raises(ConfigError) as caught:
         ContentFilter.make([pattern])

@@ -60,6 +60,7 @@ def test_a_duration_has_units(text: str, seconds: float) -> None:
         "nginx=fresh:9999999s",
         "nginx=never:5m",
         "(=never",
+        "(?a)(?u)x=never",
     ],
 )
 def test_a_malformed_rule_is_rejected_with_a_remedy(rule: str) -> None:
