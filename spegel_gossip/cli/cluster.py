@@ -16,6 +16,7 @@ from spegel_gossip.cli.output import (
     print_level,
     print_line,
     print_table,
+    short_digest,
 )
 from spegel_gossip.diagnostics.cluster.shapes import (
     CatalogShape,
@@ -24,15 +25,13 @@ from spegel_gossip.diagnostics.cluster.shapes import (
     HealthShape,
     ProblemShape,
 )
-from spegel_gossip.util.findings import format_names
+from spegel_gossip.util.findings import format_count, format_names
 
 MAX_DETAILED = 4
 """Maximum number of problems for which `doctor --cluster` prints a remedy as well as a title."""
 
 MAX_LISTED = 10
 """Maximum number of problems that are printed, so that the output fits on a screen."""
-
-_SHOWN_HEX = 12
 
 _GROUPS = {
     "cluster": ("responding", "joined", "versions", "members", "seeds", "api-server", "node-name"),
@@ -48,7 +47,7 @@ def print_health(health: HealthShape) -> None:
     versions = format_names(
         [f"{version or 'unknown'} on {count:,}" for version, count in health["versions"].items()]
     )
-    checked = f"{health['responded']:,} of {_count(health['members'], 'member')} checked"
+    checked = f"{health['responded']:,} of {format_count(health['members'], 'member')} checked"
     print_line(f"cluster {health['cluster']}, seen from {health['node']}: {checked}; release {versions}")
     print_line()
     group_of = {check: group for group, checks in _GROUPS.items() for check in checks}
@@ -62,13 +61,11 @@ def print_health(health: HealthShape) -> None:
         _print_problems(health["findings"])
     print_line()
     levels = Counter(finding["level"] for finding in health["findings"])
+    warnings = format_count(levels["warn"], "warning")
     if levels["fail"]:
-        print_line(
-            f"unhealthy: {_count(levels['fail'], 'failure')}, {_count(levels['warn'], 'warning')}",
-            colour="red",
-        )
+        print_line(f"unhealthy: {format_count(levels['fail'], 'failure')}, {warnings}", colour="red")
     elif levels["warn"]:
-        print_line(f"working, with {_count(levels['warn'], 'warning')}", colour="yellow")
+        print_line(f"working, with {warnings}", colour="yellow")
     else:
         print_line(f"healthy: all {len(health['checks'])} checks passed", colour="green")
 
@@ -121,7 +118,7 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -
     elif catalog["images"]:
         columns = ("IMAGE", "DIGEST", "SIZE", "PLATFORMS", "COPIES", "ZONES", "NOTE")
         print_table(columns, list(map(_image_row, catalog["images"])))
-        print_line(f"{_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
+        print_line(f"{format_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
     elif pattern:
         print_line(
             f"no image{' at risk of being lost' if at_risk else ''} matches {pattern!r}; "
@@ -149,10 +146,10 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
     holder = f", on {image['holders'][0]}" if image["copies"] == 1 else ""
     warm = image.get("warm", 0)  # A node of an earlier release does not report it.
-    notes = (image["risk"] + holder, f"warm on {_count(warm, 'node')}" if warm else "")
+    notes = (image["risk"] + holder, f"warm on {format_count(warm, 'node')}" if warm else "")
     return (
         image["name"].partition("@")[0],
-        image["digest"].partition(":")[2][:_SHOWN_HEX],
+        short_digest(image["digest"]),
         human_bytes(image["size"]),
         ",".join(image["platforms"]) or "-",
         image["copies"],
@@ -162,7 +159,3 @@ def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
             "red" if image["copies"] < image["wanted"] else "yellow" if image["risk"] else "green",
         ),
     )
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -20,7 +20,7 @@ from spegel_gossip.diagnostics.admin.shapes import FindingShape, FindingsShape, 
 from spegel_gossip.diagnostics.cluster.shapes import HealthShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.util.findings import Check, Finding, Level, in_order
+from spegel_gossip.util.findings import Check, Finding, Level, format_count, in_order
 
 _LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
 """The flags that determine the path of the running node's admin socket."""
@@ -186,8 +186,8 @@ def _print_for_image(findings: Sequence[FindingShape]) -> None:
             print_finding(finding)
     _print([finding for finding in of_node if finding["level"] != Level.OK])
     if passed := sum(finding["level"] == Level.OK for finding in of_node):
-        checks = "check" if passed == 1 else "checks"
-        print_level(Level.OK, f"{passed} other {checks} passed; `spegel-gossip doctor` lists them")
+        checks = format_count(passed, "other check")
+        print_level(Level.OK, f"{checks} passed; `spegel-gossip doctor` lists them")
 
 
 def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapping[str, Any]) -> None:

@@ -23,6 +23,7 @@ _MAX_WRAPPED_ROWS = 1_000
 """Tables with more rows than this are printed as plain text, because rich is slow to lay them out."""
 
 _LEVEL_MARKS = {"ok": ("ok    ", "green"), "warn": ("warn  ", "yellow"), "fail": ("FAIL  ", "red")}
+_SHOWN_HEX = 12
 INDENT = " " * 6
 
 
@@ -97,6 +98,10 @@ def printable(text: str) -> str:
         character if character.isprintable() else character.encode("unicode_escape").decode("ascii")
         for character in text
     )
+
+
+def short_digest(digest: str) -> str:
+    return digest.rpartition(":")[2][:_SHOWN_HEX]
 
 
 def human_bytes(count: int) -> str:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from spegel_gossip.cli.layouts import find_image, mount_candidates, opened_layout
-from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, view
+from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, short_digest, view
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -41,7 +41,6 @@ DEFAULT_LAYOUT = Path("images")
 PODMAN_RUNTIME = Path("/run/containers")
 """Where Podman stores credentials when XDG_RUNTIME_DIR is unset, as under sudo."""
 
-_SHOWN_HEX = 12
 _OUTCOME_LABELS = {"held": "already there", "mounted": "mounted"}
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -417,7 +416,7 @@ class TransferProgress:
             detail = (
                 f"{human_bytes(blob.size)} {_OUTCOME_LABELS.get(outcome) or detail or 'from an earlier run'}"
             )
-        name = f"{progress.role.value} {blob.digest.hex[:_SHOWN_HEX]}"
+        name = f"{progress.role.value} {short_digest(str(blob.digest))}"
         self._view.update(
             name, detail, completed=progress.completed, total=blob.size, is_done=outcome is not None
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from spegel_gossip.cli.inspect import node_get
-from spegel_gossip.cli.output import human_bytes, human_seconds, printable
+from spegel_gossip.cli.output import human_bytes, human_seconds, printable, short_digest
 from spegel_gossip.cli.settings import setting_options
 from spegel_gossip.diagnostics.admin.client import AdminError
 from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape, TransferShape
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 INTERVAL = 1.0
 _LEVELS = {"warn": "yellow", "fail": "red"}
 _BAR_WIDTH = 20
-_SHOWN_HEX = 12
 _PIPE_WIDTH = 400
 """Columns without a terminal: enough that no row is cut or wrapped."""
 
@@ -106,7 +105,7 @@ class Frame:
 
     def _row(self, transfer: TransferShape, now: float) -> tuple[str, ...]:
         offset, total = transfer["offset"], transfer["total"]
-        digest = transfer["digest"].rpartition(":")[2][:_SHOWN_HEX]
+        digest = short_digest(transfer["digest"])
         source = transfer["source"] or transfer["origin"]
         if offset is None:
             return digest, source, transfer["target"], f"of {human_bytes(total)}", "", ""

@@ -25,6 +25,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.transfer import metrics
+from spegel_gossip.util.findings import format_count
 
 log = structlog.get_logger(__name__)
 
@@ -48,7 +49,7 @@ def _log_pull(name: Reference, pull: Pull, layers: int) -> None:
     origins = sum((download.origins for download in pull.downloads.values()), Counter[Origin]())
     seconds = pull.downloaded_at - pull.started_at
     message = (
-        f"image pulled: {layers} {'layer' if layers == 1 else 'layers'}, {origins.total() / _MEGA:.1f} MB: "
+        f"image pulled: {format_count(layers, 'layer')}, {origins.total() / _MEGA:.1f} MB: "
         f"upstream {pull.from_registry / _MEGA:.1f}, peers {pull.from_peers / _MEGA:.1f}, {seconds:.1f} s"
     )
     log.info(

@@ -182,6 +182,10 @@ def in_order(findings: Iterable[Finding]) -> list[Finding]:
     return kept
 
 
+def format_count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
 def format_names(names: Sequence[str], *, shown: int = 3) -> str:
     """Format names as "a, b and c", or as "a, b, c and 5 more" if the list is long."""
     if len(names) <= shown + 1:

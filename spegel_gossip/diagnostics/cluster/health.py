@@ -11,7 +11,7 @@ from typing import Final
 from spegel_gossip.diagnostics.cluster.collector import MissingReports
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding
 from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape
-from spegel_gossip.util.findings import format_names
+from spegel_gossip.util.findings import format_count, format_names
 
 DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
 
@@ -21,13 +21,10 @@ _QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
 
 @dataclass(frozen=True, slots=True)
 class SeedCheck:
-    """The result of checking that each seed (an address for joining the cluster) is a live member."""
+    """The result of checking that each seed is a live member."""
 
     absent: Mapping[str, str] = field(default_factory=dict)
-    """For each seed (an address for joining the cluster) that is not a live member, the reason why not.
-
-    Keys are node names if known, else addresses.
-    """
+    """Why a seed is not a live member, by its node name if known, else by its address."""
 
     lists_all_nodes: bool = False
     """Whether the seed addresses are an up-to-date list of all nodes.
@@ -108,7 +105,7 @@ def _count(check: str, levels: Iterable[str]) -> CheckShape:
 def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
     nodes = sorted(group, key=natural_order)
     first = group[nodes[0]]
-    where = f"{len(nodes):,} of {total:,} {'node' if total == 1 else 'nodes'}: {format_names(nodes)}"
+    where = f"{len(nodes):,} of {format_count(total, 'node')}: {format_names(nodes)}"
     return {
         "check": first.check,
         "level": first.level,

@@ -19,7 +19,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.platforms import parse_platform, platform_of_machine, runs
-from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.findings import Check, Finding, format_count, format_names
 
 MB: Final = 1_000_000
 
@@ -83,7 +83,7 @@ def summarize(explained: ExplainShape) -> str:
             "upstream": "the registry",
         }
         plan = "a pull gets " + ", ".join(
-            f"{count} {'blob' if count == 1 else 'blobs'} from {source}"
+            f"{format_count(count, 'blob')} from {source}"
             for kind, source in sources.items()
             if (count := counts[kind])
         )
