@@ -13,7 +13,7 @@ from msgspec import Meta
 from msgspec.structs import force_setattr
 
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct
-from spegel_gossip.interfaces.pulling import PullProblem
+from spegel_gossip.interfaces.pulling import MAX_DETAIL, PullProblem
 from spegel_gossip.oci.reference import Reference
 
 PULL_PATH: Final = "/prefetch/pull"
@@ -22,8 +22,8 @@ ID_BYTES: Final = 16
 MAX_IMAGE: Final = 1_024
 """Maximum length of an image name, in characters."""
 
-MAX_DETAIL: Final = 1_000
-"""Maximum length of an error message, in characters. Longer messages are truncated."""
+MAX_STATUS_DETAIL: Final = MAX_DETAIL + 400
+"""Maximum characters of `PullStatus.detail`: the store's error message, and a diagnosis in front of it."""
 
 
 class PullState(IntEnum):
@@ -75,7 +75,7 @@ class PullStatus(WireStruct, frozen=True, kw_only=True):
     detail: str = ""
 
     def __post_init__(self) -> None:
-        force_setattr(self, "detail", self.detail[:MAX_DETAIL])
+        force_setattr(self, "detail", self.detail[:MAX_STATUS_DETAIL])
 
     @classmethod
     def failed(cls, problem: PullProblem, detail: str) -> Self:

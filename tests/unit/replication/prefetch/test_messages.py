@@ -9,7 +9,7 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.replication.prefetch.messages import (
-    MAX_DETAIL,
+    MAX_STATUS_DETAIL,
     PrefetchRequest,
     PullState,
     PullStatus,
@@ -65,7 +65,7 @@ def test_an_unknown_state_means_pulling_and_an_unknown_problem_means_failed() ->
 def test_a_long_error_detail_is_truncated() -> None:
     long = PullStatus(state=PullState.FAILED, detail="x" * 5000)
 
-    assert len(decode_status_untrusted(encode(long)).detail) == MAX_DETAIL
+    assert len(decode_status_untrusted(encode(long)).detail) == MAX_STATUS_DETAIL
 
 
 @given(st.binary() | values.map(msgpack.packb) | st.lists(values, min_size=2, max_size=9).map(msgpack.packb))
