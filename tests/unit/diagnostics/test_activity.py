@@ -1,10 +1,12 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from fakes.memory_store import MemoryStore
-from spegel_gossip.diagnostics.snapshots import Snapshots
-from spegel_gossip.interfaces.content import TagChanged
+from lab import images
+from spegel_gossip.diagnostics.snapshots import IMAGES_INTERVAL, Snapshots
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError, TagChanged
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.media_type import OCI_MANIFEST
@@ -36,3 +38,27 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     [image] = (await snapshots.images({}))["images"]
 
     assert (image["nodes"], image["has_more"]) == (holders, has_more)
+
+
+async def test_an_image_size_recovers_from_a_failed_read(autojump_clock) -> None:
+    image, memory = images.image(1, [20_000]), MemoryStore()
+    tag = TagChanged(
+        NAME, Descriptor(memory.add_blob(b"".join(image.root.chunks())), image.root.size, OCI_MANIFEST), 0.0
+    )
+
+    async def fail(_digest):
+        raise ContentStoreUnavailableError("containerd is restarting")
+
+    async def survey(_key):
+        return Survey((), {}, [], {}.get)
+
+    store = SimpleNamespace(tags=lambda: {NAME: tag}, blobs=memory.blobs, open=fail)
+    config = SimpleNamespace(node_name="node-0")
+    parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
+    snapshots = Snapshots(parts, None, started_at=0.0)
+    assert (await snapshots.images({}))["images"][0]["size"] == 0
+
+    store.open = memory.open
+    await trio.sleep(IMAGES_INTERVAL)
+
+    assert (await snapshots.images({}))["images"][0]["size"] == sum(blob.size for blob in image.blobs)
