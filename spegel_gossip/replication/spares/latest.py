@@ -4,6 +4,8 @@ Every node takes part, whatever its own settings. The first node to pull a new i
 members, provided that some member warms images. A warming node also asks members for their latest images:
 several when it starts, and then one at intervals, which repairs a lost announcement.
 
+A pull is news only if it changes the node's images, which `imagePullPolicy: Always` usually does not.
+
 Only nodes of the same platform warm each other, because no other node has the layers.
 """
 
@@ -19,13 +21,12 @@ import trio
 from msgspec import Meta
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, ImageChanged
+from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, ImageChanged, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.messages import WireStruct, decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.interfaces.spares import Image, SpareStore
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import WireImage
 from spegel_gossip.util.bounded import BoundedTable
@@ -77,7 +78,8 @@ class LatestImages:
     def __post_init__(self) -> None:
         self._started_at = self.wall_clock()
         self._warming = FactKey(FactKind.WARMING, "", self.platform)
-        self._digests: BoundedTable[Reference, Digest] = BoundedTable(MAX_NAMES)
+        self._first_pulls: BoundedTable[Reference, ImageChanged] = BoundedTable(MAX_NAMES)
+        """The event by which each name came to refer to its present digest."""
         self._announced: BoundedTable[str, Image] = BoundedTable(MAX_REPOSITORIES)
         self._pulled: set[str] = set()
         self._has_pulled = trio.Event()
@@ -91,14 +93,24 @@ class LatestImages:
     async def held(self) -> dict[str, Image]:
         """Return this node's most recently pulled image of each repository, as of the last refresh."""
         images = [local.image for local in self.store.images.values() if self.is_shared(local.image.name)]
-        return newest_by_repository([image for image in images if await self.store.is_native(image)])
+        return newest_by_repository([self._dated(one) for one in images if await self.store.is_native(one)])
+
+    def _dated(self, image: Image) -> Image:
+        first = self._first_pulls.get(image.name)
+        if first is None or first.digest != image.root.digest:
+            return image
+        return replace(image, updated_at=first.updated_at)
 
     async def on_content(self, event: ContentEvent) -> None:
-        if isinstance(event, ImageChanged) and not event.is_spare:
-            if self._digests.get(event.name) != event.digest and event.updated_at > self._started_at:
-                self._pulled.add(f"{event.name.registry}/{event.name.repository}")
-                self._has_pulled.set()
-            self._digests[event.name] = event.digest
+        if isinstance(event, ImageRemoved):
+            self._first_pulls.pop(event.name, None)
+        elif isinstance(event, ImageChanged) and not event.is_spare:
+            first = self._first_pulls.get(event.name)
+            if first is None or first.digest != event.digest:
+                self._first_pulls[event.name] = event
+                if event.updated_at > self._started_at:
+                    self._pulled.add(f"{event.name.registry}/{event.name.repository}")
+                    self._has_pulled.set()
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         if request.method == "POST":

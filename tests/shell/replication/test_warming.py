@@ -11,7 +11,7 @@ from lab import images
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store, parse_image_patterns
 from spegel_gossip.errors import ConfigError, DecodeError
-from spegel_gossip.interfaces.content import ContentStoreError, ImageChanged
+from spegel_gossip.interfaces.content import ContentStoreError, ImageChanged, ImageRemoved
 from spegel_gossip.interfaces.spares import Image, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -49,9 +49,9 @@ class Node:
             self.latest.on_heard = self.warmer.hear
             cluster.nursery.start_soon(self.warmer.run)
 
-    async def pull(self, name, *, wait=2 * COPY_SECONDS, skew=0):
+    async def pull(self, name, *, build="", wait=2 * COPY_SECONDS, skew=0):
         await trio.sleep(0.01)
-        artifact = images.image(name)
+        artifact = images.image(name + build)
         self.cluster.manifests[artifact.root.digest] = artifact.root.head
         manifest, *parts = (
             Descriptor(Digest.parse(blob.digest), blob.size, blob.media_type)
@@ -63,6 +63,8 @@ class Node:
             parts=tuple(parts),
             updated_at=trio.current_time() + skew,
         )
+        for local in [one for one in self.images.values() if one.is_used and one.image.name == image.name]:
+            await self.remove(local.image)
         self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=False, is_used=True)
         await self.latest.on_content(ImageChanged(image.name, manifest.digest, image.updated_at))
         await trio.sleep(wait)
@@ -202,6 +204,38 @@ async def test_a_pull_elsewhere_of_the_running_release_leaves_the_update_warm_un
     await node.pull("app:v2")
 
     assert (node.warm(), node.warmer.state(update.root.digest)) == ([], "used")
+
+
+async def test_pulling_the_running_release_again_leaves_the_update_warm(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(updates=True)
+    await node.pull("app:v1")
+    await puller.pull("app:v2")
+
+    await node.pull("app:v1", wait=5 * SYNC_INTERVAL)
+
+    assert (node.warm(), node.copies) == (["app:v2"], ["v2"])
+
+
+async def test_a_rollback_is_announced_by_a_node_that_had_removed_the_image(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    old = await puller.pull("app:v1")
+    await puller.pull("app:v2")
+    await puller.remove(old)
+    await puller.latest.on_content(ImageRemoved(old.name))
+    cluster.requests.clear()
+
+    await puller.pull("app:v1")
+
+    assert (node.warm(), cluster.requests.count("POST")) == (["app:v1"], 1)
+
+
+async def test_the_warm_image_follows_a_tag_that_moves_and_moves_back(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+
+    for build in "aba":
+        image = await puller.pull("app:latest", build=build)
+
+        assert [one.manifest for one in node.warmer.warm_images()] == [image.manifest]
 
 
 async def test_a_pull_ends_the_warming_of_its_image(cluster, autojump_clock):
