@@ -2,6 +2,9 @@
 
 A warm image is a spare that is unpacked. It stays until this node pulls it, or holds a later image of its
 repository, or needs the space.
+
+An image that is superseded while it is warmed is still finished, and its successor reuses the layers that
+they share. Otherwise a repository whose builds come faster than one warming would never be warm.
 """
 
 from __future__ import annotations
@@ -77,7 +80,7 @@ class Warmer:
         self._used: set[Digest] = set()
         self._pending: list[Image] | None = None
         """The images to warm, newest first, or None if there is news that has not been reviewed."""
-        self._job: tuple[Digest, trio.CancelScope] | None = None
+        self._job: tuple[Image, trio.CancelScope] | None = None
         self._is_stale = True
         self._wake = trio.Event()
 
@@ -155,12 +158,13 @@ class Warmer:
                 del self._failures[repository]
         self._pending = sorted(filter(self._is_due, missing.values()), key=lambda image: -image.updated_at)
         if self._job is None and self._pending:
-            self._job = self._pending[0].manifest.digest, trio.CancelScope()
-            nursery.start_soon(self._warm, replace(self._pending[0], is_warm=True), self._job[1])
-        elif self._job is not None:
-            digest, scope = self._job
-            is_due = any(image.manifest.digest == digest for image in self._pending)
-            if not is_due and all(image.manifest.digest != digest for image in self.warm_images()):
+            self._job = replace(self._pending[0], is_warm=True), trio.CancelScope()
+            nursery.start_soon(self._warm, *self._job)
+        elif self._job is not None and self._job[0].key not in self.store.images:
+            image, scope = self._job
+            if image.manifest.digest in ready or all(
+                one.repository != image.repository for one in self._pending
+            ):
                 scope.cancel()
 
     def _targets(self, held: Mapping[str, Image]) -> dict[str, Image]:
@@ -175,6 +179,7 @@ class Warmer:
     async def _drop_unwanted(self, targets: Mapping[str, Image]) -> None:
         used, ready = {image.manifest for image in self._used_images()}, self._ready()
         self._used &= {image.root.digest for image in self._used_images()}
+        newest = newest_by_repository(self.warm_images())
         for image in self.warm_images():
             target = targets.get(image.repository)
             if image.manifest in used:
@@ -185,7 +190,7 @@ class Warmer:
                 await self.room.drop(image, "not_wanted")
             elif target.manifest == image.manifest:
                 self.room.rank(image, Priority.WARM)
-            elif target.manifest.digest in ready:
+            elif target.manifest.digest in ready or image != newest[image.repository]:
                 await self.room.drop(image, "superseded")
             else:
                 # Its successor reuses the layers that they share, and may take its space.

@@ -183,13 +183,23 @@ async def test_a_lost_announcement_is_repaired(cluster, autojump_clock):
 async def test_frequent_builds_keep_only_the_latest(cluster, autojump_clock):
     puller, node = cluster.add(), cluster.add(warm=["."])
     await puller.pull("app:v1")
-    await puller.pull("app:v2", wait=1)
-    await puller.pull("app:v3", wait=1)
+    for build in ("v2", "v3", "v4"):
+        await puller.pull(f"app:{build}", wait=0.5)
     assert node.warm() == ["app:v1"]
 
-    await trio.sleep(COPY_SECONDS)
+    await trio.sleep(2 * COPY_SECONDS)
 
-    assert (node.warm(), node.copies) == (["app:v3"], ["v1", "v2", "v3"])
+    assert (node.warm(), node.copies) == (["app:v4"], ["v1", "v2", "v4"])
+
+
+async def test_builds_that_come_faster_than_one_warming_leave_a_recent_one_warm(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+
+    for build in range(10, 30):
+        await puller.pull(f"app:v{build}", wait=COPY_SECONDS / 2)
+
+    (warm,) = node.warm()
+    assert warm >= "app:v25"
 
 
 async def test_a_pull_elsewhere_of_the_running_release_leaves_the_update_warm_until_it_is_pulled(
