@@ -55,6 +55,9 @@ TICK_INTERVAL: Final = 1.0
 RETRY_INTERVAL: Final = 10.0
 """Seconds before a failed image is tried again. The delay doubles with each failure."""
 
+MAX_ATTEMPTS: Final = 3
+"""Failures after which an image is forgotten until a member reports it again. Its holders may have left."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
@@ -227,8 +230,8 @@ class Warmer:
         retry_at = trio.current_time() + backoff(count, first=RETRY_INTERVAL, longest=REMOVAL_BACKOFF)
         summary = f"cannot warm {image.name}: {error}"
         self._failures[image.repository] = _Failure(digest, count + 1, retry_at, summary)
-        # Forgotten until a member reports it again, because it may have left the cluster.
-        if (heard := self._heard.get(image.repository)) is not None and heard.manifest == image.manifest:
+        heard = self._heard.get(image.repository)
+        if count + 1 >= MAX_ATTEMPTS and heard is not None and heard.manifest == image.manifest:
             del self._heard[image.repository]
 
     def _is_due(self, image: Image) -> bool:

@@ -18,7 +18,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.latest import MAX_CALLS, SYNC_INTERVAL, LatestImages
 from spegel_gossip.replication.spares.room import Room
-from spegel_gossip.replication.spares.warmer import Warmer
+from spegel_gossip.replication.spares.warmer import RETRY_INTERVAL, Warmer
 
 COPY_SECONDS = 3
 
@@ -267,6 +267,17 @@ async def test_a_failing_image_is_retried_ever_more_rarely_and_the_earlier_one_s
     assert 3 <= node.copies.count("v2") <= 7
     assert node.warm() == ["app:v1"]
     assert [finding.level for finding in node.warmer.findings()] == ["warn"]
+
+
+async def test_a_failed_image_is_retried_although_no_member_reports_it_again(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    node.is_broken = True
+    await puller.remove(await puller.pull("app:v1"))
+
+    node.is_broken = False
+    await trio.sleep(2 * RETRY_INTERVAL)
+
+    assert node.warm() == ["app:v1"]
 
 
 async def test_nothing_is_warmed_during_a_pause(cluster, autojump_clock):
