@@ -175,6 +175,7 @@ def test_a_roll_out_is_drawn_live_as_a_tree(stage: Stage) -> None:
 
 def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) -> None:
     stage.show("broken")
+    stage.wait_for("healthy", "3 of 6")  # On a busy machine, a member can miss the first poll.
 
     assert [stage.text(id_) for id_ in ("verdict", "healthy")] == ["unhealthy", "3 of 6"]
     assert "containerd bypasses the mirror on 2 of 6 nodes: node-2 and node-5" in stage.text("problems")

@@ -35,12 +35,26 @@ def pause_during_a_pull(lab, image, reference):
         assert herd.result().failed == [], herd.pull_of(node).log.read_text()[-500:]
 
 
-def registry_bytes_of_a_new_pull(lab, image, reference):
+def pull_afresh(lab, reference):
     node = lab.nodes[1]
     node.containerd.remove(reference)
     lab.registry.forget()
     node.containerd.pull(reference)
-    return lab.registry.blob_bytes(image)
+
+
+def problems(node):
+    return [one["check"] for one in node.cli_json("doctor")["findings"] if one["level"] != "ok"]
+
+
+def wait_shared(node, holder, image, reference):
+    """Wait until `node` finds all of an image on `holder`, and knows the digest of its tag."""
+    for held in (reference, *image.digests):
+        node.wait_holders(held, holder.name)
+    wait_until(
+        lambda: node.admin("/explain", image=reference)["tag"]["digest"] == image.root.digest,
+        what=f"{node.name} to learn of {reference}",
+        logs=[holder.log, node.log],
+    )
 
 
 def test_a_declared_outage_covers_a_registry_that_refuses_strangers(lab):
@@ -51,14 +65,16 @@ def test_a_declared_outage_covers_a_registry_that_refuses_strangers(lab):
     lab.start_nodes("--resolve-policy=exempt=registry")
     for reference in (covered, exempt):
         peer.containerd.pull(reference)
-        node.wait_holders(reference, peer.name)
+        wait_shared(node, peer, image, reference)
     lab.registry.start(is_private=True)
 
     node.namespace.set_link(up=False)
     assert peer.cli_json("outage", "start", registry.upper())["unreachable"] == [node.name]
     node.namespace.set_link(up=True)
     wait_until(lambda: node.admin("/outages")["outages"], what="the declaration to reach the node")
-    node.wait_holders(covered, peer.name)
+    for one in lab.nodes:  # They may have declared each other dead.
+        one.wait_members(peer.name, node.name)
+    wait_shared(node, peer, image, covered)
 
     node.containerd.pull(covered)
     with pytest.raises(CommandError):
@@ -76,17 +92,19 @@ def test_pulls_finish_and_later_ones_use_the_registry_until_resume(lab):
     # The throttled link would otherwise make the peer count as slower than the registry.
     lab.start_nodes("--no-bypass-slow-peers")
     peer.containerd.pull(reference)
-    node.wait_holders(image.blobs[-1].digest, peer.name)
+    wait_shared(node, peer, image, reference)
 
     pause_during_a_pull(lab, image, reference)
 
-    assert registry_bytes_of_a_new_pull(lab, image, reference) >= 30 * MIB
-    problems = [one["check"] for one in node.cli_json("doctor")["findings"] if one["level"] != "ok"]
-    assert problems == ["pause"]
+    pull_afresh(lab, reference)
+    wait_until(lambda: lab.registry.blob_bytes(image) >= 30 * MIB, what="the registry to log all layers")
+    wait_until(lambda: problems(node) == ["pause"], what="the pause to be the only problem", logs=[node.log])
     assert "the mirror is paused" in node.cli_json("explain", reference)["tag"]["decision"]["why"]
 
     node.cli("resume")
-    assert registry_bytes_of_a_new_pull(lab, image, reference) == 0
+    wait_shared(node, peer, image, reference)
+    pull_afresh(lab, reference)
+    assert lab.registry.blob_bytes(image) == 0
 
     # Without a registry, only the mirror can finish the pull.
     node.containerd.remove(reference)

@@ -26,7 +26,11 @@ def test_the_traffic_totals_equal_the_registrys_count_and_outlive_nodes(lab: Lab
         pulled = 3 * sum(blob.size for blob in (image.root, *image.blobs))
         return (cluster["upstream"], cluster["peers"]) == (sent, pulled - sent)
 
-    wait_until(lambda: is_exact(c), what="the totals to match the registry's log", logs=[c.log])
+    wait_until(
+        lambda: is_exact(c) and is_exact(b),
+        what="the totals to match the registry's log",
+        logs=[b.log, c.log],
+    )
     totals = b.admin("/activity")["saved"]
     a.stop()
     b.restart()

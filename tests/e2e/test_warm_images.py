@@ -54,15 +54,18 @@ def test_an_update_is_unpacked_where_its_repository_is_used_and_still_needs_the_
     for node in (a, b):
         assert kubelet.pull(node, old_name, LOGIN).image_id  # No node keeps the base layer.
     lab.start_nodes("--warm-updates", ROOMY)
+    wait_idle(b)
     lab.registry.forget()
 
     assert kubelet.pull(a, name, LOGIN).image_id
-    sent = lab.registry.blob_bytes(new)
     wait_warm(b, new)
     unpacked = snapshots(b)
     assert len(unpacked) == 3
     assert (c.containerd.digests(), snapshots(c)) == (set(), [])
-    assert [row["warm"] for row in c.cli_json("images", ":v2")["images"]] == [1]
+    wait_until(
+        lambda: [row["warm"] for row in c.cli_json("images", ":v2")["images"]] == [1],
+        what="`images` to show the warm image",
+    )
 
     assert kubelet.names(b, name) is None
     for reference in (name, name.replace(":v2", f"@{new.root.digest}")):
@@ -72,7 +75,7 @@ def test_an_update_is_unpacked_where_its_repository_is_used_and_still_needs_the_
     wait_warm(b)
 
     assert snapshots(b) == unpacked
-    assert lab.registry.blob_bytes(new) == sent
+    assert {one.client for one in lab.registry.requests() if one.is_blob} == {a.address}
     assert not b.containerd.wrong_digests(layer.digest for layer in new.blobs[2:])
     assert "fast" in b.cli("doctor", name)
 
@@ -111,7 +114,7 @@ def test_a_joining_node_warms_the_latest_matching_image_and_leaves_nothing_behin
         b.start(*([] if ending == "no --warm" else ["--warm=/team/", ending]), seeds=[a.address])
     wait_until(lambda: not b.containerd.digests() and not snapshots(b), what="the space", logs=[b.log])
     assert not b.containerd.images()
-    assert not b.containerd.ctr("leases", "ls", "-q")
+    wait_until(lambda: not b.containerd.ctr("leases", "ls", "-q"), what="the lease to go", logs=[b.log])
 
 
 @pytest.mark.matrix

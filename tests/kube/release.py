@@ -189,9 +189,9 @@ class Release:
         return sum(one["state"] == "alive" for one in members)
 
     def pods(self) -> Mapping[str, Any]:
-        """The mirror's pods, by node name."""
+        """The mirror's pods, by node name. A new pod has no node until it is scheduled."""
         found = self._cluster.get("pods", "-n", NAMESPACE)["items"]
-        return {one["spec"]["nodeName"]: one for one in found}
+        return {one["spec"]["nodeName"]: one for one in found if "nodeName" in one["spec"]}
 
     def restarts(self) -> int:
         """The total restart count of the mirror's containers."""
