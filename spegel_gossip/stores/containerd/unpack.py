@@ -9,6 +9,7 @@ started again afterwards unless the pull has unpacked it.
 
 from __future__ import annotations
 
+import random
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -89,9 +90,10 @@ class Unpacker:
         may have the blobs of the others.
         """
         chain = chain_ids(diff_ids)
-        for layer, size in zip(layers, await self.sizes(diff_ids), strict=True):
-            if size is None:
-                await fetch(layer)
+        missing = [one for one, size in zip(layers, await self.sizes(diff_ids), strict=True) if size is None]
+        # Many nodes start at once. In different orders, they soon get most layers from each other.
+        for layer in random.Random().sample(missing, len(missing)):
+            await fetch(layer)
         with closing(_SnapshotService(self._config)) as service:
             for position, layer in enumerate(layers):
                 while await self._link.run(service.usage, chain[position]) is None:
