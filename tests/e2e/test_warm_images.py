@@ -9,6 +9,7 @@ from lab.containerd import BOTH
 from lab.images import MIB
 from lab.process import wait_until
 from lab.tokens import LOGIN
+from spegel_gossip.stores.containerd.spares import LEASE
 
 CONTAINERD_VERSIONS = BOTH
 ROOMY = "--min-free-space=1MiB"
@@ -111,6 +112,7 @@ def test_a_joining_node_warms_the_latest_matching_image_and_leaves_nothing_behin
         b.cli("cleanup", "content", f"--containerd-address={b.containerd.socket}")
     else:
         b.stop()
+        b.containerd.ctr("leases", "create", f"--id={LEASE}")  # as a crash during a copy leaves it
         b.start(*([] if ending == "no --warm" else ["--warm=/team/", ending]), seeds=[a.address])
     wait_until(lambda: not b.containerd.digests() and not snapshots(b), what="the space", logs=[b.log])
     assert not b.containerd.images()

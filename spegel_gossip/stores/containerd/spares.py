@@ -101,6 +101,8 @@ class ContainerdSpares:
         self._limits = limits
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
+        self._may_have_stale_lease = True
+        """Whether a crash, or an outage of containerd, may have left the lease of an unfinished copy."""
         self.images: dict[str, LocalImage] = {}
 
     def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
@@ -121,6 +123,8 @@ class ContainerdSpares:
                 raise ContentStoreUnavailableError(
                     "the mirror is not connected to containerd, or has not listed its content yet"
                 )
+            if self._may_have_stale_lease:
+                await self._delete_lease()
             records = await self._store.link.call(ContainerdService.images)
             images: dict[str, LocalImage] = {}
             for record in _without_aliases([record for record in records if record.spare_of is None]):
@@ -158,20 +162,21 @@ class ContainerdSpares:
         )
 
     async def add(self, image: Image, read: ReadChunk) -> None:
-        link = self._store.link
         added = self._size([*self._spares(), image]) - self._size(self._spares())
         await self._retention.make_room(added, {blob.digest for blob in image.blobs})
-        await link.call(lambda service: service.delete_lease(LEASE))
+        async with self._refreshing:
+            await self._delete_lease()
         try:
-            await link.call(lambda service: service.create_lease(LEASE))
+            await self._store.link.call(lambda service: service.create_lease(LEASE))
             for blob in reversed((*image.manifests, *image.parts[:1]) if image.is_warm else image.blobs):
                 await self._write(blob, read)
             await self._create(image, await self._unpack(image, read) if image.is_warm else {})
         finally:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await self._hand_over(image)
+            self._may_have_stale_lease = True
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await link.call(lambda service: service.delete_lease(LEASE))
+                await self._delete_lease()
         async with self._refreshing:
             # Listed before the refresh, so that even an immediate eviction is noticed.
             self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
@@ -183,6 +188,10 @@ class ContainerdSpares:
             await self._delete(image)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
+
+    async def _delete_lease(self) -> None:
+        await self._store.link.call(lambda service: service.delete_lease(LEASE))
+        self._may_have_stale_lease = False
 
     async def _hand_over(self, image: Image) -> None:
         """If a warm image was pulled, leave its layers to `--keep-layers`, which saw no request for them."""
