@@ -328,6 +328,6 @@ def purge(tag: str, as_json: bool, **flags: object) -> None:
     print_line(f"{response['tag']} purged: {response['told']} of {response['members']} members acknowledged")
     if response["told"] < response["members"]:
         print_line(
-            "the other members receive the purge once they are reachable, unless their clock is wrong by a "
-            "day or more; `spegel-gossip members` shows unreachable members and wrong clocks"
+            "the other members receive the purge once they are reachable and run 0.4.0 or later; "
+            "`spegel-gossip members` shows their states and versions"
         )

@@ -72,12 +72,9 @@ def is_tag(packed: PackedKey) -> bool:
     return packed[0] == _TAG
 
 
-def is_valid_tag(packed: PackedKey) -> bool:
-    """Return whether an encoded key contains a valid tag name. `is_tag` only checks the key's type prefix."""
-    try:
-        return isinstance(unpack_key_untrusted(packed), TagName)
-    except DecodeError:
-        return False
+def tag_text(packed: PackedKey) -> str:
+    """Return the name in a tag's key, without validating it."""
+    return packed[1:].decode(errors="replace")
 
 
 def token_of(packed: PackedKey) -> int:

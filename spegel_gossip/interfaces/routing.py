@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Protocol
+from typing import Final, Protocol
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.facts import Fact, FactKey
@@ -16,6 +16,9 @@ from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.swim.address import Address
 
 OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) on the unreachable nodes"
+
+MAX_CLOCK_LEAD_MS: Final = 300_000
+"""The furthest that the timestamp of a tag or a purge may be in the future and still be trusted."""
 
 _DIGEST_PREFIXES = ("sha256:", "sha512:")
 
@@ -136,6 +139,21 @@ class TagHolders:
     """The Unix time at which the upstream registry last resolved the tag to `digest`, or 0 if unknown."""
 
     holders: tuple[Peer, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Purge:
+    """An operator's command to forget the digests that a tag resolved to until then. Times are Unix ms."""
+
+    at_ms: int
+    """The time of the command on the cluster's median clock, for comparison with other nodes' records."""
+
+    local_ms: int
+    """The same moment on this node's clock, however wrong that is."""
+
+
+PurgeOf = Callable[[str], Purge | None]
+"""A callback that returns the purge in effect for a `registry/repository:tag`, if any."""
 
 
 class Router(Protocol):

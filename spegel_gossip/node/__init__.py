@@ -4,7 +4,8 @@ lifecycle     startup, signals and graceful shutdown
 assembly      builds the components
 listeners     binds the registry and status ports
 advertising   chooses the addresses and zone to advertise
-commands      handlers for `keyring`, `purge` and `prefetch`
+commands      handlers for `keyring` and `prefetch`
+declarations  handlers for `pause`, `resume`, `outage` and `purge`
 resolution    wiring for image name resolution
 storage       wiring for `--keep-layers`
 spares        wiring for `--min-copies`

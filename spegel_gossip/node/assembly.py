@@ -127,7 +127,18 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     store = await make_store(config, on_wrong_blob=lambda digest: fetcher.reject(digest))
     ledger = make_ledger(store)
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
-    lookup = Lookup(
+    declarations = Declarations(
+        node=config.node_name,
+        cluster=config.cluster_name,
+        state_dir=config.state_dir,
+        client=peer_client,
+        server=peer_server,
+        members=lambda: gossip.details(),
+        on_purged=lambda tag: lookup.on_purged(tag),
+        clock=time.time,
+        rng=rng,
+    )
+    lookup: Lookup = Lookup(
         record,
         datagrams=datagrams,
         client=peer_client,
@@ -138,6 +149,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         on_unreachable=lambda member: gossip.probe_soon(member),
         fails_over_tcp=lambda member: gossip.fails_over_tcp(member),
         may_advertise=config.content_filter.allows_tag,
+        purge_of=declarations.purge_of,
         rng=rng,
         indexer=indexer if needs_reach else None,
         config=LookupConfig(
@@ -145,6 +157,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
             advertises_reached_only=config.content_filter.is_set,
         ),
     )
+    declarations.restore_purges(lookup.saved_purges)
 
     def on_membership(event: MembershipEvent) -> None:
         lookup.on_membership(event)
@@ -162,16 +175,6 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         find_seeds=selector.find_seeds,
         on_event=on_membership,
         clock=time.time,
-    )
-    declarations = Declarations(
-        node=config.node_name,
-        cluster=config.cluster_name,
-        state_dir=config.state_dir,
-        client=peer_client,
-        server=peer_server,
-        members=gossip.details,
-        clock=time.time,
-        rng=rng,
     )
     registry_config = RegistryConfig(
         default_registry=config.default_registry,

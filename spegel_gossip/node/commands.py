@@ -1,4 +1,4 @@
-"""Handlers for the admin commands that change state: `keyring`, `purge` and `prefetch`.
+"""Handlers for the admin commands that change state: `keyring` and `prefetch`.
 
 The admin server turns their exceptions into error responses.
 """
@@ -14,17 +14,15 @@ import structlog
 import trio
 
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
-from spegel_gossip.diagnostics.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape, PurgeShape
-from spegel_gossip.interfaces.routing import Peer, parse_key
+from spegel_gossip.diagnostics.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
 from spegel_gossip.node.assembly import Parts
-from spegel_gossip.oci.errors import InvalidReferenceError
-from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import PULL_PATH, PullStatus
-from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.swim.member import MemberState
 
 log = structlog.get_logger(__name__)
@@ -76,15 +74,6 @@ class KeyringControl:
                 {"fingerprint": fingerprint(key), "encrypts": key == keyring.primary} for key in keyring.keys
             ],
         }
-
-
-async def purge(lookup: Lookup, arguments: Mapping[str, str]) -> PurgeShape:
-    """Make all nodes forget which digest the image tag in `arguments["tag"]` resolves to."""
-    name = parse_key(arguments.get("tag", ""))
-    if not isinstance(name, TagName):
-        raise InvalidReferenceError(str(name), "only tags can be purged, because a digest is immutable")
-    view = await lookup.purge(name)
-    return {"tag": str(view.name), "at": view.at, "members": view.members, "told": view.told}
 
 
 class PrefetchControl:

@@ -1,4 +1,4 @@
-"""The admin commands `pause`, `resume` and `outage`, and the findings that show their effect."""
+"""The admin commands `pause`, `resume`, `outage` and `purge`, and the findings that show their effect."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ from collections.abc import Iterator, Mapping
 
 from spegel_gossip.config.values import parse_outage_duration, parse_outage_registry
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
-from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
+from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape, PurgeShape
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.membership.declarations.driver import Declarations
-from spegel_gossip.membership.declarations.table import OUTAGE, PAUSE, Topic, outage_of
+from spegel_gossip.membership.declarations.table import OUTAGE, PAUSE, PURGE, PURGE_DURATION, Topic, outage_of
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.reference import TagName
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 
@@ -24,10 +27,23 @@ class DeclarationControl:
             "/resume": lambda _arguments: self._declare(PAUSE, 0),
             "/outages/start": self._start_outage,
             "/outages/stop": lambda arguments: self._declare(_outage_in(arguments), 0),
+            "/purge": self.purge,
         }
 
     async def outages(self, _query: Mapping[str, str]) -> OutagesShape:
         return self._outages()
+
+    async def purge(self, arguments: Mapping[str, str]) -> PurgeShape:
+        name = parse_key(arguments.get("tag", ""))
+        if not isinstance(name, TagName):
+            raise InvalidReferenceError(str(name), "only tags can be purged, because a digest is immutable")
+        receipt = await self._declarations.declare(Topic(PURGE, str(name)), PURGE_DURATION)
+        return {
+            "tag": str(name),
+            "at": receipt.declaration.version / 1000,
+            "members": len({*receipt.told, *self._declarations.live_members()}),
+            "told": len(receipt.told),
+        }
 
     def findings(self) -> Iterator[Finding]:
         if (pause := self._declarations.get(PAUSE)) is not None:

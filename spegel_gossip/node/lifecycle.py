@@ -32,7 +32,7 @@ from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
-from spegel_gossip.node.commands import KeyringControl, PrefetchControl, purge
+from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
@@ -119,7 +119,6 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         | {
             "/prefetch": prefetching.begin,
             "/prefetch/stop": prefetching.stop,
-            "/purge": partial(purge, parts.lookup),
         },
     )
     # Start what can fail through misconfiguration before announcing this node to peers.

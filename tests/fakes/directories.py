@@ -158,17 +158,6 @@ class SimDirectories:
         member.engine.put(key, self.now, size=size)
         self._drive(name)
 
-    def put_tag(self, name: str, key: PackedKey, digest: PackedKey, observed_at_ms: int) -> None:
-        """Add a tag to a member's store and advertise it."""
-        member = self.members[name]
-        member.engine.put(key, self.now, digest=digest, observed_at_ms=observed_at_ms)
-        self._drive(name)
-
-    def purge(self, name: str, key: PackedKey) -> None:
-        """Start the purge of a tag on a member."""
-        self.members[name].engine.purge(key, UNIX_MS, self.now)
-        self._drive(name)
-
     def withdraw(self, name: str, key: PackedKey) -> None:
         """Remove a key from a member's store and withdraw it."""
         member = self.members[name]

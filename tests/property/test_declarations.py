@@ -1,19 +1,21 @@
 """The table of declarations converges, whatever the nodes' clocks say."""
 
-import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.membership.declarations.table import (
+    MAX_PURGES,
     MAX_TOPICS,
     PAUSE,
+    PURGE,
     Declaration,
     DeclarationTable,
+    Exchange,
     TooManyDeclarationsError,
-    decode_snapshot_untrusted,
+    Topic,
     outage_of,
 )
 
@@ -22,9 +24,15 @@ NODES = st.integers(0, 2)
 COMMANDS = st.tuples(NODES, st.sampled_from([PAUSE, GHCR]), st.sampled_from([None, 0, 5]), st.integers(0, 9))
 
 
+def decode(declarations: object) -> list[Declaration]:
+    return decode_untrusted(encode([b"", declarations]), Exchange, what="test").declarations
+
+
 def exchange(one: DeclarationTable, other: DeclarationTable, now: float) -> None:
-    other.merge(decode_snapshot_untrusted(encode(one.snapshot(now))), now)
-    one.merge(decode_snapshot_untrusted(encode(other.snapshot(now))), now)
+    if one.checksum != other.checksum:
+        other.merge(decode(one.snapshot(now)), now)
+        one.merge(decode(other.snapshot(now)), now)
+    assert one.checksum == other.checksum
 
 
 @given(st.lists(COMMANDS | st.tuples(NODES, NODES), max_size=30))
@@ -79,14 +87,37 @@ def test_a_full_table_forgets_ended_outages_and_refuses_to_forget_others():
     assert len(table) == MAX_TOPICS
 
 
+def test_the_oldest_purge_makes_room_and_purges_displace_no_outage():
+    table = DeclarationTable()
+    table.declare(GHCR, 60, issuer="a", unix_ms=0, now=0)
+    purges = [Declaration(Topic(PURGE, f"r.test/app:{at}"), at, "a", 60) for at in range(1, MAX_PURGES + 1)]
+    table.merge(purges, now=0)
+
+    table.declare(Topic(PURGE, "r.test/app:new"), 60, issuer="a", unix_ms=MAX_PURGES + 1, now=0)
+    table.declare(outage_of("r.test"), 60, issuer="a", unix_ms=0, now=0)
+
+    assert len(decode(table.snapshot(0))) == MAX_PURGES + 2
+    assert table.get(purges[0].topic, 0) is None
+    assert table.get(GHCR, 0) is not None
+
+
+def test_an_expired_purge_leaves_the_table_and_is_not_taken_back():
+    one, other = DeclarationTable(), DeclarationTable()
+    one.declare(Topic(PURGE, "r.test/app:v1"), 60, issuer="a", unix_ms=1, now=0)
+    exchange(one, other, 0)
+
+    one.prune(60)
+
+    assert one.merge(other.snapshot(60), 60) == []
+    assert one.checksum == DeclarationTable().checksum
+
+
 def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
     paused = Declaration(PAUSE, 7, "a", None, 1.5)
 
-    assert encode([paused]).hex() == "919592a57061757365a007a161c0cb3ff8000000000000"
-    assert decode_snapshot_untrusted(msgpack.packb([[["pause", ""], 7, "a", None, 1.5, "new"]])) == [paused]
-    assert (
-        decode_snapshot_untrusted(msgpack.packb([[["new", "x"], 7, "a", None, 1.5]]))[0].topic.kind == "new"
-    )
+    assert encode(Exchange(b"x", [paused])).hex() == "92c40178919592a57061757365a007a161c0cb3ff8000000000000"
+    assert decode([[["pause", ""], 7, "a", None, 1.5, "new"]]) == [paused]
+    assert decode([[["new", "x"], 7, "a", None, 1.5]])[0].topic.kind == "new"
 
 
 @pytest.mark.parametrize(
@@ -95,4 +126,4 @@ def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
 )
 def test_a_malformed_table_is_rejected(value):
     with pytest.raises(DecodeError):
-        decode_snapshot_untrusted(msgpack.packb(value))
+        decode(value)

@@ -39,8 +39,6 @@ from spegel_gossip.routing.directory.messages import (
     Message,
     Miss,
     Note,
-    Purge,
-    PurgeItem,
     Receipt,
     Recheck,
     Record,
@@ -109,7 +107,6 @@ messages: st.SearchStrategy[Message] = st.one_of(
     answers,
     st.builds(Miss, u64, keys, u64),
     st.builds(Recheck, u64, keys),
-    st.builds(Purge, u64, st.lists(st.builds(PurgeItem, keys, u64), max_size=5).map(tuple)),
 )
 
 

@@ -24,8 +24,6 @@ from spegel_gossip.routing.directory.messages import (
     Message,
     Miss,
     Outgoing,
-    Purge,
-    PurgeItem,
     Receipt,
     Recheck,
     Record,
@@ -57,9 +55,9 @@ class Fuzzer:
     def run(self, steps: int) -> None:
         acts: list[Callable[[], None]] = [
             self.live, self.die, self.put, self.withdraw, self.hear, self.hear_noise, self.note,
-            self.acknowledge, self.fail, self.wait, self.miss, self.boot, self.purge,
+            self.acknowledge, self.fail, self.wait, self.miss, self.boot,
         ]  # fmt: skip
-        weights = [6, 3, 8, 4, 8, 4, 3, 8, 2, 10, 1, 0.2, 1]
+        weights = [6, 3, 8, 4, 8, 4, 3, 8, 2, 10, 1, 0.2]
         for _ in range(steps):
             self.rng.choices(acts, weights)[0]()
             self.check()
@@ -83,7 +81,6 @@ class Fuzzer:
             assert len(note) in {0, 16}
             self.trace.append((name, note))
         engine.responses_received()
-        engine.purges.take_added()
         assert all(count >= 0 for count in engine.counts().records.values())
 
     def name(self) -> str:
@@ -111,9 +108,6 @@ class Fuzzer:
 
     def miss(self) -> None:
         self.engine.report_miss(self.key(), self.name(), self.now)
-
-    def purge(self) -> None:
-        self.engine.purge(self.key(), UNIX_MS + self.rng.randrange(10), self.now)
 
     def note(self) -> None:
         note = self.rng.randbytes(self.rng.choice((0, 3, 16, 24)))
@@ -173,7 +167,6 @@ class Fuzzer:
             LookupResponse(number, 0, (KeyResult(is_young=True, has_same_view=True),)),
             Miss(number, self.key(), name_hash(rng.choice([*NAMES, "me"]))),
             Recheck(number, self.key()),
-            Purge(number, (PurgeItem(self.key(), UNIX_MS + rng.randrange(-(10**8), 10**6)),)),
         ]
         return rng.choice(messages)
 

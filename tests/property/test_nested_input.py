@@ -67,7 +67,6 @@ MESSAGES: list[tuple[Decode, bytes]] = [
             messages.LookupResponse(1, 2, (ANSWER,)),
             messages.Miss(1, KEY, 2),
             messages.Recheck(1, KEY),
-            messages.Purge(1, (messages.PurgeItem(KEY, 2),)),
         )
     ),
     *(

@@ -1,4 +1,4 @@
-"""Operators' declarations that hold on every node: the mirror is paused, or a registry is down.
+"""Operators' declarations that hold on every node: the mirror is paused, a registry is down, a tag is purged.
 
 `table` decides which declaration is current. `driver` shares the table with the other members and saves it.
 """

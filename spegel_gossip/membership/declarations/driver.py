@@ -1,15 +1,16 @@
 """Shares the table of declarations with the other members, and saves it in the state directory.
 
-There is one message: two members exchange their whole tables. The node that runs a command exchanges with all
-members at once. Every node also exchanges with a few random members, often after news and rarely otherwise
-(a Trickle timer, RFC 6206). That reaches the nodes that join, restart or were cut off.
+Two members compare checksums, and exchange their whole tables if these differ. The node that runs a command
+sends the new declaration to all members at once. Every node also compares with a few random members, often
+after news and rarely otherwise (a Trickle timer, RFC 6206). That reaches the nodes that join, restart or were
+cut off.
 """
 
 from __future__ import annotations
 
 import random
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -19,15 +20,17 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.messages import encode
-from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
+from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, Peer, Purge
 from spegel_gossip.membership.declarations.table import (
     PAUSE,
+    PURGE,
+    PURGE_DURATION,
     Declaration,
     DeclarationTable,
+    Exchange,
     Snapshot,
     Topic,
-    decode_snapshot_untrusted,
     outage_of,
 )
 from spegel_gossip.net.wire.client import PeerClient
@@ -42,7 +45,7 @@ log = structlog.get_logger(__name__)
 
 EXCHANGE_PATH: Final = "/declarations"
 FILE_NAME: Final = "declarations.json"
-MAX_FILE_BYTES: Final = 1 << 20
+MAX_FILE_BYTES: Final = 8 << 20
 
 EXCHANGE_TIMEOUT: Final = 3.0
 
@@ -54,7 +57,7 @@ MAX_INTERVAL: Final = 10.0
 """The seconds between rounds start at `MIN_INTERVAL` after news, and double up to this limit."""
 
 UNUSED_INTERVAL: Final = 60.0
-"""The limit instead of `MAX_INTERVAL` while this node has never heard of a declaration."""
+"""The limit instead of `MAX_INTERVAL` while this node's table is empty."""
 
 GREETERS: Final = 8
 """Expected number of members that treat a join as news, so that the cost of a join is independent of size."""
@@ -66,6 +69,7 @@ _OLDER_RELEASES: Final = ("0.1.", "0.2.", "0.3.")
 class Receipt:
     """The members that a command reached, and those that it did not."""
 
+    declaration: Declaration
     told: list[str]
     unreachable: list[str]
     too_old: list[str]
@@ -87,14 +91,19 @@ class Declarations:
         client: PeerClient,
         server: PeerServer,
         members: Callable[[], Sequence[MemberDetail]],
+        on_purged: Callable[[str], None],
         clock: Callable[[], float],
         rng: random.Random,
     ) -> None:
-        """Load the saved declarations. `members` includes this node, and `clock` returns Unix seconds."""
+        """Load the saved declarations. `members` includes this node, and `clock` returns Unix seconds.
+
+        `on_purged` is called with the tag of each new purge, and of each saved one when `run` starts.
+        """
         self._node = node
         self._cluster = cluster
         self._client = client
         self._members = members
+        self._on_purged = on_purged
         self._clock = clock
         self._rng = rng
         self._table = DeclarationTable()
@@ -105,7 +114,7 @@ class Declarations:
         self._file = StateFile(
             state_dir / FILE_NAME,
             max_bytes=MAX_FILE_BYTES,
-            loss="after a restart, this node learns of a pause or a declared outage only from its peers",
+            loss="after a restart, this node learns of a pause, an outage or a purge only from its peers",
         )
         saved = self._file.read(_parse_saved)
         if saved is not None and saved.cluster == cluster:
@@ -123,8 +132,25 @@ class Declarations:
     def has_outage(self, registry: str) -> bool:
         return self.get(outage_of(registry)) is not None
 
+    def purge_of(self, tag: str) -> Purge | None:
+        if (purge := self.get(Topic(PURGE, tag))) is None:
+            return None
+        local_ms = int(1000 * (self._clock() - purge.age))
+        return Purge(purge.version if purge.version <= local_ms + MAX_CLOCK_LEAD_MS else local_ms, local_ms)
+
+    def restore_purges(self, purged_at_ms: Mapping[str, int]) -> None:
+        """Add the purges that a release before 0.4.0 saved, given their Unix times by tag."""
+        unix_ms, purges = int(1000 * self._clock()), []
+        for tag, saved_ms in purged_at_ms.items():
+            at_ms = min(max(0, saved_ms), unix_ms)
+            purges.append(Declaration(Topic(PURGE, tag), at_ms, "", PURGE_DURATION, (unix_ms - at_ms) / 1000))
+        self._table.merge(purges, trio.current_time())
+
     def in_effect(self) -> list[Declaration]:
         return [one for one in self._table.snapshot(trio.current_time()) if one.is_in_effect]
+
+    def live_members(self) -> list[str]:
+        return [one.member.name for one in self._members() if one.member.is_live]
 
     def too_old(self) -> list[str]:
         """Return the live members whose release ignores declarations."""
@@ -140,13 +166,13 @@ class Declarations:
         # Most members agree on the time, even if this node does not.
         offsets = [one.clock_offset for one in self._members() if one.clock_offset is not None]
         unix_ms = int(1000 * (self._clock() + statistics.median([0.0, *offsets])))
-        self._table.declare(topic, duration, issuer=self._node, unix_ms=unix_ms, now=trio.current_time())
-        _log(topic, self._node, duration)
-        self._news.set()
+        now = trio.current_time()
+        declaration = self._table.declare(topic, duration, issuer=self._node, unix_ms=unix_ms, now=now)
+        self._apply([declaration])
         told = {self._node}
 
         async def tell(peer: Peer) -> None:
-            if await self._exchange(peer):
+            if await self._exchange(peer, [declaration]):
                 told.add(peer.name)
 
         async with trio.open_nursery() as nursery:
@@ -156,7 +182,7 @@ class Declarations:
                 await trio.lowlevel.checkpoint()
         too_old = self.too_old()
         expected = {one.member.name for one in self._members() if one.member.state is not MemberState.LEFT}
-        return Receipt(sorted(told), sorted(expected.difference(told, too_old)), too_old)
+        return Receipt(declaration, sorted(told), sorted(expected.difference(told, too_old)), too_old)
 
     def on_membership(self, event: MembershipEvent) -> None:
         if isinstance(event, MemberJoined) and (
@@ -165,14 +191,18 @@ class Declarations:
             self._news.set()
 
     async def run(self) -> NoReturn:
+        if purges := [one for one in self.in_effect() if one.topic.kind == PURGE]:
+            self._apply(purges)
+            await self._save()  # some may come from `restore_purges`
         interval = MIN_INTERVAL
         async with trio.open_nursery() as nursery:
             while True:
                 self._news = trio.Event()
+                self._table.prune(trio.current_time())
                 peers = self._peers()
                 self._peer_count = len(peers)
                 for peer in self._rng.sample(peers, min(FAN_OUT, len(peers))):
-                    nursery.start_soon(self._exchange, peer)
+                    nursery.start_soon(self._exchange, peer, [])
                 with trio.move_on_after(interval):
                     if peers:
                         await trio.sleep(MIN_INTERVAL)
@@ -187,35 +217,46 @@ class Declarations:
             if (member := detail.member).is_live and member.name != self._node and not _is_too_old(member)
         ]
 
-    async def _exchange(self, peer: Peer) -> bool:
-        """Exchange tables with a peer, and return whether that succeeded."""
-        body = encode(self._table.snapshot(trio.current_time()))
+    async def _exchange(self, peer: Peer, news: Snapshot) -> bool:
+        """Send `news` to a peer and reconcile the two tables. Return whether the peer received `news`."""
+        checksum = await self._send(peer, news)
+        if checksum not in {None, self._table.checksum}:
+            await self._send(peer, self._table.snapshot(trio.current_time()))
+        return checksum is not None
+
+    async def _send(self, peer: Peer, declarations: Snapshot) -> bytes | None:
+        """Send declarations and merge the response. Return the peer's checksum, or None after a failure."""
+        body = encode(Exchange(self._table.checksum, declarations))
         try:
             response = await self._client.call(
                 peer, "POST", EXCHANGE_PATH, body=body, timeout=EXCHANGE_TIMEOUT
             )
-            if response.status != 200:
-                return False
-            await self._merge(decode_snapshot_untrusted(response.body))
+            return (await self._receive(response.body)).checksum if response.status == 200 else None
         except (WireError, DecodeError) as exc:
             log.debug("cannot exchange declarations", peer=peer.name, reason=str(exc))
-            return False
-        return True
+            return None
 
     async def _serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        theirs = decode_snapshot_untrusted(request.body)
-        # Taken before the merge, so that a peer that has restarted does not get its own estimates back.
-        ours = encode(self._table.snapshot(trio.current_time()))
-        await self._merge(theirs)
-        await exchange.respond(200, body=ours, sealed=True)
+        theirs = await self._receive(request.body)
+        ours = [] if theirs.checksum == self._table.checksum else self._table.snapshot(trio.current_time())
+        await exchange.respond(200, body=encode(Exchange(self._table.checksum, ours)), sealed=True)
 
-    async def _merge(self, theirs: Snapshot) -> None:
+    async def _receive(self, body: bytes) -> Exchange:
+        theirs = decode_untrusted(body, Exchange, what="declarations")
         self._has_exchanged = True
-        if new := self._table.merge(theirs, trio.current_time()):
-            for declaration in new:
-                _log(declaration.topic, declaration.issuer, declaration.duration)
-            self._news.set()
+        if new := self._table.merge(theirs.declarations, trio.current_time()):
+            self._apply(new)
             await self._save()
+        return theirs
+
+    def _apply(self, new: Snapshot) -> None:
+        self._news.set()
+        for one in new:
+            if one.topic.kind == PURGE:
+                self._on_purged(one.topic.subject)
+            else:
+                event = f"an operator {'ended' if one.duration == 0 else 'made'} a declaration"
+                log.info(event, topic=" ".join(one.topic).strip(), issuer=one.issuer, seconds=one.duration)
 
     async def _save(self) -> None:
         with trio.CancelScope(shield=True):
@@ -226,11 +267,6 @@ class Declarations:
 
 def _is_too_old(member: Member) -> bool:
     return member.record.version.startswith(_OLDER_RELEASES)
-
-
-def _log(topic: Topic, issuer: str, duration: float | None) -> None:
-    event = "an operator ended a declaration" if duration == 0 else "an operator made a declaration"
-    log.info(event, topic=" ".join(topic).strip(), issuer=issuer, seconds=duration)
 
 
 def _parse_saved(data: bytes) -> _Saved:

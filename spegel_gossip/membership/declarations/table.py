@@ -4,23 +4,32 @@ A new declaration's version exceeds the one it replaces, so a wrong clock cannot
 one that its node had seen. Only commands on two sides of a partition are ordered by their timestamps.
 
 Expiry does not depend on wall clocks either. A declaration travels with its age, and each node counts on with
-its monotonic clock. An ended declaration stays in the table, to overrule nodes that missed its end.
+its monotonic clock. An ended declaration stays in the table, to overrule nodes that missed its end. Purges
+all last equally long, so an expired purge has nothing to overrule and is dropped.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from spegel_gossip.errors import DecodeError, SpegelGossipError
-from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.keys import MAX_PACKED_KEY
+from spegel_gossip.interfaces.messages import Unsigned, WireStruct, encode
 
 MAX_TOPICS: Final = 256
-"""Maximum number of topics in the table. The oldest ended outage is evicted first."""
+"""Maximum number of topics in the table, apart from purges. The oldest ended outage is evicted first."""
 
-_Text = Annotated[str, msgspec.Meta(max_length=300)]
+MAX_PURGES: Final = 4_096
+"""Maximum number of purged tags. The oldest purge is evicted first."""
+
+PURGE_DURATION: Final = 86_400.0
+"""Seconds for which a purge stays in effect. A node that is offline for longer misses it."""
+
+_Text = Annotated[str, msgspec.Meta(max_length=MAX_PACKED_KEY)]
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 
 
@@ -37,6 +46,7 @@ class Topic(NamedTuple):
 
 PAUSE: Final = Topic("pause")
 OUTAGE: Final = "outage"
+PURGE: Final = "purge"
 
 
 def outage_of(registry: str) -> Topic:
@@ -72,11 +82,11 @@ class Declaration(WireStruct, frozen=True):
 Snapshot = list[Declaration]
 
 
-def decode_snapshot_untrusted(data: bytes) -> Snapshot:
-    snapshot = decode_untrusted(data, Snapshot, what="declarations")
-    if len(snapshot) > MAX_TOPICS:
-        raise DecodeError(f"more than {MAX_TOPICS} declarations")
-    return snapshot
+class Exchange(WireStruct, frozen=True):
+    """The request and the response with which two members compare their tables."""
+
+    checksum: bytes
+    declarations: Annotated[Snapshot, msgspec.Meta(max_length=MAX_TOPICS + MAX_PURGES)]
 
 
 class DeclarationTable:
@@ -84,9 +94,20 @@ class DeclarationTable:
         self._entries: dict[Topic, tuple[Declaration, float]] = {}
         """Each declaration, and the time at which its age was right."""
         self._estimated: set[Topic] = set()
+        self._checksum: bytes | None = None
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    @property
+    def checksum(self) -> bytes:
+        """Equal in two tables that have nothing to learn from each other."""
+        if self._checksum is None:
+            rows = [
+                (one.topic, one.precedence, one.topic in self._estimated) for one, _ in self._entries.values()
+            ]
+            self._checksum = hashlib.blake2b(encode(sorted(rows)), digest_size=16).digest()
+        return self._checksum
 
     def get(self, topic: Topic, now: float) -> Declaration | None:
         """Return the topic's declaration if it is in effect."""
@@ -97,45 +118,65 @@ class DeclarationTable:
     def snapshot(self, now: float) -> Snapshot:
         return [self._aged(topic, now) for topic in sorted(self._entries)]
 
-    def declare(self, topic: Topic, duration: float | None, *, issuer: str, unix_ms: int, now: float) -> None:
-        """Replace the topic's declaration.
+    def declare(
+        self, topic: Topic, duration: float | None, *, issuer: str, unix_ms: int, now: float
+    ) -> Declaration:
+        """Replace the topic's declaration, and return the new one.
 
         Raises:
             TooManyDeclarationsError: there is no room for another topic.
         """
         known = self._entries.get(topic)
         version = max(unix_ms, 0 if known is None else known[0].version + 1)
-        in_effect = sum(other.is_in_effect and other.topic != PAUSE for other in self.snapshot(now))
-        if duration and self.get(topic, now) is None and in_effect >= MAX_TOPICS - 1:
+        in_effect = sum(other.is_in_effect for other in self.snapshot(now) if other.topic.kind == OUTAGE)
+        if topic.kind == OUTAGE and duration and self.get(topic, now) is None and in_effect >= MAX_TOPICS - 1:
             raise TooManyDeclarationsError(
                 f"{in_effect} outages are already declared: end one with `spegel-gossip outage stop`"
             )
-        self.merge([Declaration(topic, version, issuer, duration)], now)
+        declaration = Declaration(topic, version, issuer, duration)
+        self.merge([declaration], now)
+        return declaration
 
     def restore(self, declarations: Iterable[Declaration], *, downtime: float, now: float) -> None:
         """Load a saved snapshot. `downtime` comes from the wall clock, so a peer's ages replace these."""
         self.merge((declaration.aged(downtime) for declaration in declarations), now)
-        self._estimated = set(self._entries)
+        self._estimated, self._checksum = set(self._entries), None
 
     def merge(self, declarations: Iterable[Declaration], now: float) -> list[Declaration]:
         """Merge another node's snapshot, and return the declarations that were new."""
         new: dict[Topic, Declaration] = {}
         for theirs in declarations:
             topic, known = theirs.topic, self._entries.get(theirs.topic)
+            if _is_obsolete(theirs):
+                continue
             if known is None or theirs.precedence > known[0].precedence:
                 new[topic] = theirs
             elif theirs.precedence < known[0].precedence or topic not in self._estimated:
                 continue
             self._entries[topic] = theirs, now
             self._estimated.discard(topic)
-        if (excess := len(self._entries) - MAX_TOPICS) > 0:
-            for evicted in sorted(self.snapshot(now), key=_importance)[:excess]:
-                del self._entries[evicted.topic]
+            self._checksum = None
+        if new:
+            self.prune(now)
         return [declaration for topic, declaration in new.items() if topic in self._entries]
+
+    def prune(self, now: float) -> None:
+        """Drop expired purges, and the least important declarations beyond the table's limits."""
+        ranked = sorted(self.snapshot(now), key=_importance, reverse=True)
+        purges = [one for one in ranked if one.topic.kind == PURGE]
+        others = [one for one in ranked if one.topic.kind != PURGE]
+        for dropped in {*filter(_is_obsolete, purges), *purges[MAX_PURGES:], *others[MAX_TOPICS:]}:
+            del self._entries[dropped.topic]
+            self._estimated.discard(dropped.topic)
+            self._checksum = None
 
     def _aged(self, topic: Topic, now: float) -> Declaration:
         declaration, stored_at = self._entries[topic]
         return declaration.aged(now - stored_at)
+
+
+def _is_obsolete(declaration: Declaration) -> bool:
+    return declaration.topic.kind == PURGE and not declaration.is_in_effect
 
 
 def _importance(declaration: Declaration) -> tuple[bool, bool, int]:

@@ -9,9 +9,6 @@ is holder, owner and requester at once.
     shard          owner: stores the records
     key_owner      owner: answers lookups, and says whether a miss is authoritative
     hedged_lookup  requester: chooses the owners to ask and interprets their answers
-    purges         invalidates a tag on every member
-    facts          versioned values for name resolution, stored as tag records
-    keys           binary keys and their ring tokens
     messages       records, checksums and message types
     codec          their wire format
     membership     live members, and the current and recent rings

@@ -32,7 +32,6 @@ from spegel_gossip.routing.directory.messages import (
     LookupResponse,
     Message,
     Miss,
-    Purge,
     Receipt,
     Recheck,
     Record,
@@ -111,7 +110,7 @@ class _Response(WireStruct, frozen=True, tag=5):
 
 _KINDS: Final = {
     kind.__struct_config__.tag: kind
-    for kind in (Advertise, Receipt, Resync, LookupRequest, _Response, Miss, Recheck, Purge)
+    for kind in (Advertise, Receipt, Resync, LookupRequest, _Response, Miss, Recheck)
 }
 
 

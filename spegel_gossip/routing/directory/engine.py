@@ -10,7 +10,8 @@ import random
 from collections.abc import Mapping
 from typing import Final
 
-from spegel_gossip.interfaces.keys import PackedKey, is_tag, is_valid_tag, token_of
+from spegel_gossip.interfaces.keys import PackedKey, token_of
+from spegel_gossip.interfaces.routing import PurgeOf
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL, Advertisement
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode, encode_response_within
@@ -28,16 +29,12 @@ from spegel_gossip.routing.directory.messages import (
     Miss,
     Note,
     Outgoing,
-    Purge,
-    PurgeItem,
     Receipt,
-    ReceiptStatus,
     ReceivedResponse,
     Recheck,
     RecordKind,
     Resync,
 )
-from spegel_gossip.routing.directory.purges import OWNER_DELAY, Purges
 from spegel_gossip.swim.names import name_hash
 
 MAX_RECHECKS: Final = 1_024
@@ -64,6 +61,7 @@ class Directory:
         max_datagram: int,
         rng: random.Random,
         spread_interval: float = SPREAD_INTERVAL,
+        purge_of: PurgeOf = lambda _tag: None,
     ) -> None:
         self.name = name
         self._max_datagram = max_datagram
@@ -71,10 +69,8 @@ class Directory:
         self._advertisement = Advertisement(
             name, boot, max_datagram=max_datagram, rng=rng, spread_interval=spread_interval
         )
-        self.purges = Purges(max_datagram=max_datagram, rng=rng)
-        """The active tag purges. Callers may read them, but must add new ones through `Directory.purge`."""
         self._rings = RingHistory()
-        self._key_owner = KeyOwner(self._roster, self._rings, self.purges, rng=rng)
+        self._key_owner = KeyOwner(self._roster, self._rings, purge_of, rng=rng)
         self._shard = self._key_owner.shard
         self._ring = Ring()
         self._ring_change_at: float | None = None
@@ -111,16 +107,12 @@ class Directory:
         self._key_owner.member_alive(name, boot, zone, now, is_new_boot=is_new_boot)
         if changes_ring:
             self._schedule_ring_change(now)
-        if is_new_boot:
-            owned = [key for key in self.purges.known(now) if self.name in self.owners(key)]
-            self.purges.enqueue((name,), owned, now, delay=0.0)
 
     def member_gone(self, name: str, now: float) -> None:
         """Remove a member that died or left, and exclude it from lookup results."""
         if not self._roster.remove(name):
             return
         self._key_owner.member_gone(name, now)
-        self.purges.member_gone(name)
         self._schedule_ring_change(now)
 
     @property
@@ -177,10 +169,6 @@ class Directory:
 
         For a tag, also pass its digest and the Unix time at which the upstream registry returned that digest.
         """
-        if is_tag(key) and self.purges.covers(key, observed_at_ms, now):
-            # The registry confirmed this digest before the tag was purged, so it must not be advertised.
-            self._advertisement.withdraw(key, now)
-            return
         self._advertisement.put(key, now, size=size, digest=digest, observed_at_ms=observed_at_ms)
 
     def withdraw(self, key: PackedKey, now: float) -> None:
@@ -196,21 +184,6 @@ class Directory:
             self._advertisement.repeat(key, now)
         else:
             self._advertisement.withdraw(key, now)
-
-    def purge(self, key: PackedKey, at_ms: int, now: float) -> None:
-        """Make all members discard the digests that they have learned for a tag so far.
-
-        `at_ms` is the current Unix time, corrected for this node's clock offset from the cluster.
-        """
-        if self._apply_purge(PurgeItem(key, at_ms), now, self.purges.to_local_time(at_ms)):
-            self._broadcast_purge(key, now, delay=0.0)
-
-    def restore_purge(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> None:
-        """Reapply a purge (an operator's invalidation of a tag) that was saved before a restart.
-
-        `at_ms` is the Unix time of the purge, and `unix_ms` is the current Unix time.
-        """
-        self._apply_purge(PurgeItem(key, at_ms), now, unix_ms)
 
     def has_advertised(self, key: PackedKey) -> bool:
         """Return whether this node advertises that it has the blob or tag `key`."""
@@ -301,8 +274,7 @@ class Directory:
             case Advertise():
                 return encode(Receipt(message.id, self._key_owner.advertised(sender, message, now)))
             case Receipt(id_, status):
-                if not self.purges.acknowledged(sender, id_, status, now):
-                    self._advertisement.acknowledged(sender, id_, status, now)
+                self._advertisement.acknowledged(sender, id_, status, now)
             case Resync(_, boot):
                 if boot == self._roster.own_boot:
                     self._advertisement.resync(sender, now)
@@ -314,9 +286,6 @@ class Directory:
                 self._miss(message, now)
             case Recheck(_, key):
                 self._recheck(key)
-            case Purge(id_, items):
-                are_known = [self._receive_purge(item, now, unix_ms) for item in items]
-                return encode(Receipt(id_, ReceiptStatus.OK if all(are_known) else ReceiptStatus.REFUSED))
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
@@ -338,24 +307,16 @@ class Directory:
 
     def failed(self, to: str, id_: int, now: float) -> None:
         """Schedule a retry of message `id_`, which could not be delivered to the member `to`."""
-        if not self.purges.failed(to, id_, now):
-            self._advertisement.failed(to, id_, now)
+        self._advertisement.failed(to, id_, now)
 
     def next_timer_at(self) -> float | None:
         """Return the monotonic time at which to call `handle_timer` next, or None if no timer is set."""
-        timers = (
-            self._advertisement.next_timer_at(),
-            self._shard.next_timer_at(),
-            self.purges.next_timer_at(),
-        )
+        timers = self._advertisement.next_timer_at(), self._shard.next_timer_at()
         return min((at for at in timers if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
         """Run every timer that is due at `now`."""
         self._shard.handle_timer(now)
-        for sent in self.purges.handle_timer(now, self._next_id + 1):
-            self._next_id = sent.message.id
-            self._outbox.append(Outgoing(sent.to, sent.message.id, encode(sent.message), sent.by_stream))
         for advert in self._advertisement.handle_timer(now):
             if advert.owner == self.name:
                 status = self._key_owner.advertised(self.name, advert.message, now)
@@ -405,27 +366,6 @@ class Directory:
         return self._key_owner.answer(
             queried, purpose, requester, self.owners(queried.key), own, now, unix_ms
         )
-
-    def _receive_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
-        """Apply a tag purge received from a peer, and return whether the purge is in effect.
-
-        If this node is a ring owner of the tag, it also forwards a new purge to all members.
-        """
-        is_new = self._apply_purge(item, now, unix_ms)
-        if is_new and self.name in self.owners(item.key):
-            self._broadcast_purge(item.key, now, delay=OWNER_DELAY)
-        return is_new or self.purges.purged_at_ms(item.key, now) >= item.at_ms
-
-    def _broadcast_purge(self, key: PackedKey, now: float, *, delay: float) -> None:
-        self.purges.enqueue([name for name in self.members if name != self.name], (key,), now, delay=delay)
-
-    def _apply_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
-        if not is_valid_tag(item.key) or not self.purges.add(item.key, item.at_ms, now, unix_ms):
-            return False
-        record = self._advertisement.records.get(item.key)
-        if record is not None and record.observed_at_ms <= self.purges.to_local_time(item.at_ms):
-            self._advertisement.withdraw(item.key, now)
-        return True
 
     def _miss(self, miss: Miss, now: float) -> None:
         holder = self._roster.name_of(miss.holder)

@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from spegel_gossip.interfaces.keys import PackedKey, is_tag, token_of
+from spegel_gossip.interfaces.keys import PackedKey, is_tag, tag_text, token_of
+from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, PurgeOf
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
@@ -30,7 +31,6 @@ from spegel_gossip.routing.directory.messages import (
     SwarmState,
     TagVersion,
 )
-from spegel_gossip.routing.directory.purges import MAX_CLOCK_LEAD_MS, Purges
 from spegel_gossip.routing.directory.shard import Holder, Shard
 from spegel_gossip.swim.names import name_hash
 
@@ -56,9 +56,9 @@ OnHolder = Callable[[PackedKey, str, float], None]
 class KeyOwner:
     """Stores the records for the keys that the hash ring assigns to this node, and serves lookups."""
 
-    def __init__(self, roster: Roster, rings: RingHistory, purges: Purges, *, rng: random.Random) -> None:
+    def __init__(self, roster: Roster, rings: RingHistory, purge_of: PurgeOf, *, rng: random.Random) -> None:
         self._roster = roster
-        self._purges = purges
+        self._purge_of = purge_of
         self.shard = Shard(roster.name)
         self._rng = rng
         self._awaited = AwaitedHolders(roster.name, rings)
@@ -110,11 +110,12 @@ class KeyOwner:
         node lists itself if it has a copy.
         """
         key, is_explained = queried.key, purpose == LookupPurpose.EXPLAIN
-        purged_at_ms = self._purges.purged_at_ms(key, now)
         found: HolderRecords = list(self.shard.live_records(key, now))
-        digest, observed_at_ms, swarm = None, 0, None
+        digest, observed_at_ms, purged_at_ms, swarm = None, 0, 0, None
         versions: tuple[TagVersion, ...] = ()
         if is_tag(key):
+            if (purge := self._purge_of(tag_text(key))) is not None:
+                purged_at_ms = purge.at_ms
             records = _valid_tag_records(found, unix_ms, purged_at_ms)
             versions = _tag_versions(records) if is_explained else ()
             digest, observed_at_ms, found = _newest(records)

@@ -152,9 +152,6 @@ MAX_DOWNLOADS_LISTED: Final = 12
 MAX_WHY: Final = 200
 """Maximum length in characters of the explanation in `Advice.why`."""
 
-MAX_PURGES_PER_MESSAGE: Final = 512
-"""Maximum number of tags in one `Purge` message."""
-
 MAX_LOOKUP_KEYS: Final = 24
 """Maximum number of keys in one lookup request, chosen so that the response fits in a datagram."""
 
@@ -216,11 +213,11 @@ class ReceiptStatus(IntEnum):
     OK = 0
     DIFFERS = 1
     REFUSED = 2
-    """The recipient rejected a `Purge` message as expired. Older releases reply `OK` instead."""
+    """Reserved: releases before 0.4.0 reject an expired purge with it."""
 
 
 class Receipt(WireStruct, frozen=True, tag=2):
-    """Acknowledges an `Advertise` or `Purge` message. `status` is a `ReceiptStatus`."""
+    """Acknowledges an `Advertise` message. `status` is a `ReceiptStatus`."""
 
     id: Unsigned
     status: U8
@@ -381,24 +378,8 @@ class Recheck(WireStruct, frozen=True, tag=7):
     key: WireKey
 
 
-class PurgeItem(WireStruct, frozen=True):
-    """One tag (`key`) to purge from the cluster's cache of tag-to-digest mappings.
-
-    Mappings that were recorded up to `at_ms`, a Unix time in milliseconds, are discarded.
-    """
-
-    key: WireKey
-    at_ms: Unsigned
-
-
-class Purge(WireStruct, frozen=True, tag=8):
-    """Tells a member to discard the digests that it has learned for these tags."""
-
-    id: Unsigned
-    items: Annotated[tuple[PurgeItem, ...], Meta(max_length=MAX_PURGES_PER_MESSAGE)]
-
-
-Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse | Miss | Recheck | Purge
+# Kind 8 is reserved: releases before 0.4.0 send purges under it.
+Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse | Miss | Recheck
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ pending       tracks the requests that are waiting for a response
 fetch_driver  runs the timers and dispatches incoming messages
 transport     sends messages over UDP or HTTP
 facts         a cluster-wide key-value store for image and registry metadata
-tags          advertises, timestamps and purges tags
+tags          advertises and timestamps tags
 indexer       records which digests each repository references
 views         collects data for diagnostic commands
 metrics       Prometheus metrics

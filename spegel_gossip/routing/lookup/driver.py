@@ -21,7 +21,7 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.messages import Outgoing, PurgeItem
+from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
@@ -42,7 +42,6 @@ class DirectoryDriver:
         *,
         has: Callable[[Digest], Awaitable[bool]],
         set_note: Callable[[str, bytes], None],
-        on_purged: Callable[[PurgeItem], None],
     ) -> None:
         """Create the driver. Nothing is sent before `run` or the first request.
 
@@ -51,13 +50,11 @@ class DirectoryDriver:
             transport: sends messages to peers
             has: returns whether the local content store has a blob
             set_note: sets the payload that is piggybacked on SWIM pings to a member
-            on_purged: called when an operator has purged a tag on any node
         """
         self._directory = directory
         self._transport = transport
         self._has = has
         self._set_note = set_note
-        self._on_purged = on_purged
         self._pending = PendingRequests(self.wake_if_due)
         self.directory_client = DirectoryClient(directory, transport, self._pending)
         self.on_swarm_message: Callable[[bytes, str], bytes | None] = lambda _body, _sender: None
@@ -176,8 +173,6 @@ class DirectoryDriver:
             self.directory_client.answered(answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
-        for item in self._directory.purges.take_added():
-            self._on_purged(item)
         self._rechecks.extend(self._directory.keys_to_recheck())
 
     # -- what `run` does ----------------------------------------------------------------------

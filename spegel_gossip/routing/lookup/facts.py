@@ -11,9 +11,9 @@ import trio
 
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
+from spegel_gossip.interfaces.routing import PurgeOf
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.errors import InvalidDigestError
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import MAX_U64, KeyResult
 from spegel_gossip.routing.lookup.tags import MAX_FILE_BYTES, SAVE_INTERVAL
@@ -35,10 +35,12 @@ class FactTable:
         state_dir: Path | None,
         *,
         query: Callable[[PackedKey], Awaitable[KeyResult]],
+        purge_of: PurgeOf,
         wake_driver: Callable[[], None],
     ) -> None:
         self._directory = directory
         self._query = query
+        self._purge_of = purge_of
         self._wake_driver = wake_driver
         self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
         self._changed = trio.Event()
@@ -49,9 +51,12 @@ class FactTable:
                 max_bytes=MAX_FILE_BYTES,
                 loss="after a restart, this node must ask its peers which digest each tag last resolved to",
             )
-            for key, fact in self._file.read(_parse_untrusted) or ():
+            saved = self._file.read(_parse_untrusted) or []
+            for key, fact in saved:
                 self.publish(key, fact)
             self._changed = trio.Event()
+            if any(self._is_purged(key, fact) for key, fact in saved):
+                self._changed.set()
 
     def own(self, key: FactKey) -> Fact | None:
         return self._own[key.kind].get(key)
@@ -93,11 +98,10 @@ class FactTable:
             names.append(self._directory.name)
         return frozenset(filter(None, names))
 
-    def withdraw_purged(self, name: TagName) -> None:
-        subject = str(name)
+    def withdraw_purged(self, tag: str) -> None:
         kinds = FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD
         for key, fact in [item for kind in kinds for item in self._own[kind].items()]:
-            if key.subject == subject and self._is_purged(key, fact):
+            if key.subject == tag and self._is_purged(key, fact):
                 self.withdraw(key)
 
     async def run(self) -> None:
@@ -124,11 +128,8 @@ class FactTable:
             self._changed.set()
 
     def _is_purged(self, key: FactKey, fact: Fact) -> bool:
-        try:
-            name = TagName.parse(key.subject)
-        except InvalidReferenceError:
-            return False
-        return self._directory.purges.covers(pack_key(name), fact.version, trio.current_time())
+        purge = self._purge_of(key.subject)
+        return purge is not None and fact.version <= purge.local_ms
 
 
 def _write(file: StateFile, facts: Sequence[tuple[FactKey, Fact]]) -> None:

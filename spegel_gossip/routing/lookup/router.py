@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+import structlog
 import trio
 
 from spegel_gossip.interfaces.content import (
@@ -23,12 +24,13 @@ from spegel_gossip.interfaces.content import (
     TagChanged,
     TagRemoved,
 )
-from spegel_gossip.interfaces.keys import Key, pack_key, unpack_key_untrusted
+from spegel_gossip.interfaces.keys import Key, pack_key
 from spegel_gossip.interfaces.routing import (
     Holders,
     HoldersSkippedError,
     NoHolderError,
     Peer,
+    PurgeOf,
     Purpose,
     TagHolders,
 )
@@ -36,11 +38,12 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, PurgeItem
+from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.driver import DirectoryDriver
@@ -49,7 +52,7 @@ from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.queries import HolderFinder
 from spegel_gossip.routing.lookup.tags import TagAdvertiser
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
-from spegel_gossip.routing.lookup.views import PurgeView, Survey, digest_of, survey
+from spegel_gossip.routing.lookup.views import Survey, digest_of, survey
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import (
     BootRaised,
@@ -66,6 +69,8 @@ from spegel_gossip.swim.events import (
     UdpBlocked,
 )
 from spegel_gossip.swim.member import Member, MemberRecord
+
+log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,6 +106,7 @@ class Lookup:
         on_unreachable: Callable[[str], None] = lambda _member: None,
         fails_over_tcp: Callable[[str], bool] = lambda _member: False,
         may_advertise: Callable[[TagName], bool],
+        purge_of: PurgeOf,
         rng: random.Random,
         indexer: ImageIndexer | None = None,
         config: LookupConfig = _DEFAULT_CONFIG,
@@ -118,6 +124,7 @@ class Lookup:
             on_unreachable: called when a transfer from a member fails to connect or stalls
             fails_over_tcp: returns whether a member is reachable over UDP only
             may_advertise: returns whether the configured filters allow a tag
+            purge_of: returns the purge in effect for a tag; report each new one to `on_purged`
             rng: the random generator; seed it for reproducible runs
             indexer: tracks which repositories reference a blob, for filters and `--repository-scope`
             config: the routing settings
@@ -126,6 +133,7 @@ class Lookup:
         self._indexer = indexer
         self._me = record
         self._may_advertise = may_advertise
+        self._purge_of = purge_of
         self._directory = Directory(
             record.name,
             record.boot,
@@ -133,22 +141,22 @@ class Lookup:
             max_datagram=datagrams.max_body,
             rng=rng,
             spread_interval=config.spread_interval,
+            purge_of=purge_of,
         )
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._driver = DirectoryDriver(
-            self._directory,
-            self._transport,
-            has=has,
-            set_note=set_note,
-            on_purged=self._purged,
-        )
+        self._driver = DirectoryDriver(self._directory, self._transport, has=has, set_note=set_note)
         self._directory_client = self._driver.directory_client
         self._finder = HolderFinder(self._directory, self._directory_client, rng=rng)
-        self._tags = TagAdvertiser(self._directory, config.state_dir, wake_driver=self._driver.wake)
+        self._tags = TagAdvertiser(self._directory, config.state_dir, purge_of=purge_of)
+        self.saved_purges = self._tags.state_file.purged
         self.facts = FactTable(
-            self._directory, config.state_dir, query=self._finder.query, wake_driver=self._driver.wake
+            self._directory,
+            config.state_dir,
+            query=self._finder.query,
+            purge_of=purge_of,
+            wake_driver=self._driver.wake,
         )
         self._unreached: dict[Digest, int] = {}
         if indexer is not None:
@@ -171,6 +179,8 @@ class Lookup:
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         answer = await self._finder.find(name, Purpose.READ, "tag")
+        if (purge := self._purge_of(str(name))) is not None and answer.observed_at_ms <= purge.at_ms:
+            raise NoHolderError(name)  # the owner has not heard of the purge
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         digest = digest_of(answer.digest)
         if digest is None or (not peers and not self._directory.has_advertised(pack_key(digest))):
@@ -240,10 +250,8 @@ class Lookup:
                 self._transport.mark_tcp_only(member.name, now)
             case BootRaised(boot):
                 self._directory.boot_raised(boot, now)
-            case ClockDiffers(member, seconds):
-                self._tags.clock_differs(member.name, seconds)
-            case NameConflicted():
-                pass  # reported by gossip; the ring has one entry per name
+            case ClockDiffers() | NameConflicted():
+                pass  # reported by gossip
         self._driver.wake()
 
     async def on_content(self, event: ContentEvent) -> None:
@@ -274,6 +282,24 @@ class Lookup:
         self._driver.wake()
         await trio.lowlevel.checkpoint()
 
+    def on_purged(self, tag: str) -> None:
+        """Discard what this node learned about a tag before an operator purged it."""
+        try:
+            name = TagName.parse(tag)
+        except InvalidReferenceError:
+            return
+        if (purge := self._purge_of(tag)) is not None:
+            self._finder.invalidate(pack_key(name))
+            self._tags.purged(name, purge.local_ms, trio.current_time())
+            self.facts.withdraw_purged(tag)
+            self._driver.wake()
+            metrics.PURGES.inc()
+            log.info(
+                "tag purged: discarded the digests previously known for the tag",
+                tag=tag,
+                until_ms=purge.at_ms,
+            )
+
     # Inspection.
 
     def peer(self, name: str) -> Peer | None:
@@ -295,10 +321,6 @@ class Lookup:
     async def survey(self, key: Key) -> Survey:
         return await survey(key, self._directory, self._directory_client)
 
-    async def purge(self, name: TagName) -> PurgeView:
-        """Make all members forget a tag's known digests, and report how many acknowledge within 2 s."""
-        return await self._tags.purge(name)
-
     def counts(self) -> EngineCounts:
         """Return directory statistics, such as the numbers of stored records and advertised keys."""
         return self._directory.counts()
@@ -309,7 +331,7 @@ class Lookup:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tags.run)
+            nursery.start_soon(self._tags.state_file.run)
             nursery.start_soon(self.facts.run)
             if self._indexer is not None:
                 nursery.start_soon(self._indexer.run)
@@ -335,12 +357,6 @@ class Lookup:
             return
         self._transport.put(Peer(record.name, record.zone, record.addresses))
         self._directory.member_alive(record.name, record.boot, record.zone, now)
-
-    def _purged(self, item: PurgeItem) -> None:
-        self._finder.invalidate(item.key)
-        self._tags.purged(item)
-        if isinstance(name := unpack_key_untrusted(item.key), TagName):
-            self.facts.withdraw_purged(name)
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
         is_reached = self._indexer is None or self._indexer.reach.is_reached(digest)

@@ -1,4 +1,4 @@
-"""The results of the directory's cluster-wide operations: surveys and purges."""
+"""Surveys all owners of a key, for diagnostic commands and searches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import trio
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.keys import Key, PackedKey, pack_key, unpack_key_untrusted
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.routing.lookup.queries import DirectoryClient
@@ -36,19 +35,6 @@ class Survey:
 
     def names(self, hashes: Iterable[int]) -> list[str]:
         return list(filter(None, map(self.name_of, hashes)))
-
-
-@dataclass(frozen=True, slots=True)
-class PurgeView:
-    """The result of the `purge` command: how many members confirmed that they forgot a tag's digests."""
-
-    name: TagName
-    at: float
-    """The Unix time of the purge. Nodes discard the tag's digests that were resolved at or before then."""
-    members: int
-    """The number of members, including this node."""
-    told: int
-    """The number of members that have acknowledged the purge."""
 
 
 async def survey(key: Key, directory: Directory, directory_client: DirectoryClient) -> Survey:

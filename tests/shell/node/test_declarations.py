@@ -1,4 +1,4 @@
-"""`pause` and `outage` on real nodes on loopback, which join, restart and miss commands."""
+"""`pause`, `outage` and `purge` on real nodes on loopback, which join, restart and miss commands."""
 
 import json
 import urllib.error
@@ -68,10 +68,14 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     a.wait_for(members=1)
     assert a.cli("pause") == 0
     assert a.cli("outage", "start", "https://Registry-1.docker.io/v2/", "--for", "2h") == 0
+    capsys.readouterr()
+    a.cli("purge", "nginx", "--json")
+    purged_at = json.loads(capsys.readouterr().out)["at"]
 
     b.start(a)
     b.wait_for("pause", "outage", members=2)
     assert "paused" in b.refusal()
+    assert admin_get(b.state / "admin.sock", "/explain?image=nginx")["tag"]["purged_at"] == purged_at
     capsys.readouterr()
     b.cli("outage", "list", "--json")
     [outage] = json.loads(capsys.readouterr().out)["outages"]

@@ -242,7 +242,7 @@ async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(s
     mirror.outcome = Outcome.FAILED
     assert await mirror.resolve() == OLD.root.digest
 
-    await mirror.node.lookup.purge(NAME.tag_name)
+    await mirror.node.purge(NAME.tag_name)
     assert await mirror.resolve() == 503
 
 
@@ -418,7 +418,7 @@ async def test_a_purge_withdraws_the_estimate_of_a_pull_that_the_mirror_missed(s
     await mirror.add(OLD, SOURCE)
     assert mirror.node.lookup.facts.own(key) is not None
 
-    await mirror.node.lookup.purge(NAME.tag_name)
+    await mirror.node.purge(NAME.tag_name)
 
     await until_true(lambda: mirror.node.lookup.facts.own(key) is None)
 

@@ -8,21 +8,26 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import trio
 
+from spegel_gossip.diagnostics.admin.shapes import PurgeShape
+from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
+from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, MemberJoined, NoteReceived
+from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
 
@@ -53,6 +58,8 @@ class Node:
 
     record: MemberRecord
     lookup: Lookup
+    declarations: Declarations
+    """Its random exchanges run only if a test starts them."""
     datagrams: CountingDatagrams
     server: PeerServer
     client: PeerClient
@@ -70,6 +77,24 @@ class Node:
     @property
     def member(self) -> Member:
         return Member(self.record, MemberState.ALIVE, 1)
+
+    @property
+    def detail(self) -> MemberDetail:
+        return MemberDetail(
+            member=self.member,
+            address=self.record.addresses[0],
+            state_age=0.0,
+            round_trip_time=None,
+            last_probe_age=None,
+            last_ack_age=None,
+            accusers=(),
+            suspicion_left=None,
+            is_udp_blocked=False,
+            clock_offset=None,
+        )
+
+    async def purge(self, tag: TagName) -> PurgeShape:
+        return await DeclarationControl(self.declarations).purge({"tag": str(tag)})
 
     def meets(self, *others: Node) -> None:
         """Have both sides know each other live."""
@@ -92,6 +117,7 @@ class Nodes:
         self._nursery = nursery
         self._stack = stack
         self._keyring = keyring
+        self._made: dict[str, Node] = {}
 
     async def make(
         self,
@@ -101,11 +127,13 @@ class Nodes:
         boot: int = 1,
         state_dir: Path | None = None,
         indexer: ImageIndexer | None = None,
+        version: str = "",
+        clock: Callable[[], float] = time.time,
     ) -> Node:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
         credentials = Credentials(name=name, boot=boot, cluster="test", keyring=self._keyring)
-        record = MemberRecord(name, boot, (Address("127.0.0.1", sockets.port),), zone)
+        record = MemberRecord(name, boot, (Address("127.0.0.1", sockets.port),), zone, version=version)
         datagrams = CountingDatagrams(sockets.udp, credentials)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
         client = PeerClient(credentials, clock=time.time)
@@ -119,7 +147,18 @@ class Nodes:
             await trio.lowlevel.checkpoint()
             return digest in stored
 
-        lookup = Lookup(
+        declarations = Declarations(
+            node=name,
+            cluster="test",
+            state_dir=state_dir or Path(self._stack.enter_context(TemporaryDirectory())),
+            client=client,
+            server=server,
+            members=lambda: [self._made[member].detail for member in lookup.directory.members],
+            on_purged=lambda tag: lookup.on_purged(tag),
+            clock=clock,
+            rng=random.Random(name),
+        )
+        lookup: Lookup = Lookup(
             record,
             datagrams=datagrams,
             client=client,
@@ -128,14 +167,18 @@ class Nodes:
             set_note=notes.__setitem__,
             is_udp_blocked=blocked.__contains__,
             may_advertise=lambda tag: tag not in hidden,
+            purge_of=declarations.purge_of,
             rng=random.Random(name),
             indexer=indexer,
             config=LookupConfig(
                 spread_interval=0.05, state_dir=state_dir, advertises_reached_only=indexer is not None
             ),
         )
+        declarations.restore_purges(lookup.saved_purges)
         scope = trio.CancelScope()
-        node = Node(record, lookup, datagrams, server, client, scope, stored, hidden, notes, blocked)
+        node = self._made[name] = Node(
+            record, lookup, declarations, datagrams, server, client, scope, stored, hidden, notes, blocked
+        )
         await self._nursery.start(self._run, node)
         return node
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 import random
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
+from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, Purge
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.ring.ring import Ring
@@ -18,7 +19,6 @@ from spegel_gossip.routing.directory.messages import (
     Record,
     RecordKind,
 )
-from spegel_gossip.routing.directory.purges import MAX_CLOCK_LEAD_MS, Purges
 from spegel_gossip.routing.directory.shard import HIDDEN_INTERVAL
 from spegel_gossip.swim.names import name_hash
 
@@ -28,10 +28,9 @@ OLD, NEW = pack_key(Digest.of(b"old")), pack_key(Digest.of(b"new"))
 UNIX_MS = 1_700_000_000_000
 
 
-def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
+def owner_with(*records: tuple[str, str, Record], purge: Purge | None = None) -> KeyOwner:
     """Return a sole owner that has received these (holder, zone, record) advertisements."""
-    rng = random.Random(1)
-    owner = KeyOwner(Roster("owner", 1, ""), RingHistory(), Purges(max_datagram=1_000, rng=rng), rng=rng)
+    owner = KeyOwner(Roster("owner", 1, ""), RingHistory(), lambda _tag: purge, rng=random.Random(1))
     owner.ring_changed(RingChange(Ring(), Ring.of({"owner": ""})), now=0.0)
     for name, zone, record in records:
         owner.member_alive(name, 1, zone, now=0.0, is_new_boot=False)
@@ -117,3 +116,10 @@ def test_the_requesters_own_record_can_be_the_newest() -> None:
     owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, 2_000)))
     answer = ask(owner, TAG, requester="b")
     assert (answer.digest, answer.holders) == (NEW, ())
+
+
+def test_a_purge_hides_the_tag_records_up_to_its_time() -> None:
+    held = ("a", "", Record(TAG, RecordKind.COMPLETE, 1, 5, OLD, UNIX_MS))
+
+    assert ask(owner_with(held, purge=Purge(UNIX_MS, 0)), TAG).digest is None
+    assert ask(owner_with(held, purge=Purge(UNIX_MS - 1, 0)), TAG).digest == OLD

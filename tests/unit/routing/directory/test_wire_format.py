@@ -22,8 +22,6 @@ from spegel_gossip.routing.directory.messages import (
     Message,
     Miss,
     Note,
-    Purge,
-    PurgeItem,
     Receipt,
     ReceiptStatus,
     Recheck,
@@ -62,7 +60,6 @@ GOLDEN: list[tuple[Message, str]] = [
         ("96010701009194c42101abababababababababababababababababababababababababababababababab000900c0"),
     ),
     (Receipt(7, ReceiptStatus.DIFFERS), "93020701"),
-    (Receipt(7, ReceiptStatus.REFUSED), "93020702"),
     (Resync(7, 1), "93030701"),
     (
         LookupRequest(7, LookupPurpose.FETCH, (LookupKey(BLOB, 9), LookupKey(TAG, 10))),
@@ -88,10 +85,6 @@ GOLDEN: list[tuple[Message, str]] = [
     (
         Miss(7, BLOB, 0xFEDCBA9876543210),
         ("940607c42101ababababababababababababababababababababababababababababababababcffedcba9876543210"),
-    ),
-    (
-        Purge(7, (PurgeItem(TAG, 1_700_000_000_123),)),
-        ("9308079192c41d03646f636b65722e696f2f6c6962726172792f6e67696e783a312e3237cf0000018bcfe5687b"),
     ),
     (
         LookupResponse(
@@ -157,6 +150,10 @@ def test_messages_match_the_golden_bytes(message: Message, written: str) -> None
         fields[4] = [[*record, None, 0][:6] for record in fields[4]]
     assert encode(message) == msgpack.packb(fields)
     assert decode_untrusted(bytes.fromhex(written)) == message
+
+
+def test_the_purge_message_of_older_releases_is_skipped() -> None:
+    assert decode_untrusted(msgpack.packb([8, 7, [[TAG, 1_700_000_000_123]]])) is None
 
 
 def test_record_hashes_match_the_golden_values() -> None:

@@ -1,10 +1,10 @@
 from __future__ import annotations
 
+from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS
 from spegel_gossip.ledger.resolutions import MAX_PULL_MS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.tags import (
-    MAX_CLOCK_LEAD,
     MAX_RESPONSES,
     TagObservations,
     TagStateFile,
@@ -55,7 +55,7 @@ def test_an_answer_long_before_the_image_has_nothing_to_do_with_it() -> None:
 
 def test_an_observation_from_the_future_is_refused() -> None:
     tags = TagObservations()
-    tags.answered(TAG, NOW + MAX_CLOCK_LEAD + 1, NOW)
+    tags.answered(TAG, NOW + MAX_CLOCK_LEAD_MS / 1000 + 1, NOW)
     assert tags.observe(TAG, NEW, NOW) == 0.0
 
 
@@ -116,7 +116,7 @@ def test_a_restart_forgets_the_age_of_no_tag_however_many_there_are(tmp_path) ->
         before.answered(name, None, NOW)
         before.observe(name, NEW, NOW)
     memory.changed()
-    memory.save({})
+    memory.save()
 
     after = TagObservations()
     TagStateFile(tmp_path, after)
