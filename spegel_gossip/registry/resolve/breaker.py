@@ -15,13 +15,15 @@ MEMORY: Final = 600.0
 """Seconds after which evidence about a registry expires. The kubelet retries a pull within 300 s."""
 
 
-class State(Enum):
-    CLOSED = auto()
+class State(IntEnum):
+    """The values are the columns of the table below."""
 
-    OPEN = auto()
+    CLOSED = 0
+
+    OPEN = 1
     """The latest probe failed. Each pull sends a probe of its own, and falls back if that fails too."""
 
-    STALLED = auto()
+    STALLED = 2
     """Like `OPEN`, but the probe took longer to fail than a pull waits."""
 
 
@@ -89,7 +91,7 @@ class Breaker:
         For the result of a request, `at` is the time at which the request began. A result that arrives after
         newer evidence does not change the state.
         """
-        state, step = _TABLE[event][list(State).index(self.state(at))]
+        state, step = _TABLE[event][self.state(at)]
         if event in _EVIDENCE and at >= self._observed_at:
             self._state, self._observed_at = state, at
         return step
