@@ -53,9 +53,14 @@ class PeerLink:
         self._is_closing = False
 
     async def run(
-        self, on_open: Callable[[], None], on_offer: Callable[[PeerLink, Offer, bytes], None]
+        self,
+        on_open: Callable[[], None],
+        on_bytes: Callable[[int], None],
+        on_offer: Callable[[PeerLink, Offer, bytes], None],
     ) -> None:
         """Connect, and pass on the source's frames until `close` is called.
+
+        `on_bytes` counts a piece's bytes as they arrive.
 
         Raises:
             HolderFailedError: the source refused the link, broke it, or fell silent.
@@ -76,7 +81,7 @@ class PeerLink:
                 else:
                     self.window.links[self.peer.name] = self.state
                     on_open()
-                await self._read_frames(on_offer)
+                await self._read_frames(on_bytes, on_offer)
                 is_reusable = True
         except DecodeError as exc:
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
@@ -123,15 +128,18 @@ class PeerLink:
         if self.window.links.get(self.peer.name) is self.state:
             del self.window.links[self.peer.name]
 
-    async def _read_frames(self, on_offer: Callable[[PeerLink, Offer, bytes], None]) -> None:
+    async def _read_frames(
+        self, on_bytes: Callable[[int], None], on_offer: Callable[[PeerLink, Offer, bytes], None]
+    ) -> None:
         layout = self.window.layout
         while True:
-            offer = Offer(*unpack_frame_untrusted(await self._read(FRAME.size, must_wait=True), layout))
+            await trio.lowlevel.wait_readable(self._fileno())
+            offer = Offer(*unpack_frame_untrusted(await self._read(FRAME.size), layout))
             if offer.sent == END and self._is_closing:
                 return
             if offer.sent == END or (offer.sent >= 0 and offer.sent != self.state.taking):
                 raise DecodeError("the peer sent a piece that this node did not take")
-            data = await self._read(layout.length_of(offer.sent), must_wait=False) if offer.sent >= 0 else b""
+            data = await self._read(layout.length_of(offer.sent), on_bytes) if offer.sent >= 0 else b""
             self._moved += len(data)
             if offer.sent != NONE or self.state.taking == NONE:
                 self._wake_at(1)
@@ -140,24 +148,26 @@ class PeerLink:
             if not self._is_closing:
                 on_offer(self, offer, data)
 
-    async def _read(self, count: int, *, must_wait: bool) -> bytes:
-        assert self._sock is not None  # noqa: S101
-        fd, chunks = self._sock.fileno(), []
-        while count:
-            if must_wait:
-                await trio.lowlevel.wait_readable(fd)
-            must_wait = True
+    async def _read(self, count: int, on_bytes: Callable[[int], None] = lambda _count: None) -> bytes:
+        chunks = []
+        while True:
             with suppress(BlockingIOError):
-                chunks.append(os.read(fd, count))
+                chunks.append(os.read(self._fileno(), count))
                 if not chunks[-1]:
                     raise HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
                 count -= len(chunks[-1])
+                on_bytes(len(chunks[-1]))
                 self._heard_at = self._peers.heard_at[self.peer.name] = trio.current_time()
                 if not self._is_closing and self._scope.deadline < math.inf:
                     self._scope.deadline = math.inf
-            if count:
-                self._wake_at(count)
-        return b"".join(chunks)
+            if not count:
+                return b"".join(chunks)
+            self._wake_at(count)
+            await trio.lowlevel.wait_readable(self._fileno())
+
+    def _fileno(self) -> int:
+        assert self._sock is not None  # noqa: S101
+        return self._sock.fileno()
 
     def _wake_at(self, count: int) -> None:
         if count != self._low_watermark and self._sock is not None:

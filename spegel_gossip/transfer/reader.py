@@ -136,16 +136,19 @@ class Reader(Holders):
 
     async def _read_link(self, link: PeerLink) -> None:
         try:
-            await link.run(self._send_wants, self._on_offer)
+            await link.run(self._send_wants, self._on_bytes, self._on_offer)
         except HolderFailedError as exc:
             if self._links.get(link.peer.name) is link and not self._is_closed:
                 del self._links[link.peer.name]
                 self.failed(link.peer, exc)
                 self._send_wants()
 
+    def _on_bytes(self, count: int) -> None:
+        self._engine.received(self._fetch, count, trio.current_time())
+
     def _on_offer(self, link: PeerLink, offer: Offer, data: bytes) -> None:
         fetch, window = self._fetch, link.window
-        if self._engine.offered(fetch, link.state, offer, data, trio.current_time()):
+        if window.receive(link.state, offer, data, trio.current_time()):
             is_partial = offer.have.bit_count() < window.layout.count
             self._peers.received(self.digest, link.peer, len(data), is_partial=is_partial)
             self._swarm.uploads.tell_readers(self.digest)

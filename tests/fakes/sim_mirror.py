@@ -206,7 +206,7 @@ class SimMirror:
         if connection.is_open:
             response = connection.response
             connection.heard_at = self._clock.now
-            if self.engine.offered(response.fetch, connection.link, offer, b"", self._clock.now):
+            if response.fetch.window.receive(connection.link, offer, b"", self._clock.now):
                 self._tell_readers(response.fetch.digest)
             self._pump(response)
 
@@ -298,6 +298,7 @@ class SimMirror:
         def on_chunk(count, is_last):
             connection.heard_at = self._clock.now
             self._swarm.between_peers += count
+            reader.engine.received(connection.response.fetch, count, self._clock.now)
             if is_last:
                 connection.flow = None
                 news = supply.news(connection.upload)

@@ -59,6 +59,23 @@ def test_a_slow_holder_is_kept(reason):
     assert (swarm.copies(image), swarm.failures) == (0, 0)
 
 
+@pytest.mark.parametrize(
+    ("nodes", "downlink"),
+    [
+        pytest.param(3, 20, id="every other member is an origin"),
+        pytest.param(8, 5, id="pieces take longer than a stall"),
+    ],
+)
+def test_a_reader_with_a_slow_downlink_does_not_blame_its_sources(nodes, downlink):
+    swarm = cluster(nodes, first=(downlink, 400))
+    reader, *holders = swarm.nodes.values()
+    for holder in holders:
+        swarm.hold(holder, IMAGE)
+    swarm.pull([reader], IMAGE)
+    swarm.run()
+    assert swarm.copies(IMAGE) == 0
+
+
 def test_a_registry_that_was_slower_is_not_tried_again():
     swarm = cluster(2, first=(400, 100), registry=20)
     images = [Image.of(name, [30 * MB]) for name in ("first", "second")]

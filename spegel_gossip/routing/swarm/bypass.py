@@ -218,8 +218,13 @@ class Bypass:
             return max(rates, default=0.0)
         if self.test is None:
             others = [name for name in self._neighbours() if name not in without]
-            partners = self._rng.sample(others, min(len(others), TEST_PARTNERS))
-            # A reader without a third member can only compare the two directions of its link to the origin.
-            self.test = LinkTest(tuple(partners or without), wanted, is_upload=not partners)
+            if others:
+                self.test = LinkTest(tuple(self._rng.sample(others, min(len(others), TEST_PARTNERS))), wanted)
+            elif len(without) == 1:
+                # A pair can only compare the two directions of its link. If several origins seem slow and
+                # no other member can tell, the likely cause is the reader's own downlink.
+                self.test = LinkTest(tuple(without), wanted, is_upload=True)
+            else:
+                return 0.0
             self.orders.append(self.test)
         return None

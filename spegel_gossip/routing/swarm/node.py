@@ -29,7 +29,6 @@ from spegel_gossip.routing.swarm.pieces import (
     MEMORY_BUDGET,
     Layout,
     Link,
-    Offer,
     Supply,
     Upload,
     Want,
@@ -169,7 +168,13 @@ class SwarmNode:
     def streamed(self, fetch: Fetch, count: int, now: float, *, awaited: str | None) -> None:
         """Record bytes of a stream. `awaited` names the holder if the request mostly waited for it."""
         fetch.awaited, fetch.offset = awaited, fetch.offset + count
-        self._received(fetch, count, now)
+        self.received(fetch, count, now)
+
+    def received(self, fetch: Fetch, count: int, now: float) -> None:
+        """Record bytes from a peer as they arrive. On a slow link, whole pieces are seconds apart."""
+        self.bypass.received.total += count
+        if fetch.received(count, now):
+            self._received_at = now
 
     def delivered(self, fetch: Fetch, offset: int) -> None:
         """Record that containerd has been sent the blob up to `offset`."""
@@ -183,15 +188,6 @@ class SwarmNode:
         if fetch.window is None or fetch.ending or self.bypass.is_paused:
             return []
         return fetch.window.wants(now, keepalive=2 * REPORT_INTERVAL)
-
-    def offered(self, fetch: Fetch, link: Link, offer: Offer, data: bytes, now: float) -> bool:
-        """Record a source's frame, and return whether it brought a piece that was missing."""
-        if fetch.window is None:
-            return False
-        is_new = fetch.window.receive(link, offer, data, now)
-        if is_new:
-            self._received(fetch, fetch.window.layout.length_of(offer.sent), now)
-        return is_new
 
     def supply(self, digest: Digest, *, size: int, stored: int) -> Supply:
         """Return a blob's supply for a new upload. The caller adds the upload, and must `release` it."""
@@ -484,11 +480,6 @@ class SwarmNode:
                 self.ingest_ended(fetch.digest, now, is_done=False)
 
     # Helpers.
-
-    def _received(self, fetch: Fetch, count: int, now: float) -> None:
-        self.bypass.received.total += count
-        if fetch.received(count, now):
-            self._received_at = now
 
     def _move_window(self, fetch: Fetch) -> None:
         if fetch.window is not None:
