@@ -13,6 +13,8 @@ CONTAINERD_VERSIONS = ANY
 
 def test_a_roll_out_is_named_while_it_runs_and_its_copies_are_listed(running_lab: Lab) -> None:
     a, b, observer = running_lab.nodes
+    for node in running_lab.nodes:
+        node.wait_settled()  # while their rings differ, both nodes may use the registry
     image = images.image(3501, [8 * images.MIB] * 2)
     size = sum(blob.size for blob in image.blobs)
     reference = running_lab.registry.push(image, "view/app", "v1")
