@@ -206,14 +206,11 @@ class ExplainedLeaseShape(TypedDict):
     offset: int
     total: int
     age: float
-    """Seconds since the lease (the right to fetch the blob from the registry) was granted.
-
-    If the reporting node did not grant the lease itself, it counts from when it first heard of the lease.
-    """
+    """Seconds since the lease was granted, or since the reporting node first heard of it."""
 
 
 class LeaseShape(ExplainedLeaseShape):
-    """A lease that this node granted, which lets one node fetch a blob from the registry."""
+    """A lease that this node granted."""
 
     digest: str
     receivers: int
@@ -221,18 +218,12 @@ class LeaseShape(ExplainedLeaseShape):
 
 
 class LeaseCountsShape(TypedDict):
-    """Counts of how this node has answered lease requests since it started.
-
-    A lease lets one node fetch a blob from the upstream registry for the whole cluster.
-    """
+    """Counts of how this node has answered lease requests since it started."""
 
     granted: int
     bypassed: int
     stood_in: int
-    """Number of leases that this node granted in place of another node that did not respond.
-
-    A lease lets one node fetch a blob from the upstream registry for the whole cluster.
-    """
+    """Number of leases that this node granted in place of another node that did not respond."""
 
     attached: int
     """Number of times this node told a requester to download a blob from a peer instead of the registry."""
@@ -241,8 +232,8 @@ class LeaseCountsShape(TypedDict):
     lost: dict[str, int]
     """Number of leases that ended before the blob was fully downloaded, by reason.
 
-    A lease lets one node fetch a blob from the registry. The reasons are `stalled` (the download made no
-    progress), `silent` (the node stopped reporting) and `ended` (the node gave up the download).
+    The reasons are `stalled` (the download made no progress), `silent` (the node stopped reporting) and
+    `ended` (the node gave up the download).
     """
 
 
@@ -280,10 +271,7 @@ class LeasesShape(TypedDict):
     counts: LeaseCountsShape
     held: HeldShape
     yields: int
-    """Number of times the mirror ended a blob response early to make room for another download.
-
-    containerd runs only a few downloads at once.
-    """
+    """Number of times the mirror ended a blob response early to make room for another download."""
 
     bytes: ArrivedShape
 
