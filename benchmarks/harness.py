@@ -47,17 +47,15 @@ class Bench:
     seed: int = 1
     is_short: bool = False
     only: str = ""
+    rounds: int = 3
+    """How many times to repeat a timed measurement."""
+
     failed_parts: list[str] = field(default_factory=list)
     missed_targets: list[str] = field(default_factory=list)
     finished_parts: list[str] = field(default_factory=list)
     _figures: dict[str, Figure] = field(default_factory=dict)
     _targets: dict[str, Target] = field(default_factory=dict)
     _started_at: float = field(default_factory=time.monotonic)
-
-    @property
-    def rounds(self) -> int:
-        """How many times to repeat a timed measurement."""
-        return 1 if self.is_short else 3
 
     def wants(self, part: str) -> bool:
         """Return whether `--only` selects the part. `cold` and `*-ours` both select `cold-ours`."""
@@ -132,13 +130,18 @@ def run(name: str, description: str, measure: Callable[[Bench], None]) -> None:
     """Parse the command line, run the benchmark, and exit."""
     parser = argparse.ArgumentParser(prog=f"scripts/bench {name}", description=description)
     parser.add_argument("--seed", type=int, default=1, help="seed for images and simulations")
+    parser.add_argument(
+        "--rounds", type=int, choices=range(1, 10), default=3, help="repetitions of each timing"
+    )
     parser.add_argument("--short", action="store_true", help="smoke test at a small size; saves nothing")
     parser.add_argument("--no-save", action="store_true", help="leave the result file unchanged")
     parser.add_argument("--strict", action="store_true", help="exit with 1 if a target is missed")
     parser.add_argument("--only", default="", metavar="PARTS", help="comma-separated names or glob patterns")
     flags = parser.parse_args()
     path = None if flags.short or flags.no_save else RESULTS / f"{name}.json"
-    bench = Bench(path, product_commit(ROOT), flags.seed, flags.short, flags.only)
+    bench = Bench(
+        path, product_commit(ROOT), flags.seed, flags.short, flags.only, 1 if flags.short else flags.rounds
+    )
     measure(bench)
     for target in bench.missed_targets:
         bench.progress(f"missed target: {target}")

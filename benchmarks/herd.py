@@ -1,8 +1,8 @@
-"""Eight real containerds on equal links pull one image at the same time.
+"""Real containerds on equal links pull one image at the same time.
 
-Parts are named CASE-CONTESTANT, such as `cold-spegel`. The cases are `cold`, `warm`, `many_layers`,
-`cold_1.6`, `warm_1.6` and `large`, which needs 45 GB of disk and ten minutes. The contestants are
-`no_mirror`, `spegel`, `ours`, and `before` for the checkout at $BEFORE.
+Parts are named CASE-CONTESTANT, such as `cold-spegel`. The cases with eight nodes are `cold`, `warm`,
+`many_layers`, `cold_1.6` and `warm_1.6`. `crowd` has 48 nodes, and `large` needs 45 GB of disk and ten
+minutes. The contestants are `no_mirror`, `spegel`, `ours`, and `before` for the checkout at $BEFORE.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ CASES = {
     "many_layers": replace(COLD, layers=[5 * MB] * 20),
     "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
     "warm_1.6": replace(WARM, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
+    "crowd": replace(COLD, nodes=48, layers=[5 * MB] * 4, timeout=300.0),
     "large": Case(
         nodes=4,
         links=Links(registry=1000.0, node=2000.0),

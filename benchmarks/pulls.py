@@ -155,6 +155,9 @@ def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> d
         figures["copies between sites"] = site_link.bytes / herd.size
     if contestant not in BASELINES:
         figures["mirror CPU seconds"] = cpu
+        figures["peak MiB of one mirror"] = (
+            max(node.process.peak_resident_bytes() for node in lab.nodes) >> 20
+        )
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda node: kubelet.remove(node, reference), lab.nodes))
     return figures

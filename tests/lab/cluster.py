@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from string import ascii_lowercase
 from types import TracebackType
 from typing import Any, Self
 
@@ -16,7 +17,7 @@ from lab.node import MIRROR_PORT, PEER_PORT, Node
 from lab.registry import HOST, REGISTRY_PORT, Registry
 from lab.tokens import TOKEN_PORT
 
-NODE_NAMES = "abcdefghijklmnop"
+NODE_NAMES = [*ascii_lowercase, *(letter * 2 for letter in ascii_lowercase)]
 _REGISTRY_HOST = 2
 _OUTSIDER_HOST = 3
 _FIRST_NODE_HOST = 11

@@ -149,6 +149,10 @@ class Process:
         """Resident memory, in bytes (VmRSS)."""
         return self._status_kib("VmRSS") * 1024
 
+    def peak_resident_bytes(self) -> int:
+        """The highest resident memory since the start, in bytes (VmHWM)."""
+        return self._status_kib("VmHWM") * 1024
+
     def cpu_seconds(self) -> float:
         """Return the user and system CPU time of all threads."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
