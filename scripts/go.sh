@@ -1,6 +1,10 @@
 # Sourced after common.sh by the scripts that build programs from Go modules into .tools/. They share Go's own build
 # cache and can run concurrently: a lock per program prevents duplicate builds.
 
+# The compiler spends less time on garbage collection, and writes no debug information for the linker to strip.
+export GOGC=400 GOMEMLIMIT=2GiB
+gcflags="all=-dwarf=false"
+
 # missing FILE: succeeds if the program FILE still has to be built. Waits while another script builds it.
 missing() {
     [ ! -x "$1" ] || return 1
@@ -52,5 +56,6 @@ go_build() (
 # go_get_and_build: the part of go_build that runs inside the temporary module.
 go_get_and_build() {
     # shellcheck disable=SC2086 # lists of words
-    (cd "$work" && go get -tool $modules && go build -trimpath -buildvcs=false -ldflags "-s -w $ldflags" -o bin/ $packages)
+    (cd "$work" && go get -tool $modules &&
+        go build -trimpath -buildvcs=false -gcflags "$gcflags" -ldflags "-s -w $ldflags" -o bin/ $packages)
 }
