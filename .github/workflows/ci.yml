@@ -1,5 +1,5 @@
-# Runs scripts/ci, and scripts/test-all once a week. Hosted runners have only cgroup v2, so scripts/ci skips tests/kube
-# and reports that at the end. A runner booted with cgroup v1 runs them too (CONTRIBUTING.md).
+# Runs scripts/ci, and scripts/test-all once a week. Hosted runners have only cgroup v2, so the latter skips tests/kube
+# and says so. A runner booted with cgroup v1 runs them too (CONTRIBUTING.md).
 #
 # This file has not run yet.
 name: ci

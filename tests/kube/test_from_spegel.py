@@ -1,7 +1,5 @@
 """Migration from Spegel as in docs/installation.md, on nodes whose certs.d Spegel manages."""
 
-import pytest
-
 from kube.documents import code_block
 from kube.release import IMAGE, Release
 from kube.spegel import BACKUP, Spegel
@@ -33,7 +31,6 @@ def wait_ours(nodes: list[KubeNode]) -> None:
     )
 
 
-@pytest.mark.matrix
 def test_pulls_work_throughout_the_migration_from_spegel_and_no_files_are_left(
     cluster: KubeCluster,
 ) -> None:
