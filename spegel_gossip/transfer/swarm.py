@@ -25,6 +25,7 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.net.backlog import ReceiveBacklog
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm import legacy, messages
 from spegel_gossip.routing.swarm.bypass import LinkTest
@@ -82,6 +83,7 @@ class Swarm:
         self._store, self._tester, self._send = store, tester, send
         self._bypass_registry, self._cpu_clock = bypass_registry, cpu_clock
         self._readers: dict[Fetch, Reader] = {}
+        self._backlog = ReceiveBacklog()
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
@@ -207,6 +209,9 @@ class Swarm:
         readers = {
             upload.reader for digest in by_blob if engine.is_origin(digest) for upload in by_blob[digest]
         }
+        if self._is_relaying_a_lease():
+            self.start_soon(self._backlog.sample_while, self._is_relaying_a_lease)
+        engine.bypass.unread_bytes = self._backlog.unread_bytes
         engine.tick(now, readers=readers, uploaded=self.uploads.sent_bytes(), cpu_seconds=self._cpu_clock())
         engine.changed.update(dict.fromkeys(self._readers))
         self.flush()
@@ -214,6 +219,9 @@ class Swarm:
             for link in self.uploads.links(digest):
                 link.check(now)
         self._export_metrics()
+
+    def _is_relaying_a_lease(self) -> bool:
+        return any(lease.fetch.digest in self.uploads.by_blob for lease in self.engine.leases())
 
     async def _test_link(self, test: LinkTest) -> None:
         rate = await self._tester.measure(test)

@@ -76,6 +76,14 @@ def test_a_reader_with_a_slow_downlink_does_not_blame_its_sources(nodes, downlin
     assert swarm.copies(IMAGE) == 0
 
 
+@pytest.mark.parametrize(("unread", "second_leases"), [(0, 0), (MB // 10, 0), (4 * MB, 1)])
+def test_a_slow_lease_is_replaced_only_if_its_bytes_wait_for_containerd(unread, second_leases):
+    swarm = cold(cluster(3, registry=16), Image.of("app", [20 * MB]), head_start=0.1)
+    swarm[0].mirror.engine.bypass.unread_bytes = unread
+    swarm.run()
+    assert sum(node.mirror.engine.owner.counts["bypassed"] for node in swarm.nodes.values()) == second_leases
+
+
 def test_a_registry_that_was_slower_is_not_tried_again():
     swarm = cluster(2, first=(400, 100), registry=20)
     images = [Image.of(name, [30 * MB]) for name in ("first", "second")]

@@ -16,14 +16,14 @@ from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.tcp_table import TABLES, tcp_sockets
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level
 from spegel_gossip.util.selinux import permission_remedy
 
 _PROGRAM = "spegel-gossip"
-_TCP_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
-_LISTEN_STATE = "0A"
+
 
 MIN_FREE_FOR_STATE = 1 << 20
 """Free bytes needed in the state directory. Its files are small, but an atomic write needs two copies."""
@@ -109,13 +109,12 @@ def bind_error(address: Address) -> int | None:
 
 def _listening_at(port: int) -> str:
     """Return the name and PID of the process that listens on a TCP port, or "" if none is found."""
-    sockets = set()
-    for table in _TCP_TABLES:
-        with suppress(OSError, ValueError):  # IPv6 may be disabled, and sandboxes emulate the table
-            for line in table.read_text(encoding="ascii").splitlines()[1:]:
-                _, local, _, state, _, _, _, _, _, inode, *_ = line.split()
-                if state == _LISTEN_STATE and int(local.partition(":")[2], 16) == port:
-                    sockets.add(f"socket:[{inode}]")
+    sockets = {
+        sock.name
+        for table in TABLES
+        for sock in tcp_sockets(table)
+        if sock.is_listening and sock.local_port == port
+    }
     for descriptor in Path("/proc").glob("[0-9]*/fd/*") if sockets else ():
         with suppress(OSError):
             if str(descriptor.readlink()) in sockets:

@@ -1,8 +1,8 @@
 """Decides when a reader asks for a second lease, because the registry would be faster than its origins.
 
 A second lease costs a copy and cannot be cancelled, so it needs evidence from both ends. Each origin must be
-limited by its own link, and the reader must show that its link has room for twice as much. Rates are only
-compared with each other.
+limited by its own link or containerd, and the reader must show that its link has room for twice as much.
+Rates are only compared with each other.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ EVIDENCE_TTL: Final = 5.0
 
 REGISTRY_TTL: Final = 600.0
 """Seconds for which a node remembers a registry's rate. A failed second lease counts as a rate of 0."""
+
+MAX_READ_DELAY: Final = 1.0
+"""Seconds for which the registry's bytes wait in containerd's sockets, from which containerd is the limit."""
 
 MAX_CPU_SHARE: Final = 1 / 3
 """A mirror that runs or waits for a CPU for more of its time cannot tell a slow link from a busy host."""
@@ -94,6 +97,9 @@ class Bypass:
         self._neighbours = neighbours
         self._rng = rng
         self.received, self.uploaded, self.cpu = Meter(), Meter(), Meter()
+        self.unread_bytes = 0
+        """The bytes that have reached this node and wait for containerd. The driver updates it."""
+
         self._ingested = Meter()
         self._fetching_since: tuple[float, float] | None = None
         """When this node began to fetch from registries without a break, and its ingested total then."""
@@ -159,7 +165,9 @@ class Bypass:
         upload_rate = self.uploaded.rate if self.uploaded.seconds >= RATE_WINDOW else 0.0
         downlink_rate = 0.0
         rate = self.received.rate if is_gateway and not leases else self.registry_rate(leases, now)
-        if 0 < rate < math.inf:
+        if leases and self.unread_bytes >= rate * MAX_READ_DELAY:
+            downlink_rate = rate
+        elif 0 < rate < math.inf:
             # Two tests must agree, because a false limit could cost alike nodes a second copy.
             spare = self._spare_rate(rate, now, without=(), attempts=2)
             downlink_rate = rate + spare if spare is not None and spare < rate else 0.0

@@ -107,7 +107,7 @@ class Limit(WireStruct, frozen=True, tag=42):
     id: Unsigned
     upload_rate: Unsigned
     downlink_rate: Unsigned = 0
-    """The capacity of the origin's downlink if that limits its own download, or else 0."""
+    """The origin's download rate if its own downlink or containerd is the limit, or else 0."""
 
 
 Message = Report | Deal | Limit
