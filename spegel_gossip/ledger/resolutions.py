@@ -67,6 +67,9 @@ class _Repository:
     is_deferred: bool = False
     """Whether this repository's latest pull got its image digest from the registry, not from the cluster."""
 
+    lacks_registry: bool = False
+    """Whether the cluster resolved the latest pull because the registry is down or lacks the image."""
+
     fallbacks: BoundedTable[Reference, int] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
     """The start times (Unix ms) of running pulls that got their digest from the cluster, not the registry."""
 
@@ -79,13 +82,16 @@ class Resolutions:
     def deferred(self, pull: DeferredPull) -> None:
         repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
         repository.pulls = [*repository.pulls, pull][-MAX_PULLS:]
-        repository.is_deferred = True
+        repository.is_deferred, repository.lacks_registry = True, False
 
-    def resolved_by_cluster(self, name: Reference, now_ms: int) -> None:
+    def resolved_by_cluster(self, name: Reference, now_ms: int, *, lacks_registry: bool = False) -> None:
         repository = self._repositories[repository_of(name)] = self._get(name)
         repository.pulls = [pull for pull in repository.pulls if pull.name != name]
         repository.fallbacks[name] = now_ms
-        repository.is_deferred = False
+        repository.is_deferred, repository.lacks_registry = False, lacks_registry
+
+    def lacks_registry(self, name: Reference) -> bool:
+        return self._get(name).lacks_registry
 
     def is_retry(self, name: Reference, now_ms: int) -> bool:
         """Return whether containerd's last attempt to resolve `name` shows no sign of success.

@@ -73,6 +73,7 @@ def make_transfers(
         find_peer=lookup.peer,
         send=lookup.send_swarm_message,
         bypass_registry=resolver.confirming_registry if config.bypass_slow_peers else lambda _digest: None,
+        lacks_registry=resolver.lacks_registry,
     )
     lookup.carry_swarm(swarm.receive)
     lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)

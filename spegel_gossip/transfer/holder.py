@@ -73,6 +73,11 @@ class Reason(Enum):
     ENDED = "ended"
     """The connection ended before the last byte."""
 
+    @property
+    def is_final(self) -> bool:
+        """Whether the peer would fail in the same way if it were asked again."""
+        return self in {Reason.MISS, Reason.REFUSED, Reason.WRONG_ANSWER}
+
 
 class HolderFailedError(SpegelGossipError):
     """A download from one peer failed. The caller should try the next peer."""

@@ -84,7 +84,8 @@ class Reader(Holders):
         elif may_retry:
             self._retry_at[peer.name] = trio.current_time() + BUSY_RETRY_INTERVAL
         elif not self._is_closed:
-            self._engine.source_failed(self._fetch, peer.name, trio.current_time())
+            now = trio.current_time()
+            self._engine.source_failed(self._fetch, peer.name, now, is_final=failure.reason.is_final)
             self._swarm.flush()
         return may_retry
 

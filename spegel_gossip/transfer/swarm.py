@@ -65,6 +65,7 @@ class Swarm:
         find_peer: Callable[[str], Peer | None],
         send: Callable[[str, bytes], None],
         bypass_registry: Callable[[Digest], str | None] = lambda _digest: None,
+        lacks_registry: Callable[[Digest], bool] = lambda _digest: False,
         cpu_clock: Callable[[], float] = cpu_seconds,
     ) -> None:
         """Create the driver.
@@ -77,11 +78,13 @@ class Swarm:
             find_peer: returns a live member by name
             send: sends a routing message to a member
             bypass_registry: returns the registry that may replace a blob's slow origins, if one may
+            lacks_registry: returns whether only peers can supply a blob
             cpu_clock: see `cpu_seconds`
         """
         self.engine, self.peers, self.find_peer = engine, peers, find_peer
         self._store, self._tester, self._send = store, tester, send
-        self._bypass_registry, self._cpu_clock = bypass_registry, cpu_clock
+        self._bypass_registry, self._lacks_registry = bypass_registry, lacks_registry
+        self._cpu_clock = cpu_clock
         self._readers: dict[Fetch, Reader] = {}
         self._backlog = ReceiveBacklog()
         self._nursery: trio.Nursery | None = None
@@ -118,6 +121,7 @@ class Swarm:
             can_serve=can_serve,
             is_manifest=is_manifest,
             registry=self._bypass_registry(digest),
+            lacks_registry=self._lacks_registry(digest),
         )
         reader = self._readers[fetch] = Reader(fetch, self)
         self.flush()

@@ -24,6 +24,9 @@ SAMPLE_INTERVAL = 0.01
 TRICKLE_RATE = 1_000
 """The rate of a very slow source, in bytes per second."""
 
+PAUSE = 3.0
+"""Seconds: longer than a stream may stall, and shorter than gossip takes to declare a member dead."""
+
 
 @dataclass(frozen=True)
 class Scene:
@@ -90,6 +93,12 @@ def _stop_process(scene: Scene) -> None:
     scene.source.process.signal(signal.SIGSTOP)
 
 
+def _pause_process(scene: Scene) -> None:
+    _stop_process(scene)
+    time.sleep(PAUSE)
+    scene.source.process.signal(signal.SIGCONT)
+
+
 def _truncate(scene: Scene) -> None:
     os.truncate(scene.source.containerd.blob_path(scene.layer), 2 * MIDDLE)
 
@@ -129,6 +138,7 @@ FAULTS: Sequence[Fault] = (
     Fault("a holder's copy too long", _lengthen, is_from_the_start=True),
     Fault("source terminated", _terminate_source),
     Fault("blob collected while it is sent", _collect, holders=1),
+    Fault("only source pauses in an outage", _pause_process, holders=1),
     Fault("only source killed", _kill, holders=1, has_registry=True, needs_upstream=True),
     Fault("only source black-holed", _black_hole, holders=1, has_registry=True, needs_upstream=True),
     Fault("only source resets", _reset, holders=1, has_registry=True, needs_upstream=True),

@@ -13,6 +13,7 @@ ON_EVERY_CHANGE = {
     "source black-holed",
     "source frozen",
     "blob collected while it is sent",
+    "only source pauses in an outage",
     "only source trickles",
     "own mirror killed",
     "own mirror terminated",

@@ -61,6 +61,9 @@ class SimContainerd:
         self.images.append(image)
         self._advance()
 
+    def has_bytes_of(self, digest):
+        return digest in self.ingests or any(blob.digest == digest for blob in self.stored)
+
     def cancel(self):
         """End all pulls. The ingests keep their bytes."""
         self.images.clear()

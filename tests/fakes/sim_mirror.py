@@ -45,11 +45,18 @@ class SimMirror:
         """The connections that read from this node, by digest."""
         self._is_ticking = False
 
-    def kill(self):
-        self.is_running = False
+    def lose_blobs(self):
+        self.node.containerd.stored.clear()
+        self._reset_uploads()
+
+    def _reset_uploads(self):
         for uploads in list(self.uploads.values()):
             for connection in list(uploads):
                 self._reset(connection)
+
+    def kill(self):
+        self.is_running = False
+        self._reset_uploads()
         for response in list(self.responses.values()):
             self._end(response)
             self.node.containerd.not_found(response.ingest)
@@ -69,6 +76,7 @@ class SimMirror:
             can_serve=self.node.can_serve,
             is_manifest=blob.is_manifest,
             registry="registry" if self._swarm.may_bypass else None,
+            lacks_registry=self._swarm.is_outage,
         )
         self.responses[blob.digest] = Response(ingest, fetch)
         self._flush()
@@ -230,7 +238,9 @@ class SimMirror:
     def _failed(self, connection):
         if connection.is_open:
             self._close(connection)
-            self.engine.source_failed(connection.response.fetch, connection.source.name, self._clock.now)
+            fetch, source = connection.response.fetch, connection.source
+            is_miss = source.is_running and not source.node.containerd.has_bytes_of(fetch.digest)
+            self.engine.source_failed(fetch, source.name, self._clock.now, is_final=is_miss)
             self._flush()
 
     def _close(self, connection):

@@ -62,6 +62,8 @@ class SimSwarm:
         self.registry = Host(registry_rate, registry_rate)
         self.registry_latency = 0.02
         self.has_mirrors, self.may_bypass, self.serves_blobs, self.is_young = has_mirrors, True, True, False
+        self.is_outage = False
+        """Whether the mirrors know that the registry is down."""
         self.loss = 0.0
         """The fraction of datagrams that are lost."""
         self.members = {f"n{seed}-{number}": host.zone for number, host in enumerate(hosts)}

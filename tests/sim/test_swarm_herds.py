@@ -5,6 +5,7 @@ import pytest
 from fakes.drawn_clusters import draw, simulate
 from fakes.sim_containerd import Image
 from sim.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
+from spegel_gossip.routing.swarm.node import GIVE_UP_TIMEOUT
 from spegel_gossip.routing.swarm.pieces import MEMORY_BUDGET
 
 
@@ -121,6 +122,36 @@ def test_a_stalled_gateway_is_not_left_for_a_registry_whose_blobs_fail():
     swarm.run()
 
     assert swarm.failures == 0
+
+
+def in_an_outage(count):
+    swarm = cluster(count, rate=100)
+    swarm.serves_blobs, swarm.is_outage = False, True
+    warm(swarm, LAYER).run_for(1.0)
+    return swarm
+
+
+@pytest.mark.parametrize("count", [2, 4])
+def test_an_outage_outlasts_a_pause_of_the_only_holder(count):
+    swarm = in_an_outage(count)
+    swarm[0].host.up_free_at = swarm.clock.now + 7
+    swarm.run()
+    assert swarm.failures == 0
+
+
+@pytest.mark.parametrize(
+    ("fault", "seconds"),
+    [
+        pytest.param(lambda node: node.mirror.kill(), GIVE_UP_TIMEOUT + 10, id="never returns"),
+        pytest.param(lambda node: node.mirror.lose_blobs(), 5, id="lost the blob"),
+    ],
+)
+@pytest.mark.parametrize("count", [2, 4])
+def test_a_pull_in_an_outage_fails_in_time_without_its_holder(count, fault, seconds):
+    swarm = in_an_outage(count)
+    fault(swarm[0])
+    swarm.run_for(seconds)
+    assert all(swarm[number].containerd.failures for number in range(1, count))
 
 
 def test_a_pull_that_is_far_ahead_does_not_wait_for_a_new_lease():

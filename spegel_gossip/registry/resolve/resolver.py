@@ -123,7 +123,7 @@ class Resolver:
             pull_sources=pull_sources,
         )
         self._pulls = Resolutions()
-        self._confirmed_blobs: BoundedTable[Digest, Reference | None] = BoundedTable(MAX_TRACKED_BLOBS)
+        self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
         self._images: dict[Reference, ImageChanged] = {}
         self._tag_counts: Counter[Reference] = Counter()
@@ -251,7 +251,7 @@ class Resolver:
 
     def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
         """Record, count and log that the cluster resolved an image name instead of the registry."""
-        self._pulls.resolved_by_cluster(name, self._unix_ms())
+        self._pulls.resolved_by_cluster(name, self._unix_ms(), lacks_registry=self.handles(name))
         self.catalog.publish_estimate(name, digest, 0)
         metrics.FALLBACKS.labels(reason).inc()
         log.info(
@@ -288,8 +288,12 @@ class Resolver:
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
         if not await self.scope.allows_as_blob(name, digest, manifests):
             raise ForeignManifestError(name)
-        is_confirmed = self._pulls.are_all_confirmed(name, self._unix_ms())
-        self._confirmed_blobs[digest] = name if is_confirmed else None
+        self._requested_as[digest] = name
+
+    def lacks_registry(self, digest: Digest) -> bool:
+        """Return whether only peers can supply a blob, because its registry is down or lacks the image."""
+        name = self._requested_as.get(digest)
+        return name is not None and self._pulls.lacks_registry(name)
 
     def confirming_registry(self, digest: Digest) -> str | None:
         """Return the upstream registry that is known to have the image with this blob, or None.
@@ -297,17 +301,17 @@ class Resolver:
         A slow download from peers may switch only to such a registry. Any other might be down or lack the
         blob.
         """
-        name = self._confirmed_blobs.get(digest)
-        return None if name is None else name.registry
+        name = self._requested_as.get(digest)
+        return name.registry if name and self._pulls.are_all_confirmed(name, self._unix_ms()) else None
 
     async def serves_blob(self, digest: Digest) -> bool:
         """Return whether the `confirming_registry` serves a blob now, as far as a probe can tell.
 
         Blobs often come from another host than manifests. A demand for credentials counts as serving.
         """
-        if (name := self._confirmed_blobs.get(digest)) is not None:
+        if self.confirming_registry(digest) is not None:
             with trio.move_on_after(BLOB_PROBE_TIMEOUT):
-                return (await self._probe(name, Depth.BLOB)).outcome <= Outcome.DENIED
+                return (await self._probe(self._requested_as[digest], Depth.BLOB)).outcome <= Outcome.DENIED
         return False
 
     def findings(self) -> Iterator[Finding]:

@@ -105,15 +105,20 @@ class Fetch:
     registry: str | None = None
     """The registry that may replace slow origins, or None if none may."""
 
+    lacks_registry: bool = False
+    """Whether only peers can supply the blob, because the registry is down or lacks the image."""
+
     ending: Ending | None = None
     has_deal: bool = False
     sources: tuple[str, ...] = ()
     origins: tuple[str, ...] = ()
+    past_origins: set[str] = field(default_factory=set)
     holders: tuple[str, ...] = ()
     is_queued: bool = False
     is_held: bool = False
     wants_lease: bool = False
-    failed: dict[str, None] = field(default_factory=dict)
+    failed: dict[str, bool] = field(default_factory=dict)
+    """The sources that have failed, and whether each would fail again."""
 
     window: Window | None = None
     """The pieces in memory, once the request reads pieces. Until then it streams from one of `holders`."""
@@ -159,6 +164,11 @@ class Fetch:
         self._uncounted, self.longest_gap = 0, max(self.longest_gap, now - self.progress_at)
         self.progress_at, self.is_starting = now, False
         return True
+
+    def forgive(self) -> bool:
+        """Give the sources that may have recovered another chance, and return whether there are any."""
+        before, self.failed = self.failed, {name: True for name, is_final in self.failed.items() if is_final}
+        return len(self.failed) < len(before)
 
     def awaited_sources(self) -> list[str]:
         """Return the sources that have bytes for this request, but have not delivered them yet."""

@@ -116,6 +116,7 @@ class SwarmNode:
         can_serve: bool = True,
         is_manifest: bool = False,
         registry: str | None = None,
+        lacks_registry: bool = False,
     ) -> Fetch:
         """Start a request for a blob that has no other. The caller must `end` it."""
         key = pack_key(digest)
@@ -132,6 +133,7 @@ class SwarmNode:
             can_serve=can_serve,
             is_manifest=is_manifest,
             registry=registry,
+            lacks_registry=lacks_registry,
         )
         self._committing.pop(digest, None)
         lease = self.slots.leases.pop(digest, None)
@@ -158,10 +160,10 @@ class SwarmNode:
         if fetch.ending is not Ending.REGISTRY:
             self._tell(fetch, Role.GONE, now)
 
-    def source_failed(self, fetch: Fetch, source: str, now: float) -> None:
-        """Stop using a source for this request, and ask for another."""
+    def source_failed(self, fetch: Fetch, source: str, now: float, *, is_final: bool) -> None:
+        """Stop using a source for this request, and ask for another. See `Fetch.failed`."""
         if source not in fetch.failed and fetch.ending is None:
-            fetch.failed[source] = None
+            fetch.failed[source] = is_final
             self._set_sources(fetch, fetch.sources, fetch.origins, fetch.holders)
             self._ask(fetch, now)
 
@@ -370,27 +372,25 @@ class SwarmNode:
             fetch.report_id = 0
             self._ask(fetch, now)
             return
-        if deal.verdict is Verdict.LEASE:
-            self.verdicts["lease"] += 1
-            self._take_lease(fetch, now)
-            return
         fetch.owner.answered(now)
+        if deal.verdict is Verdict.LEASE:
+            # The next report returns a lease that was not taken.
+            if not (fetch.lacks_registry and fetch.forgive()):
+                self.verdicts["lease"] += 1
+                self._take_lease(fetch, now)
+            return
         if not fetch.has_deal:
             self.verdicts[
                 "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
             ] += 1
         fetch.has_deal, fetch.is_queued, fetch.is_held = True, deal.is_queued, deal.is_held
         sources = self._names(deal.sources)
-        unusable = [
-            hashed
-            for hashed in deal.sources
-            if (name := self._directory.name_of(hashed)) is not None
-            and name not in fetch.failed
-            and not self._can_reach(name)
-        ]
-        fetch.failed |= dict.fromkeys(self._names(unusable))
+        untried = () if fetch.lacks_registry else (name for name in sources if name not in fetch.failed)
+        unusable = dict.fromkeys((name for name in untried if not self._can_reach(name)), False)
+        fetch.failed |= unusable
         origins = self._names(deal.origins)
-        if not set(origins) <= {*fetch.origins, *fetch.failed}:
+        if set(origins) - fetch.past_origins - fetch.failed.keys():
+            fetch.past_origins.update(origins)
             fetch.progress_at, fetch.is_starting = now, True
         self._set_sources(fetch, sources, origins, self._names(deal.holders))
         if unusable:
