@@ -12,6 +12,7 @@ prefetch     makes nodes pull an image
 keyring      generates and rotates cluster keys
 hosts        edits containerd's hosts.toml
 cleanup      the chart's uninstall hook
+cleanup_wait waits until that hook has finished on every node
 untaint      removes the startup taint
 pull_push    copies images between registries and layouts
 pull_worker  runs `pull` as a subprocess of a node that stores images in a layout

@@ -7,6 +7,8 @@ mirror_use  whether the runtime uses the mirror, and why not
 pull_errors the cause of a failed prefetch
 snapshots   the node's state as JSON
 explain     what a pull of an image would do, and why
+key_report  what the owners know about a blob or tag
+probing     the registry prober that the node and `doctor` share
 cluster     the state of all members: `doctor --cluster`, `images` and roll-outs
 doctor      checks of the host, an image and its registry
 status      the status page, its JSON API and /metrics

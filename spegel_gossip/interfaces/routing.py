@@ -151,6 +151,10 @@ class Purge:
     local_ms: int
     """The same moment on this node's clock, however wrong that is."""
 
+    def covers(self, local_ms: int) -> bool:
+        """Return whether the purge applies to a record that this node made at the time `local_ms`."""
+        return local_ms <= self.local_ms
+
 
 PurgeOf = Callable[[str], Purge | None]
 """A callback that returns the purge in effect for a `registry/repository:tag`, if any."""

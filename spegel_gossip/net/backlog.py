@@ -28,26 +28,16 @@ class ReceiveBacklog:
 
         Each queue contributes the smaller of its last two measurements. The value is 0 while sampling is off.
         """
-        self._is_sampling = False
         self._queues: dict[str, int] = {}
         self._active: set[str] = set()
 
     async def sample_while(self, is_needed: Callable[[], bool]) -> None:
-        """Update `unread_bytes` periodically until `is_needed` returns False.
-
-        Return immediately if another task is already doing so.
-        """
-        if self._is_sampling:
-            return
-        self._is_sampling = True
-        try:
-            while is_needed():
-                # Reading the socket table is slow on a host with many connections.
-                self.add_sample(await trio.to_thread.run_sync(receive_queues, abandon_on_cancel=True))
-                await trio.sleep(SAMPLE_INTERVAL)
-        finally:
-            self.add_sample({})
-            self._is_sampling = False
+        """Update `unread_bytes` periodically until `is_needed` returns False."""
+        while is_needed():
+            # Reading the socket table is slow on a host with many connections.
+            self.add_sample(await trio.to_thread.run_sync(receive_queues, abandon_on_cancel=True))
+            await trio.sleep(SAMPLE_INTERVAL)
+        self.add_sample({})
 
     def add_sample(self, queues: dict[str, int]) -> None:
         """Update `unread_bytes` from `queues`, which maps each socket to its number of unread bytes.

@@ -7,8 +7,10 @@ advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
 resolution    wiring for image name resolution
+transfers     wiring for the swarm and the routes that serve peers
 storage       wiring for `--keep-layers`
 spares        wiring for `--min-copies`
+warming       wiring for `--warm`
 cluster_view  wiring for cluster-wide reports
 diagnosis     wiring for the checks of the container runtime
 """

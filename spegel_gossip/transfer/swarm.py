@@ -89,12 +89,14 @@ class Swarm:
         self._backlog = ReceiveBacklog()
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
+        self._relaying = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Tick the engine while it has work, and host the tasks of links and tests, until cancelled."""
         async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(self._watch_backlog)
             task_status.started()
             while True:
                 if self.engine.is_idle and not self.uploads.by_blob:
@@ -214,7 +216,7 @@ class Swarm:
             upload.reader for digest in by_blob if engine.is_origin(digest) for upload in by_blob[digest]
         }
         if self._is_relaying_a_lease():
-            self.start_soon(self._backlog.sample_while, self._is_relaying_a_lease)
+            self._relaying.unpark()
         engine.bypass.unread_bytes = self._backlog.unread_bytes
         engine.tick(now, readers=readers, uploaded=self.uploads.sent_bytes(), cpu_seconds=self._cpu_clock())
         engine.changed.update(dict.fromkeys(self._readers))
@@ -223,6 +225,11 @@ class Swarm:
             for link in self.uploads.links(digest):
                 link.check(now)
         self._export_metrics()
+
+    async def _watch_backlog(self) -> None:
+        while True:
+            await self._relaying.park()
+            await self._backlog.sample_while(self._is_relaying_a_lease)
 
     def _is_relaying_a_lease(self) -> bool:
         return any(lease.fetch.digest in self.uploads.by_blob for lease in self.engine.leases())

@@ -95,7 +95,7 @@ def _stop_process(scene: Scene) -> None:
 
 def _pause_process(scene: Scene) -> None:
     _stop_process(scene)
-    time.sleep(PAUSE)
+    time.sleep(PAUSE)  # noqa: TID251 - the length of the pause is the test
     scene.source.process.signal(signal.SIGCONT)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from fakes.swim_values import make_detail
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport
@@ -54,18 +55,7 @@ class ReportingMember:
         record = MemberRecord(
             name=self.name, boot=1, addresses=(self.address,), zone=self.zone, version=self.version
         )
-        return MemberDetail(
-            member=Member(record=record, state=self.state, incarnation=0),
-            address=self.address,
-            state_age=self.state_age,
-            round_trip_time=None,
-            last_probe_age=None,
-            last_ack_age=None,
-            accusers=(),
-            suspicion_left=None,
-            is_udp_blocked=False,
-            clock_offset=None,
-        )
+        return make_detail(Member(record=record, state=self.state, incarnation=0), state_age=self.state_age)
 
 
 class ReportingMembers:

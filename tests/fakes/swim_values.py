@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
-from spegel_gossip.swim.member import MemberRecord, MemberState
+from spegel_gossip.swim.introspection import MemberDetail
+from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
 BOOT = 1_700_000_000_000
 """The boot, and so the first incarnation, of every record made here."""
@@ -34,3 +35,19 @@ def make_claim(
     record: MemberRecord | None = None,
 ) -> Claim:
     return Claim(record or make_record(name), incarnation, state, accuser, age)
+
+
+def make_detail(member: Member, *, state_age: float = 0.0) -> MemberDetail:
+    """Describe a member that has never been probed."""
+    return MemberDetail(
+        member=member,
+        address=member.record.addresses[0],
+        state_age=state_age,
+        round_trip_time=None,
+        last_probe_age=None,
+        last_ack_age=None,
+        accusers=(),
+        suspicion_left=None,
+        is_udp_blocked=False,
+        clock_offset=None,
+    )

@@ -16,9 +16,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import MAX_U64, KeyResult
-from spegel_gossip.routing.lookup.tags import MAX_FILE_BYTES, SAVE_INTERVAL
+from spegel_gossip.routing.lookup.saved import SavedTable
 from spegel_gossip.routing.lookup.views import digest_of
-from spegel_gossip.util.durable import StateFile
 
 FILE_NAME: Final = "facts.json"
 
@@ -43,20 +42,18 @@ class FactTable:
         self._purge_of = purge_of
         self._wake_driver = wake_driver
         self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
-        self._changed = trio.Event()
-        self._file: StateFile | None = None
-        if state_dir is not None:
-            self._file = StateFile(
-                state_dir / FILE_NAME,
-                max_bytes=MAX_FILE_BYTES,
-                loss="after a restart, this node must ask its peers which digest each tag last resolved to",
-            )
-            saved = self._file.read(_parse_untrusted) or []
-            for key, fact in saved:
-                self.publish(key, fact)
-            self._changed = trio.Event()
-            if any(self._is_purged(key, fact) for key, fact in saved):
-                self._changed.set()
+        self.state_file = SavedTable(
+            state_dir and state_dir / FILE_NAME,
+            snapshot=self._durable,
+            to_json=_to_json,
+            loss="after a restart, this node must ask its peers which digest each tag last resolved to",
+        )
+        saved = self.state_file.read(_parse_untrusted) or []
+        for key, fact in saved:
+            self.publish(key, fact)
+        self.state_file.mark_saved()
+        if any(self._is_purged(key, fact) for key, fact in saved):
+            self.state_file.changed()
 
     def own(self, key: FactKey) -> Fact | None:
         return self._own[key.kind].get(key)
@@ -99,25 +96,10 @@ class FactTable:
         return frozenset(filter(None, names))
 
     def withdraw_purged(self, tag: str) -> None:
-        kinds = FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD
-        for key, fact in [item for kind in kinds for item in self._own[kind].items()]:
-            if key.subject == tag and self._is_purged(key, fact):
-                self.withdraw(key)
-
-    async def run(self) -> None:
-        """Write the persistent entries to `facts.json` after each batch of changes, and on shutdown."""
-        if self._file is None:
-            return
-        try:
-            while True:
-                await self._changed.wait()
-                await trio.sleep(SAVE_INTERVAL)
-                self._changed = trio.Event()
-                with trio.CancelScope(shield=True):
-                    await trio.to_thread.run_sync(_write, self._file, self._durable())
-        finally:
-            if self._changed.is_set():
-                _write(self._file, self._durable())
+        for kind in (FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD):
+            for key, fact in [item for item in self._own[kind].items() if item[0].subject == tag]:
+                if self._is_purged(key, fact):
+                    self.withdraw(key)
 
     def _durable(self) -> list[tuple[FactKey, Fact]]:
         return [item for kind, table in self._own.items() if kind.is_durable for item in table.items()]
@@ -125,16 +107,15 @@ class FactTable:
     def _note_change(self, key: FactKey) -> None:
         self._wake_driver()
         if key.kind.is_durable:
-            self._changed.set()
+            self.state_file.changed()
 
     def _is_purged(self, key: FactKey, fact: Fact) -> bool:
         purge = self._purge_of(key.subject)
-        return purge is not None and fact.version <= purge.local_ms
+        return purge is not None and purge.covers(fact.version)
 
 
-def _write(file: StateFile, facts: Sequence[tuple[FactKey, Fact]]) -> None:
-    rows = [[key.kind, key.subject, fact.version, str(fact.digest)] for key, fact in facts]
-    file.write(json.dumps({"facts": rows}).encode())
+def _to_json(facts: Sequence[tuple[FactKey, Fact]]) -> object:
+    return {"facts": [[key.kind, key.subject, fact.version, str(fact.digest)] for key, fact in facts]}
 
 
 def _parse_untrusted(data: bytes) -> list[tuple[FactKey, Fact]]:

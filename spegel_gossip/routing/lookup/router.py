@@ -150,7 +150,7 @@ class Lookup:
         self._directory_client = self._driver.directory_client
         self._finder = HolderFinder(self._directory, self._directory_client, rng=rng)
         self._tags = TagAdvertiser(self._directory, config.state_dir, purge_of=purge_of)
-        self.saved_purges = self._tags.state_file.purged
+        self.saved_purges = self._tags.saved_purges
         self.facts = FactTable(
             self._directory,
             config.state_dir,
@@ -332,7 +332,7 @@ class Lookup:
         """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tags.state_file.run)
-            nursery.start_soon(self.facts.run)
+            nursery.start_soon(self.facts.state_file.run)
             if self._indexer is not None:
                 nursery.start_soon(self._indexer.run)
             await self._driver.run(task_status=task_status)

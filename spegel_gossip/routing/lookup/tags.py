@@ -1,6 +1,6 @@
 """Advertises the local image tags, and tracks when the upstream registry last resolved each one.
 
-`TagAdvertiser` is the entry point. `TagObservations` infers the timestamps, and `TagStateFile` saves them.
+`TagAdvertiser` is the entry point. `TagObservations` infers the timestamps, and `tag_file` saves them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import trio
-
 from spegel_gossip.interfaces.content import TagChanged
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, PurgeOf
@@ -22,8 +20,8 @@ from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.lookup.queries import unix_ms
+from spegel_gossip.routing.lookup.saved import SavedTable
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.durable import StateFile
 
 MAX_RESPONSES: Final = 4_096
 """Maximum number of tag responses to remember."""
@@ -33,11 +31,7 @@ MAX_OBSERVED: Final = 50_000
 
 FILE_NAME: Final = "tags.json"
 
-MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""Maximum size of a state file. It fits the maximum number of tags, even with the longest names."""
-
-SAVE_INTERVAL: Final = 2.0
-"""Seconds to batch changes before writing a state file."""
+Observed = Mapping[TagName, tuple[Digest, float]]
 
 
 class TagAdvertiser:
@@ -47,7 +41,7 @@ class TagAdvertiser:
         self._directory = directory
         self._purge_of = purge_of
         self._tags = TagObservations()
-        self.state_file = TagStateFile(state_dir, self._tags)
+        self.state_file, self.saved_purges = tag_file(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
         self._tags.answered(name, observed_at, unix_ms() / 1000)
@@ -89,7 +83,7 @@ class TagAdvertiser:
 
     def _is_purged(self, name: TagName, observed_at: float) -> bool:
         purge = self._purge_of(str(name))
-        return purge is not None and int(observed_at * 1000) <= purge.local_ms
+        return purge is not None and purge.covers(int(observed_at * 1000))
 
 
 class TagObservations:
@@ -177,55 +171,27 @@ class _TagResponse:
     """
 
 
-class TagStateFile:
-    """Saves tag timestamps in `tags.json`. File errors are logged, not raised.
+def tag_file(state_dir: Path | None, tags: TagObservations) -> tuple[SavedTable[Observed], dict[str, int]]:
+    """Restore `tags` from `tags.json`. Return the file, and the purges that a release before 0.4.0 saved.
 
     With `--tag-policy fresh:...`, the mirror serves only recently resolved tags. If a restart lost the
     timestamps, every node would have to query the upstream registry again after each upgrade.
     """
-
-    def __init__(self, state_dir: Path | None, tags: TagObservations) -> None:
-        """Load `tags.json` from `state_dir`, if it exists, and restore its entries into `tags`."""
-        self._file: StateFile | None = None
-        self._tags = tags
-        self._changed = trio.Event()
-        self.purged: dict[str, int] = {}
-        """The purges that a release before 0.4.0 saved in the file, as Unix milliseconds by tag."""
-        if state_dir is not None:
-            self._file = StateFile(
-                state_dir / FILE_NAME,
-                max_bytes=MAX_FILE_BYTES,
-                loss="after a restart, this node will not know when its tags were pulled",
-            )
-            observed, self.purged = self._file.read(_parse_untrusted) or ([], {})
-            for name, digest, at in observed:
-                tags.restore(name, digest, at)
-
-    def changed(self) -> None:
-        """Schedule a write of `tags.json`."""
-        self._changed.set()
-
-    async def run(self) -> None:
-        """Write `tags.json` after each batch of changes, until cancelled."""
-        try:
-            while self._file is not None:
-                await self._changed.wait()
-                await trio.sleep(SAVE_INTERVAL)
-                self._changed = trio.Event()
-                await trio.to_thread.run_sync(_write, self._file, dict(self._tags.observed))
-        finally:
-            self.save()
-
-    def save(self) -> None:
-        """Write unsaved changes now. This blocks, and is meant for shutdown."""
-        if self._file is not None and self._changed.is_set():
-            _write(self._file, self._tags.observed)
+    file: SavedTable[Observed] = SavedTable(
+        state_dir and state_dir / FILE_NAME,
+        snapshot=lambda: dict(tags.observed),
+        to_json=_to_json,
+        loss="after a restart, this node will not know when its tags were pulled",
+    )
+    observed, purged = file.read(_parse_untrusted) or ([], {})
+    for name, digest, at in observed:
+        tags.restore(name, digest, at)
+    return file, purged
 
 
-def _write(file: StateFile, observed: Mapping[TagName, tuple[Digest, float]]) -> None:
+def _to_json(observed: Observed) -> object:
     rows = [[str(name), str(digest), at] for name, (digest, at) in observed.items()]
-    # Releases before 0.4.0 require `purged`.
-    file.write(json.dumps({"observed": rows, "purged": []}).encode())
+    return {"observed": rows, "purged": []}  # releases before 0.4.0 require `purged`
 
 
 def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], dict[str, int]]:

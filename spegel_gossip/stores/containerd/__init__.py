@@ -7,6 +7,7 @@ service       the gRPC client
 retention     keeps layers that containerd would discard
 spares        stores the extra image copies made for `--min-copies`
 spare_label   the label that marks those copies
+unpack        unpacks warm images into the snapshotter
 space         the free-space floor and size budgets
 verifier      detects and aborts corrupt downloads
 puller        pulls images through CRI

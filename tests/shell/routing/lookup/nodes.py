@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
+from fakes.swim_values import make_detail
 from spegel_gossip.diagnostics.admin.shapes import PurgeShape
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.net.wire.client import PeerClient
@@ -80,18 +81,7 @@ class Node:
 
     @property
     def detail(self) -> MemberDetail:
-        return MemberDetail(
-            member=self.member,
-            address=self.record.addresses[0],
-            state_age=0.0,
-            round_trip_time=None,
-            last_probe_age=None,
-            last_ack_age=None,
-            accusers=(),
-            suspicion_left=None,
-            is_udp_blocked=False,
-            clock_offset=None,
-        )
+        return make_detail(self.member)
 
     async def purge(self, tag: TagName) -> PurgeShape:
         return await DeclarationControl(self.declarations).purge({"tag": str(tag)})

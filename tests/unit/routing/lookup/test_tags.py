@@ -7,7 +7,7 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.tags import (
     MAX_RESPONSES,
     TagObservations,
-    TagStateFile,
+    tag_file,
 )
 
 TAG = TagName("docker.io", "library/nginx", "latest")
@@ -111,7 +111,7 @@ def test_the_memory_is_bounded() -> None:
 def test_a_restart_forgets_the_age_of_no_tag_however_many_there_are(tmp_path) -> None:
     names = [TagName("docker.io", "library/nginx", str(number)) for number in range(2 * MAX_RESPONSES)]
     before = TagObservations()
-    memory = TagStateFile(tmp_path, before)
+    memory, _ = tag_file(tmp_path, before)
     for name in names:
         before.answered(name, None, NOW)
         before.observe(name, NEW, NOW)
@@ -119,6 +119,6 @@ def test_a_restart_forgets_the_age_of_no_tag_however_many_there_are(tmp_path) ->
     memory.save()
 
     after = TagObservations()
-    TagStateFile(tmp_path, after)
+    tag_file(tmp_path, after)
     # The store lists its images anew, in an order of its own.
     assert {after.observe(name, NEW, NOW + 1) for name in reversed(names)} == {NOW}
