@@ -25,6 +25,9 @@ API_SERVER_ADDRESS = "10.96.0.1"
 
 SUBNET = "10.77.0.0/16"
 BRIDGE_ADDRESS = "10.77.0.1"
+CONGESTION_CONTROL = "cubic"
+"""Linux's default, whatever the host uses. BBR floods a shaper's queue, and can then stall for seconds."""
+
 _CLONE_NEWNET = 0x40000000
 _FAULT = "spegel-gossip-fault"
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -52,8 +55,9 @@ class Namespace:
         run("ip", "-n", bridge, "link", "set", self._bridge_port, "master", "br0", "up")
         commands = [
             "link set lo up",
-            f"address add {self.address}/16 dev eth0",
+            f"address add {self.address}/16 dev eth0 noprefixroute",
             "link set eth0 up",
+            f"route add {SUBNET} dev eth0 congctl {CONGESTION_CONTROL}",
             f"route add default via {BRIDGE_ADDRESS}",
         ]
         run("ip", "-n", self.name, "-batch", "-", input_text="\n".join(commands) + "\n")
