@@ -74,6 +74,10 @@ class Reason(Enum):
     """The connection ended before the last byte."""
 
     @property
+    def is_timeout(self) -> bool:
+        return self in {Reason.UNREACHABLE, Reason.STALLED}
+
+    @property
     def is_final(self) -> bool:
         """Whether the peer would fail in the same way if it were asked again."""
         return self in {Reason.MISS, Reason.REFUSED, Reason.WRONG_ANSWER}

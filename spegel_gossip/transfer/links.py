@@ -17,6 +17,7 @@ import trio
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT
@@ -37,7 +38,8 @@ from spegel_gossip.transfer.peers import Peers
 BATCH_TIMEOUT: Final = 0.2
 """Seconds for which the kernel may collect a piece before the task wakes. Waking once per piece saves CPU."""
 
-END_TIMEOUT: Final = 1.0
+FRAMES_PER_WAKE: Final = 16
+"""Maximum number of frames that a link reads before other tasks get a turn."""
 
 
 class PeerLink:
@@ -65,17 +67,12 @@ class PeerLink:
         Raises:
             HolderFailedError: the source refused the link, broke it, or fell silent.
         """
-        path = f"{PIECES_PATH}{self._digest}?size={self.window.layout.size}"
-        try:
-            response = await send_request(
-                self._peers.client, self.peer, "GET", path, headers={}, time_limit=SILENCE_TIMEOUT
-            )
-        except InvalidRangeError as exc:
-            raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
-        is_reusable = False
+        response, is_reusable = None, False
         try:
             with self._scope:
-                self._sock, self._heard_at = response.socket, trio.current_time()
+                response = await self._open()
+                self._sock = response.socket
+                self._heard()
                 if self._is_closing:
                     self.close()
                 else:
@@ -83,14 +80,15 @@ class PeerLink:
                     on_open()
                 await self._read_frames(on_bytes, on_offer)
                 is_reusable = True
-        except DecodeError as exc:
+        except (DecodeError, InvalidRangeError) as exc:
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
         except OSError as exc:
             raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc
         finally:
             self._unlink()
             self._sock = None
-            response.close(drained=is_reusable)
+            if response is not None:
+                response.close(drained=is_reusable)
         if not self._is_closing:
             raise HolderFailedError(Reason.STALLED, f"the peer sent no data for {SILENCE_TIMEOUT:g} s")
         seconds = trio.current_time() - self._started_at
@@ -105,12 +103,12 @@ class PeerLink:
                     self._wake_at(FRAME.size + self.window.layout.length_of(want.take))
                 os.write(self._sock.fileno(), pack_frame(want.take, NONE, want.wanted))
 
-    def check(self, now: float) -> None:
-        """End a link whose source is silent. Call this periodically."""
-        if self.state.is_asking and now >= self._heard_at + BATCH_TIMEOUT:
+    def check(self, now: float, *, is_patient: bool) -> None:
+        """End a link whose source is silent, unless `is_patient`. Call this periodically."""
+        if (self.state.is_asking or self._sock is None) and now >= self._heard_at + BATCH_TIMEOUT:
             with suppress(OSError):
                 self._wake_at(1)
-            if now >= self._heard_at + SILENCE_TIMEOUT:
+            if now >= self._heard_at + SILENCE_TIMEOUT and not is_patient:
                 # Bytes that have arrived meanwhile get one more turn to lift the deadline.
                 self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
 
@@ -120,9 +118,20 @@ class PeerLink:
         self._unlink()
         if self.state.taking >= 0:
             self._scope.cancel()
-        elif self._sock is not None:
-            self._scope.deadline = trio.current_time() + END_TIMEOUT
+        else:
+            self._scope.deadline = trio.current_time() + SILENCE_TIMEOUT
+            with suppress(OSError):
+                self._wake_at(1)
             self.send(Want(END, 0))
+
+    async def _open(self) -> PeerResponse:
+        path = f"{PIECES_PATH}{self._digest}?size={self.window.layout.size}"
+        return await send_request(self._peers.client, self.peer, "GET", path, headers={}, time_limit=math.inf)
+
+    def _heard(self) -> None:
+        self._heard_at = self._peers.heard_at[self.peer.name] = trio.current_time()
+        if not self._is_closing and self._scope.deadline < math.inf:
+            self._scope.deadline = math.inf
 
     def _unlink(self) -> None:
         if self.window.links.get(self.peer.name) is self.state:
@@ -134,36 +143,44 @@ class PeerLink:
         layout = self.window.layout
         while True:
             await trio.lowlevel.wait_readable(self._fileno())
-            offer = Offer(*unpack_frame_untrusted(await self._read(FRAME.size), layout))
-            if offer.sent == END and self._is_closing:
-                return
-            if offer.sent == END or (offer.sent >= 0 and offer.sent != self.state.taking):
-                raise DecodeError("the peer sent a piece that this node did not take")
-            data = await self._read(layout.length_of(offer.sent), on_bytes) if offer.sent >= 0 else b""
-            self._moved += len(data)
-            if offer.sent != NONE or self.state.taking == NONE:
-                self._wake_at(1)
-            elif not self._is_closing:
-                self._wake_at(FRAME.size + layout.length_of(self.state.taking))
-            if not self._is_closing:
-                on_offer(self, offer, data)
+            for _ in range(FRAMES_PER_WAKE):
+                if not (head := self._read_available(FRAME.size)):
+                    break
+                if len(head) < FRAME.size:
+                    head += await self._read(FRAME.size - len(head))
+                offer = Offer(*unpack_frame_untrusted(head, layout))
+                if offer.sent == END and self._is_closing:
+                    return
+                if offer.sent == END or (offer.sent >= 0 and offer.sent != self.state.taking):
+                    raise DecodeError("the peer sent a piece that this node did not take")
+                data = await self._read(layout.length_of(offer.sent), on_bytes) if offer.sent >= 0 else b""
+                self._moved += len(data)
+                if not self._is_closing:
+                    on_offer(self, offer, data)
+            taking = NONE if self._is_closing else self.state.taking
+            self._wake_at(1 if taking == NONE else FRAME.size + layout.length_of(taking))
 
     async def _read(self, count: int, on_bytes: Callable[[int], None] = lambda _count: None) -> bytes:
         chunks = []
         while True:
-            with suppress(BlockingIOError):
-                chunks.append(os.read(self._fileno(), count))
-                if not chunks[-1]:
-                    raise HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
-                count -= len(chunks[-1])
-                on_bytes(len(chunks[-1]))
-                self._heard_at = self._peers.heard_at[self.peer.name] = trio.current_time()
-                if not self._is_closing and self._scope.deadline < math.inf:
-                    self._scope.deadline = math.inf
+            if chunk := self._read_available(count):
+                chunks.append(chunk)
+                count -= len(chunk)
+                on_bytes(len(chunk))
             if not count:
                 return b"".join(chunks)
             self._wake_at(count)
             await trio.lowlevel.wait_readable(self._fileno())
+
+    def _read_available(self, count: int) -> bytes:
+        try:
+            data = os.read(self._fileno(), count)
+        except BlockingIOError:
+            return b""
+        if not data:
+            raise HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
+        self._heard()
+        return data
 
     def _fileno(self) -> int:
         assert self._sock is not None  # noqa: S101

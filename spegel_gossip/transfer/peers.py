@@ -28,7 +28,6 @@ MAX_ZONES: Final = 64
 
 BUSY_RETRY_INTERVAL: Final = 0.25
 
-_TIMEOUTS: Final = frozenset({Reason.UNREACHABLE, Reason.STALLED})
 _ROUTINE: Final = frozenset({Reason.MISS, Reason.BUSY, Reason.REROUTED})
 
 
@@ -77,14 +76,14 @@ class Peers:
         """
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
-        if reason in _TIMEOUTS and silence < self.config.first_byte_timeout / 2:
+        if reason.is_timeout and silence < self.config.first_byte_timeout / 2:
             reason = Reason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info
         write("stopped downloading a blob from a peer", digest=str(digest), holder=name, reason=str(failure))
         if reason not in _ROUTINE:
             self._downloads.failed(digest, name, str(failure))
-        if reason in _TIMEOUTS:
+        if reason.is_timeout:
             self.router.report_unreachable(name)
         elif reason is Reason.MISS:
             self.router.report_miss(digest, name)

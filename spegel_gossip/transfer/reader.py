@@ -78,6 +78,8 @@ class Reader(Holders):
         return None
 
     def failed(self, peer: Peer, failure: HolderFailedError) -> bool:
+        if failure.reason.is_timeout and self._engine.bypass.is_busy:
+            failure = HolderFailedError(Reason.BUSY, f"{failure}, while this node was short of CPU")
         may_retry = super().failed(peer, failure)
         if failure.reason is Reason.REROUTED:
             del self.attempts[peer.name]
@@ -120,7 +122,7 @@ class Reader(Holders):
             if name not in ready or link.window is not fetch.window:
                 self._links.pop(name).close()
             else:
-                link.check(now)
+                link.check(now, is_patient=self._engine.bypass.is_busy)
         for name, peer in ready.items():
             if fetch.window is not None and name not in self._links:
                 link = self._links[name] = PeerLink(peer, self.digest, fetch.window, self._peers)

@@ -97,6 +97,7 @@ class Swarm:
         """Tick the engine while it has work, and host the tasks of links and tests, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._watch_backlog)
+            self._nursery.start_soon(self.uploads.run)
             task_status.started()
             while True:
                 if self.engine.is_idle and not self.uploads.by_blob:

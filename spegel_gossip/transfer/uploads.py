@@ -62,15 +62,18 @@ class SourceLink:
                 offer = supply.answer(self.upload, Want(take, wanted))
                 in_memory = None if supply.window is None else supply.window.pieces.get(offer.sent)
                 frame, self._unsent = self._unsent + pack_frame(*offer), b""
-                await writer.write(frame)
-                if offer.sent >= 0:
-                    await self._send_piece(offer.sent, in_memory)
+                if offer.sent < 0:
+                    await writer.write(frame)
+                else:
+                    with writer.corked():
+                        await writer.write(frame)
+                        await self._send_piece(offer.sent, in_memory)
                 self._is_sending, self._heard_at = False, trio.current_time()
                 self.tell()
         raise ClientStalledError("the reader is silent, or this node's download of the blob has stopped")
 
     def tell(self) -> None:
-        """Tell the reader of new pieces. This runs in the task that got them, which saves a task switch."""
+        """Tell the reader of new pieces, without waiting."""
         if self._is_sending:
             return
         if not self._unsent and (offer := self._supply.news(self.upload)) is not None:
@@ -124,6 +127,8 @@ class Uploads:
         self.by_blob: dict[Digest, list[ActiveUpload]] = {}
         self._on_started = on_started
         self._finished_bytes = 0
+        self._grown: set[Digest] = set()
+        self._has_grown = trio.lowlevel.ParkingLot()
 
     @contextmanager
     def active(
@@ -149,5 +154,15 @@ class Uploads:
         return [upload.link for upload in self.by_blob.get(digest, ()) if upload.link is not None]
 
     def tell_readers(self, digest: Digest) -> None:
-        for link in self.links(digest):
-            link.tell()
+        """Have a blob's readers told of its new pieces."""
+        if digest in self.by_blob:
+            self._grown.add(digest)
+            self._has_grown.unpark()
+
+    async def run(self) -> None:
+        """Send the news. On a busy node, one frame then covers all pieces of a turn of the event loop."""
+        while True:
+            while self._grown:
+                for link in self.links(self._grown.pop()):
+                    link.tell()
+            await self._has_grown.park()

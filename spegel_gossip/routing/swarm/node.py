@@ -304,7 +304,8 @@ class SwarmNode:
             self._review(fetch, now)
         if now >= self._reported_at + REPORT_INTERVAL:
             self._reported_at = now
-            self.owner.expire(now)
+            if not bypass.is_busy:
+                self.owner.expire(now)
             self._report_ingests(now)
 
     # A reader's conversation with the owner.
@@ -331,7 +332,7 @@ class SwarmNode:
             owner.sent(now)
             fetch.report_id = fetch.report_id or next(self._ids)
             self._tell(fetch, Role.WAITING if fetch.is_small else Role.READING, now)
-        elif fetch.sources:
+        elif fetch.sources or self.bypass.is_busy:
             fetch.owner = self._choose_owner(fetch.key, now)
         else:
             self.verdicts["silent"] += 1
