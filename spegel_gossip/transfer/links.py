@@ -46,6 +46,9 @@ class PeerLink:
     def __init__(self, peer: Peer, digest: Digest, window: Window, peers: Peers) -> None:
         self.peer, self.window = peer, window
         self.state = Link(peer.name)
+        self.arrived: list[bytes] = []
+        """What has arrived of the piece that is under way."""
+
         self._digest, self._peers = digest, peers
         self._sock: trio.socket.SocketType | None = None
         self._scope = trio.CancelScope()
@@ -147,21 +150,21 @@ class PeerLink:
                 if not (head := self._read_available(FRAME.size)):
                     break
                 if len(head) < FRAME.size:
-                    head += await self._read(FRAME.size - len(head))
+                    head += await self._read(FRAME.size - len(head), [], lambda _count: None)
                 offer = Offer(*unpack_frame_untrusted(head, layout))
                 if offer.sent == END and self._is_closing:
                     return
                 if offer.sent == END or (offer.sent >= 0 and offer.sent != self.state.taking):
                     raise DecodeError("the peer sent a piece that this node did not take")
-                data = await self._read(layout.length_of(offer.sent), on_bytes) if offer.sent >= 0 else b""
-                self._moved += len(data)
+                length = layout.length_of(offer.sent) if offer.sent >= 0 else 0
+                data = await self._read(length, self.arrived, on_bytes) if length else b""
+                self._moved, self.arrived = self._moved + length, []
                 if not self._is_closing:
                     on_offer(self, offer, data)
             taking = NONE if self._is_closing else self.state.taking
             self._wake_at(1 if taking == NONE else FRAME.size + layout.length_of(taking))
 
-    async def _read(self, count: int, on_bytes: Callable[[int], None] = lambda _count: None) -> bytes:
-        chunks = []
+    async def _read(self, count: int, chunks: list[bytes], on_bytes: Callable[[int], None]) -> bytes:
         while True:
             if chunk := self._read_available(count):
                 chunks.append(chunk)

@@ -44,11 +44,9 @@ class Reader(Holders):
             fetch.is_blocked = False
             self._send_wants()
         while not self._is_closed:
-            if fetch.window is not None:
-                piece, skipped = divmod(offset, fetch.window.layout.piece_size)
-                if (data := fetch.window.pieces.get(piece)) is not None and fetch.ending is None:
-                    fetch.is_blocked = True
-                    return data[skipped:]
+            if fetch.ending is None and (data := self._bytes_at(offset)):
+                fetch.is_blocked = True
+                return data
             if fetch.ending is Ending.SEARCH:
                 self.close(offset)
             elif fetch.ending is Ending.STEP_ASIDE:
@@ -62,6 +60,26 @@ class Reader(Holders):
             else:
                 await self._wakeup.park()
         return await super().next_holder()
+
+    def _bytes_at(self, offset: int) -> bytes:
+        """Return what has arrived of the piece at `offset`. On a slow link, all of it can take a minute."""
+        if (window := self._fetch.window) is None:
+            return b""
+        piece, skipped = divmod(offset, window.layout.piece_size)
+        if piece in window.pieces:
+            return window.pieces[piece][skipped:]
+        if (link := self._link_ahead_of(offset)) is None:
+            return b""
+        self._peers.suspects.record_sender(self.digest, link.peer.name)
+        return b"".join(link.arrived)[skipped:]
+
+    def _link_ahead_of(self, offset: int) -> PeerLink | None:
+        """Return a link that has brought the byte at `offset`, in a piece that is still under way."""
+        for link in self._links.values():
+            piece, skipped = divmod(offset, link.window.layout.piece_size)
+            if link.state.taking == piece and sum(map(len, link.arrived)) > skipped:
+                return link
+        return None
 
     async def next_holder(self) -> Peer:
         holder = await self.next_source(self._fetch.start)
@@ -128,7 +146,7 @@ class Reader(Holders):
                 link = self._links[name] = PeerLink(peer, self.digest, fetch.window, self._peers)
                 self._swarm.start_soon(self._read_link, link)
         self._send_wants()
-        if fetch.ending or fetch.window is None:
+        if fetch.ending or fetch.window is None or self._link_ahead_of(fetch.offset):
             self._wakeup.unpark()
 
     def _ready_sources(self) -> list[Peer]:

@@ -1,5 +1,6 @@
 """The swarm's driver over real sockets. Its decisions are tested in tests/sim."""
 
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 
@@ -13,7 +14,7 @@ from spegel_gossip.interfaces.routing import FetchLeasedError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bypass import LinkTest
-from spegel_gossip.routing.swarm.pieces import END, FRAME, NONE, pack_frame
+from spegel_gossip.routing.swarm.pieces import END, FRAME, NONE, pack_frame, piece_size
 from spegel_gossip.transfer.download import Stream
 
 MIB = 1 << 20
@@ -73,6 +74,27 @@ async def test_a_resumed_download_reads_pieces_from_its_offset(nodes, running, b
     download = await c.fetcher.open(Digest.of(blob(SIZE)), start=100_001)
 
     assert (download.source, (await consume(download))[1] == blob(SIZE)[100_001:]) == ("peer", True)
+
+
+async def test_containerd_gets_a_slow_piece_as_it_arrives(nodes, running, blob, monkeypatch):
+    is_open, turns = trio.Event(), Counter()
+
+    async def take(throttle, _count):
+        turns[throttle] += 1
+        if turns[throttle] > 1:
+            await is_open.wait()
+
+    monkeypatch.setattr("spegel_gossip.net.splice.delivery.Throttle.take", take)
+    members = a, b, c = await join(nodes, running, "a", "b", "c", upload_rate=64 << 10)
+    await hold(members, [a, b], data := blob(SIZE))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pull_all, [c], data)
+        await until_true(lambda: progress(c, data))
+        assert progress(c, data) < piece_size(SIZE)
+        is_open.set()
+
+    assert c.from_registry == 0
 
 
 @pytest.mark.parametrize("limits", [{"max_uploads": 1}, {"max_partial_uploads": 1}])
