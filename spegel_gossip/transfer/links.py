@@ -106,12 +106,12 @@ class PeerLink:
                     self._wake_at(FRAME.size + self.window.layout.length_of(want.take))
                 os.write(self._sock.fileno(), pack_frame(want.take, NONE, want.wanted))
 
-    def check(self, now: float, *, is_patient: bool) -> None:
-        """End a link whose source is silent, unless `is_patient`. Call this periodically."""
+    def check(self, now: float, is_silent: Callable[[float, float], bool]) -> None:
+        """End a link whose source is silent. Call this periodically."""
         if (self.state.is_asking or self._sock is None) and now >= self._heard_at + BATCH_TIMEOUT:
             with suppress(OSError):
                 self._wake_at(1)
-            if now >= self._heard_at + SILENCE_TIMEOUT and not is_patient:
+            if is_silent(self._heard_at, now):
                 # Bytes that have arrived meanwhile get one more turn to lift the deadline.
                 self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
 

@@ -140,7 +140,7 @@ class Reader(Holders):
             if name not in ready or link.window is not fetch.window:
                 self._links.pop(name).close()
             else:
-                link.check(now, is_patient=self._engine.bypass.is_busy)
+                link.check(now, self._engine.is_silent)
         for name, peer in ready.items():
             if fetch.window is not None and name not in self._links:
                 link = self._links[name] = PeerLink(peer, self.digest, fetch.window, self._peers)

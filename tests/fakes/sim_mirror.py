@@ -7,7 +7,6 @@ from fakes.sim_links import Flow
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.routing.swarm.bypass import TEST_TIMEOUT, LinkTest
 from spegel_gossip.routing.swarm.fetch import Ending
-from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT
 from spegel_gossip.routing.swarm.node import TICK_INTERVAL, SwarmNode
 from spegel_gossip.routing.swarm.pieces import Link, Upload
 
@@ -120,7 +119,7 @@ class SimMirror:
         self.engine.tick(now, readers=readers, uploaded=self.host.sent, cpu_seconds=now * self.cpu_share)
         for response in list(self.responses.values()):
             for connection in list(response.connections.values()):
-                if connection.heard_at + SILENCE_TIMEOUT <= now:
+                if self.engine.is_silent(connection.heard_at, now):
                     self._failed(connection)
             self._pump(response)
         self._is_ticking = False

@@ -50,6 +50,16 @@ def seconds_after_a_lease_stalls():
     return swarm.run()
 
 
+def copies_on_an_overloaded_machine():
+    swarm = cold(cluster(3), LAYER, head_start=0.1)
+    for node in swarm.nodes.values():
+        node.mirror.cpu_share = 0.9
+    swarm.run_for(0.5)
+    swarm[0].host.up_free_at = swarm.clock.now + 4
+    swarm.run()
+    return swarm.copies(LAYER)
+
+
 def suggest_the_lowest(supply, upload, piece):
     upload.suggested = piece
     supply._load.clear()
@@ -88,6 +98,7 @@ RULES = {
     "step aside": (seconds_for_crossed_leases, never_step_aside, 2),
     "second lease": (seconds_behind_a_slow_holder, lambda patch: patch.setattr(bypass, "HEADROOM", 1e9), 3),
     "stalls": (seconds_after_a_lease_stalls, never_stall, 3),
+    "busy": (copies_on_an_overloaded_machine, lambda patch: patch.setattr(bypass, "MAX_CPU_SHARE", 1.0), 1.5),
 }
 
 

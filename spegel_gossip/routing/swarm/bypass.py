@@ -38,7 +38,7 @@ MAX_READ_DELAY: Final = 1.0
 """Seconds for which the registry's bytes wait in containerd's sockets, from which containerd is the limit."""
 
 MAX_CPU_SHARE: Final = 1 / 3
-"""A mirror that runs or waits for a CPU for more of its time cannot tell a slow link from a busy host."""
+"""A mirror that runs or waits for a CPU for more of its time cannot tell its own delays from a peer's."""
 
 TEST_PARTNERS: Final = 3
 TEST_TIMEOUT: Final = 0.25

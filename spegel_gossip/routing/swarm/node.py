@@ -17,6 +17,7 @@ from spegel_gossip.routing.swarm.fetch import FIRST_BYTE_TIMEOUT, Ending, Fetch,
 from spegel_gossip.routing.swarm.messages import (
     MAX_NAMES,
     REPORT_INTERVAL,
+    SILENCE_TIMEOUT,
     Deal,
     Limit,
     Message,
@@ -159,6 +160,10 @@ class SwarmNode:
             self.slots.stepped_aside(fetch, now)
         if fetch.ending is not Ending.REGISTRY:
             self._tell(fetch, Role.GONE, now)
+
+    def is_silent(self, heard_at: float, now: float) -> bool:
+        """Return whether to give up a link whose source was last heard at `heard_at`."""
+        return now >= heard_at + SILENCE_TIMEOUT and not self.bypass.is_busy
 
     def source_failed(self, fetch: Fetch, source: str, now: float, *, is_final: bool) -> None:
         """Stop using a source for this request, and ask for another. See `Fetch.failed`."""

@@ -21,8 +21,8 @@ PIECES_PER_BLOB: Final = 32
 MIN_PIECE: Final = 64 << 10
 MAX_PIECE: Final = 512 << 10
 
-WINDOW: Final = 48
-"""Maximum number of a blob's pieces that a reader keeps in memory."""
+WINDOW: Final = 64
+"""Maximum number of a blob's pieces that a reader keeps in memory: as many as a frame's mask has bits."""
 
 MEMORY_BUDGET: Final = 64 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""
@@ -86,7 +86,7 @@ def pack_frame(first: int, second: int, pieces: int) -> bytes:
     leading = (~pieces & (pieces + 1)).bit_length() - 1
     rest = pieces >> leading << leading
     base = max(0, (rest & -rest).bit_length() - 1)
-    return FRAME.pack(first, second, leading, base, (rest >> base) & ((1 << 64) - 1))
+    return FRAME.pack(first, second, leading, base, (rest >> base) & ((1 << WINDOW) - 1))
 
 
 def unpack_frame_untrusted(data: bytes, layout: Layout) -> tuple[int, int, int]:
