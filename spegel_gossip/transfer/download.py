@@ -73,14 +73,16 @@ class Download:
             return first
         if self._stream is not None:
             self._end_stream(offset, self._stream.failure())
-        while True:
-            source = await self._sources.next_source(offset)
-            if not isinstance(source, Peer):
-                return source
-            opened = await self._sources.attempt(source, partial(self._request, offset))
-            if opened is not None:
-                self.source, self._stream = source.name, Stream(source, opened, self._sources, self._peers)
-                return self._stream
+        with self._sources.searching():
+            while True:
+                source = await self._sources.next_source(offset)
+                if not isinstance(source, Peer):
+                    return source
+                opened = await self._sources.attempt(source, partial(self._request, offset))
+                if opened is not None:
+                    self.source = source.name
+                    self._stream = Stream(source, opened, self._sources, self._peers)
+                    return self._stream
 
     async def aclose(self, *, delivered: int) -> None:
         if not self._is_closed:

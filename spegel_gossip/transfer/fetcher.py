@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 
 import structlog
@@ -41,7 +41,7 @@ class PeerBlobFetcher:
         wanted = BlobRange(digest, start, stop, size, is_background=self._peers.config.is_background)
         download = Download(wanted, sources, self._peers)
         try:
-            with metrics.HELD.track_inprogress(), self._search_deadline(sources):
+            with metrics.HELD.track_inprogress():
                 await download.begin()
         except BaseException:
             await download.aclose(delivered=0)
@@ -69,9 +69,7 @@ class PeerBlobFetcher:
             await response.aclose(drained=True)
             return response.content_length
 
-        sources = Holders(digest, Purpose.READ, self._peers)
-        with self._search_deadline(sources):
-            _, size = await sources.first(ask)
+        _, size = await Holders(digest, Purpose.READ, self._peers).first(ask)
         return size
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
@@ -82,7 +80,7 @@ class PeerBlobFetcher:
         reader = await self._join_swarm(digest, start=0, is_manifest=True) if may_lease else None
         sources = reader or Holders(digest, Purpose.FETCH if may_lease else Purpose.READ, self._peers)
         try:
-            with metrics.HELD.track_inprogress(), self._search_deadline(sources):
+            with metrics.HELD.track_inprogress():
                 holder, data = await sources.first(partial(manifest_from, digest, self._peers.client))
         finally:
             sources.close(len(data))
@@ -101,15 +99,6 @@ class PeerBlobFetcher:
                 await self._peers.router.lookup(digest, Purpose.READ)
                 return None
         return await swarm.begin(digest, start=start, is_manifest=is_manifest)
-
-    @contextmanager
-    def _search_deadline(self, sources: Holders) -> Iterator[None]:
-        """Limit the search for a holder. In the swarm, the engine decides how long a request waits."""
-        timeout = self._peers.config.search_timeout
-        with trio.move_on_after(float("inf") if isinstance(sources, Reader) else timeout) as scope:
-            yield
-        if scope.cancelled_caught:
-            raise sources.failure(f"no peer started sending within {timeout:g} s")
 
     def reject(self, digest: Digest) -> None:
         """Record that the latest download of a blob did not match its digest."""

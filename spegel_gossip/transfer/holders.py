@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, TypeVar
 
 import trio
@@ -35,6 +36,7 @@ class Holders:
         self._untried: list[Peer] = []
         self._busy: dict[str, Peer] = {}
         self._lost = 0.0
+        self._search = trio.CancelScope()
 
     @property
     def must_verify(self) -> bool:
@@ -47,10 +49,19 @@ class Holders:
         Raises:
             RoutingError: no peer has the blob, the lookup got no response, or every holder failed.
         """
-        while True:
-            peer = await self.next_holder()
-            if (result := await self.attempt(peer, request)) is not None:
-                return peer, result
+        with self.searching():
+            while True:
+                peer = await self.next_holder()
+                if (result := await self.attempt(peer, request)) is not None:
+                    return peer, result
+
+    @contextmanager
+    def searching(self) -> Iterator[None]:
+        """Limit the time until a source delivers. It runs from the first call of `next_holder`."""
+        with trio.CancelScope() as self._search:
+            yield
+        if self._search.cancelled_caught:
+            raise self.failure(f"no peer started sending within {self._peers.config.search_timeout:g} s")
 
     async def attempt(self, peer: Peer, request: Callable[[Peer, float], Awaitable[T]]) -> T | None:
         """Call `request` once. Time lost on earlier holders shortens its timeout, which bounds the total."""
@@ -73,6 +84,9 @@ class Holders:
         return await self.next_holder()
 
     async def next_holder(self) -> Peer:
+        self._search.deadline = min(
+            self._search.deadline, trio.current_time() + self._peers.config.search_timeout
+        )
         if not self._untried and len(self.attempts) < self._peers.config.max_sources:
             self._untried = await self._look_up()
         if self._untried and len(self.attempts) < self._peers.config.max_sources:

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class Reader(Holders):
-    """Reads pieces, or names the holder to stream from. If no owner responds, it is a plain `Holders`."""
+    """Reads pieces, or names the holder to stream from. The engine decides how long a request waits.
+
+    If no owner responds, it is a plain `Holders`.
+    """
 
     def __init__(self, fetch: Fetch, swarm: Swarm) -> None:
         super().__init__(fetch.digest, Purpose.FETCH, swarm.peers)

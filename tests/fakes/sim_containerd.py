@@ -1,5 +1,6 @@
 """A simulated containerd: three download slots in one queue, 1 MiB writes, and retries of short responses."""
 
+import math
 from collections import deque
 from dataclasses import dataclass
 
@@ -45,6 +46,7 @@ class Ingest:
     empty: int = 0
     has_slot: bool = False
     flow: Flow | None = None
+    grown_at: float = math.inf
 
 
 class SimContainerd:
@@ -54,6 +56,8 @@ class SimContainerd:
         self.ingests = {}
         self.images = []
         self.failures = 0
+        self.longest_pause = 0.0
+        """The longest time for which a response that had begun brought no byte."""
         self._queue = deque()
         self.slots = self.free_slots = SLOTS
 
@@ -93,6 +97,7 @@ class SimContainerd:
                 self._node.pull_ended()
 
     def _enqueue(self, ingest, action):
+        ingest.grown_at = math.inf
         self._release(ingest)
         self._queue.append((ingest, action))
         self._dispatch()
@@ -114,7 +119,8 @@ class SimContainerd:
 
     def write(self, ingest, count):
         ingest.offset += count
-        ingest.empty = 0
+        self.longest_pause = max(self.longest_pause, self._clock.now - ingest.grown_at)
+        ingest.empty, ingest.grown_at = 0, self._clock.now
         is_whole = ingest.offset == ingest.blob.size
         written = ingest.offset if is_whole else ingest.offset // STEP * STEP
         if written > ingest.written:

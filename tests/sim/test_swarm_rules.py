@@ -26,6 +26,14 @@ def seconds_with_a_slow_relay():
     return swarm.run()
 
 
+def longest_pause_on_slow_links():
+    swarm, image = cluster(12, rate=2), Image.of("app", [10 * MB] * 2)
+    for number, node in enumerate(swarm.nodes.values()):
+        swarm.pull([node], image, after=6 * number)
+    swarm.run()
+    return max(node.containerd.longest_pause for node in swarm.nodes.values())
+
+
 def copies_between_zones():
     swarm = cold(cluster(8, zones=("near", "far")), LAYER)
     swarm.run()
@@ -94,6 +102,11 @@ RULES = {
         1.5,
     ),
     "overdue": (seconds_with_a_slow_relay, lambda patch: patch.setattr(pieces, "OVERDUE_FACTOR", 1e9), 1.5),
+    "urgent": (
+        longest_pause_on_slow_links,
+        lambda patch: patch.setattr(pieces, "URGENT_AFTER", math.inf),
+        1.5,
+    ),
     "gateway": (copies_between_zones, ignore_zones, 2),
     "step aside": (seconds_for_crossed_leases, never_step_aside, 2),
     "second lease": (seconds_behind_a_slow_holder, lambda patch: patch.setattr(bypass, "HEADROOM", 1e9), 3),

@@ -15,7 +15,7 @@ import trio
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreError, PartialBlob, is_committed
-from spegel_gossip.interfaces.transfer import BlobStream, Segment
+from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
     BodyWriter,
@@ -279,22 +279,18 @@ class Pump:
     async def _send_stream(self, writer: BodyWriter, stream: BlobStream, offset: int, count: int) -> None:
         sent_before = writer.moved
         while (moved := writer.moved - sent_before) < count:
-            segment = await self._next_segment(writer, stream, offset + moved)
+            try:
+                segment = await stream.next_segment(offset + moved)
+            except SpegelGossipError as exc:
+                raise SourceFailedError(str(exc)) from exc
             if isinstance(segment, bytes):
                 await writer.write(memoryview(segment)[: count - moved])
                 continue
+            writer.record_sent(0)  # the search for a source has its own timeout
             wanted = min(segment.length, count - moved)
             head = memoryview(segment.head)[:wanted]
             await writer.write(head)
             await self._socket_copier.move(segment, writer, wanted - len(head))
-
-    async def _next_segment(self, writer: BodyWriter, stream: BlobStream, offset: int) -> Segment | bytes:
-        with trio.move_on_at(writer.deadline):
-            try:
-                return await stream.next_segment(offset)
-            except SpegelGossipError as exc:
-                raise SourceFailedError(str(exc)) from exc
-        raise SourceFailedError(f"timed out waiting for a peer to supply the blob from offset {offset}")
 
 
 def _first_bytes(source: BlobReader | BlobStream, part: ByteRange) -> bytes:

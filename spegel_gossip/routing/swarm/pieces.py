@@ -30,6 +30,9 @@ MEMORY_BUDGET: Final = 64 << 20
 OVERDUE_FACTOR: Final = 3.0
 """A piece that takes this many times the mean piece time is wanted again."""
 
+URGENT_AFTER: Final = 5.0
+"""Seconds of waiting after which containerd's next piece goes first. containerd times out after 30."""
+
 _MEAN_WEIGHT: Final = 1 / 8
 
 NONE: Final = -1
@@ -138,6 +141,8 @@ class Window:
         self._next = self._first = layout.pieces_within(offset)
         self._length = 1
         self._mean_time = math.inf
+        self._awaited = NONE, 0.0
+        """The piece that containerd needs next, and since when."""
 
     def move(self, *, offset: int, stored: int, share: int) -> None:
         """Move the window, and drop the pieces outside it.
@@ -168,12 +173,16 @@ class Window:
         frames: list[tuple[Link, Want]] = []
         idle = [link for link in self.links.values() if not link.is_asking]
         wanted = self.wanted(now) if idle else 0
+        if self._awaited[0] != self._next:
+            self._awaited = self._next, now
+        is_urgent = now >= self._awaited[1] + URGENT_AFTER
         for link in idle:
             available = link.have & wanted
             if not available and now < link.asked_at + keepalive:
                 continue
             if available and link.suggested != NONE:
-                link.taking = link.suggested if available >> link.suggested & 1 else _lowest(available)
+                choice = self._next if is_urgent and available >> self._next & 1 else link.suggested
+                link.taking = choice if available >> choice & 1 else _lowest(available)
                 wanted ^= 1 << link.taking
             link.is_asking, link.asked_at = True, now
             frames.append((link, Want(link.taking, wanted)))
