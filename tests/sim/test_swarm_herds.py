@@ -18,6 +18,12 @@ def test_alike_nodes_get_one_copy(registry, layers):
     assert (swarm.copies(image), swarm.from_registry[image.manifest]) == (1, image.manifest.size)
 
 
+def test_alike_nodes_get_one_copy_although_a_piece_takes_seconds():
+    swarm = cold(cluster(8, rate=5), image := Image.of("app", [17 * MB] * 3))
+    swarm.run()
+    assert swarm.copies(image) == 1
+
+
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_a_warm_roll_out_among_alike_nodes_costs_nothing(count):
     swarm = warm(cluster(count))

@@ -156,14 +156,12 @@ class Fetch:
             return FIRST_BYTE_TIMEOUT * (3 if self.is_queued else 1)
         return max(STALL_TIMEOUT, STALL_FACTOR * self.longest_gap)
 
-    def received(self, count: int, now: float) -> bool:
-        """Count new bytes from a peer, and return whether they complete a piece's worth."""
+    def received(self, count: int, now: float) -> None:
+        """Count new bytes from a peer."""
         self._uncounted += count
-        if self._uncounted < piece_size(self.size):
-            return False
-        self._uncounted, self.longest_gap = 0, max(self.longest_gap, now - self.progress_at)
-        self.progress_at, self.is_starting = now, False
-        return True
+        if self._uncounted >= piece_size(self.size):
+            self._uncounted, self.longest_gap = 0, max(self.longest_gap, now - self.progress_at)
+            self.progress_at, self.is_starting = now, False
 
     def forgive(self) -> bool:
         """Give the sources that may have recovered another chance, and return whether there are any."""

@@ -28,6 +28,7 @@ from spegel_gossip.routing.swarm.messages import (
 from spegel_gossip.routing.swarm.owner import Owner
 from spegel_gossip.routing.swarm.pieces import (
     MEMORY_BUDGET,
+    MIN_PIECE,
     Layout,
     Link,
     Supply,
@@ -179,9 +180,11 @@ class SwarmNode:
 
     def received(self, fetch: Fetch, count: int, now: float) -> None:
         """Record bytes from a peer as they arrive. On a slow link, whole pieces are seconds apart."""
-        self.bypass.received.total += count
-        if fetch.received(count, now):
+        fetch.received(count, now)
+        meter = self.bypass.received
+        if (meter.total + count) // MIN_PIECE > meter.total // MIN_PIECE:  # a trickle is no progress
             self._received_at = now
+        meter.total += count
 
     def delivered(self, fetch: Fetch, offset: int) -> None:
         """Record that containerd has been sent the blob up to `offset`."""
