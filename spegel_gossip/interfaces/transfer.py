@@ -88,7 +88,7 @@ class BlobStream(Protocol):
     async def next_segment(self, offset: int) -> Segment | bytes:
         """Return the blob's next bytes from `offset`, or a peer's response that carries them.
 
-        Call this again when the bytes have been sent, or the response has ended early. The wait is bounded.
+        Call this again when the bytes have been sent, or the response has ended early.
 
         Raises:
             RoutingError, SlotYieldedError: the caller must end its own response early.

@@ -103,7 +103,7 @@ class PeerLink:
             self._heard_at = trio.current_time()
             with suppress(OSError):  # the reading task reports it
                 if want.take >= 0:
-                    self._wake_at(FRAME.size + self.window.layout.length_of(want.take))
+                    self._expect(want.take)
                 os.write(self._sock.fileno(), pack_frame(want.take, NONE, want.wanted))
 
     def check(self, now: float, is_silent: Callable[[float, float], bool]) -> None:
@@ -161,8 +161,7 @@ class PeerLink:
                 self._moved, self.arrived = self._moved + length, []
                 if not self._is_closing:
                     on_offer(self, offer, data)
-            taking = NONE if self._is_closing else self.state.taking
-            self._wake_at(1 if taking == NONE else FRAME.size + layout.length_of(taking))
+            self._expect(NONE if self._is_closing else self.state.taking)
 
     async def _read(self, count: int, chunks: list[bytes], on_bytes: Callable[[int], None]) -> bytes:
         while True:
@@ -188,6 +187,10 @@ class PeerLink:
     def _fileno(self) -> int:
         assert self._sock is not None  # noqa: S101
         return self._sock.fileno()
+
+    def _expect(self, piece: int) -> None:
+        """Wake the reading task when `piece` has arrived with its frame, or at any byte if it is `NONE`."""
+        self._wake_at(1 if piece == NONE else FRAME.size + self.window.layout.length_of(piece))
 
     def _wake_at(self, count: int) -> None:
         if count != self._low_watermark and self._sock is not None:

@@ -96,10 +96,10 @@ class FactTable:
         return frozenset(filter(None, names))
 
     def withdraw_purged(self, tag: str) -> None:
-        for kind in (FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD):
-            for key, fact in [item for item in self._own[kind].items() if item[0].subject == tag]:
-                if self._is_purged(key, fact):
-                    self.withdraw(key)
+        kinds = FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD
+        for key, fact in [item for kind in kinds for item in self._own[kind].items()]:
+            if key.subject == tag and self._is_purged(key, fact):
+                self.withdraw(key)
 
     def _durable(self) -> list[tuple[FactKey, Fact]]:
         return [item for kind, table in self._own.items() if kind.is_durable for item in table.items()]

@@ -113,6 +113,8 @@ class Fetch:
     sources: tuple[str, ...] = ()
     origins: tuple[str, ...] = ()
     past_origins: set[str] = field(default_factory=set)
+    """Every origin that was dealt. Only a new one postpones giving up."""
+
     holders: tuple[str, ...] = ()
     is_queued: bool = False
     is_held: bool = False

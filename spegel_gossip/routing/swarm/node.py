@@ -394,6 +394,7 @@ class SwarmNode:
             ] += 1
         fetch.has_deal, fetch.is_queued, fetch.is_held = True, deal.is_queued, deal.is_held
         sources = self._names(deal.sources)
+        # Without a registry, a source that was recently unreachable may be the only one.
         untried = () if fetch.lacks_registry else (name for name in sources if name not in fetch.failed)
         unusable = dict.fromkeys((name for name in untried if not self._can_reach(name)), False)
         fetch.failed |= unusable
