@@ -117,7 +117,7 @@ def _effective_files(directories: Sequence[Path], registry: str) -> dict[Path, F
     """
     try:
         existing = [directory for directory in directories if directory.is_dir()]
-        seen = {path: folder for directory in existing for path, folder in read_folders(directory).items()}
+        seen = read_folders(*existing)
     except (OSError, ConfigError):
         return None
     if not existing:

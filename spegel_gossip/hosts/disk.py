@@ -45,20 +45,23 @@ class ConcurrentChangeError(SpegelGossipError):
     """Another process modified a hosts.toml after it was read. The caller should reread it and retry."""
 
 
-def read_folders(hosts_dir: Path) -> dict[Path, Folder]:
-    """Read the hosts.toml and certificate names of each folder in `hosts_dir`, sorted by folder name.
+def read_folders(*directories: Path) -> dict[Path, Folder]:
+    """Read the hosts.toml and certificate names of each folder, sorted by name within each directory.
 
     Raises:
-        OSError: the directory cannot be read.
-        ConfigError: it has more than MAX_FOLDERS folders.
+        OSError: a directory cannot be read.
+        ConfigError: a directory has more than MAX_FOLDERS folders.
     """
-    folders = [entry for entry in sorted(hosts_dir.iterdir()) if entry.is_dir() and not _is_temporary(entry)]
-    if len(folders) > MAX_FOLDERS:
-        raise ConfigError(
-            f"--hosts-dir: {hosts_dir} has {len(folders)} folders, more than {MAX_FOLDERS}: give the "
-            "directory that is set as containerd's config_path"
-        )
-    return {folder: _read_folder(folder) for folder in folders}
+    seen: dict[Path, Folder] = {}
+    for directory in directories:
+        folders = [path for path in sorted(directory.iterdir()) if path.is_dir() and not _is_temporary(path)]
+        if len(folders) > MAX_FOLDERS:
+            raise ConfigError(
+                f"--hosts-dir: {directory} has {len(folders)} folders, more than {MAX_FOLDERS}: give the "
+                "directory that is set as containerd's config_path"
+            )
+        seen |= {folder: _read_folder(folder) for folder in folders}
+    return seen
 
 
 def recover(hosts_dir: Path) -> None:

@@ -12,10 +12,7 @@ from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
-from spegel_gossip.hosts.document import (
-    WantedMirror,
-    mirror_url,
-)
+from spegel_gossip.hosts.document import WantedMirror, mirror_url
 from spegel_gossip.hosts.plan import (
     Folder,
     HostsEntry,
@@ -104,7 +101,7 @@ def remove_hosts(config: HostsConfig, *, marked_only: bool = False) -> tuple[lis
     url = "" if marked_only else config.mirror_url
     with _locked(config.hosts_dir) as directories:
         changes = _apply_plan(directories, lambda seen: plan_remove(url, seen))
-        unremovable = unremovable_folders(config.mirror_url, _read_all_folders(directories))
+        unremovable = unremovable_folders(config.mirror_url, read_folders(*directories))
         return changes, {folder / HOSTS_FILE: reason for folder, reason in unremovable.items()}
 
 
@@ -118,10 +115,6 @@ def show_hosts(config: HostsConfig) -> list[HostsEntry]:
         return _describe_folders(config, _existing(config.hosts_dir))
 
 
-def _read_all_folders(directories: Sequence[Path]) -> dict[Path, Folder]:
-    return {path: folder for directory in directories for path, folder in read_folders(directory).items()}
-
-
 def _existing(config_path: ConfigPath) -> list[Path]:
     """Return the `config_path` directories that exist, or the first directory if none exists."""
     found = [directory for directory in config_path.directories if directory.exists()]
@@ -129,7 +122,7 @@ def _existing(config_path: ConfigPath) -> list[Path]:
 
 
 def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
-    seen = _read_all_folders(directories)
+    seen = read_folders(*directories)
     return describe(config.mirror_url, _wanted(config, directories, seen), directories, seen)
 
 
@@ -147,7 +140,7 @@ def _apply_plan(
     for directory in directories:
         recover(directory)
     for _ in range(MAX_ATTEMPTS):
-        steps = [step for step in plan(_read_all_folders(directories)) if step.folder not in failed]
+        steps = [step for step in plan(read_folders(*directories)) if step.folder not in failed]
         if not steps:
             break
         for step in steps:
