@@ -12,7 +12,7 @@ from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
-from spegel_gossip.hosts.document import WantedMirror, mirror_url
+from spegel_gossip.hosts.document import mirror_url
 from spegel_gossip.hosts.plan import (
     Folder,
     HostsEntry,
@@ -81,9 +81,11 @@ def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
     Raises:
         ConfigError: the directory is missing or a file is not writable. Other files are still updated.
     """
+    url, registries = config.mirror_url, config.registries
     with _locked(config.hosts_dir) as directories:
         changes = _apply_plan(
-            directories, lambda seen: plan_write(config.mirror_url, _wanted(config, directories, seen), seen)
+            directories,
+            lambda seen: plan_write(url, wanted_folders(url, registries, directories, seen), seen),
         )
         return changes, _describe_folders(config, directories)
 
@@ -123,13 +125,8 @@ def _existing(config_path: ConfigPath) -> list[Path]:
 
 def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
     seen = read_folders(*directories)
-    return describe(config.mirror_url, _wanted(config, directories, seen), directories, seen)
-
-
-def _wanted(
-    config: HostsConfig, directories: Sequence[Path], seen: Mapping[Path, Folder]
-) -> dict[Path, WantedMirror]:
-    return wanted_folders(config.mirror_url, config.registries, directories, seen)
+    wanted = wanted_folders(config.mirror_url, config.registries, directories, seen)
+    return describe(config.mirror_url, wanted, directories, seen)
 
 
 def _apply_plan(

@@ -14,7 +14,7 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.inotify import Inotify, Mask
@@ -60,7 +60,7 @@ class HostsKeeper:
         self._logged: object = None
         self._watch_error = ""
         self._repairs = 0
-        self._changed: Change | None = None
+        self._last_file = ""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
         """Add the mirror to the hosts.toml files, and restore it whenever it is removed, until cancelled.
@@ -95,7 +95,10 @@ class HostsKeeper:
                 if await self._repair(watch):
                     self._repairs += 1
                     repaired_at = trio.current_time()
-                    self._log_conflict()
+                    if self._repairs == CONFLICT_REPAIRS:
+                        log.warning(
+                            "another program keeps removing the mirror from hosts.toml", file=self._last_file
+                        )
                 elif trio.current_time() - repaired_at >= self._config.recheck_interval:
                     self._repairs = 0
 
@@ -119,19 +122,13 @@ class HostsKeeper:
             kind = "removed" if change.is_removed else "written"
             CHANGES.labels(kind).inc()
             log.info("updated the mirror's hosts.toml configuration", change=kind, file=str(change.file))
-            self._changed = change
+            self._last_file = str(change.file)
         blocked = {f"{entry.directory}/{entry.folder}": entry.note for entry in self._blocked()}
         BLOCKED.set(len(blocked))
         if blocked and self._logged != blocked:
             log.warning("cannot edit hosts.toml; containerd is bypassing the mirror", folders=blocked)
         self._logged = blocked
         return bool(changes)
-
-    def _log_conflict(self) -> None:
-        if self._repairs == CONFLICT_REPAIRS and self._changed is not None:
-            log.warning(
-                "another program keeps removing the mirror from hosts.toml", file=str(self._changed.file)
-            )
 
     def _blocked(self) -> list[HostsEntry]:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
@@ -142,9 +139,9 @@ class HostsKeeper:
         if self._write_error:
             summary, _, remedy = self._write_error.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
-        elif self._repairs >= CONFLICT_REPAIRS and self._changed is not None:
+        elif self._repairs >= CONFLICT_REPAIRS:
             yield Check.HOSTS_WRITTEN.warn(
-                f"another program keeps removing the mirror from {self._changed.file}",
+                f"another program keeps removing the mirror from {self._last_file}",
                 "stop that program, or run the mirror with --no-write-hosts",
             )
         elif blocked:

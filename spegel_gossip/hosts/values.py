@@ -43,7 +43,7 @@ class ConfigPath:
         return ":".join(map(str, self.directories))
 
 
-@dataclass(frozen=True, slots=True, order=True)
+@dataclass(frozen=True, slots=True)
 class RegistryUrl:
     """The URL of an upstream registry: a scheme and a host, with an optional port."""
 
