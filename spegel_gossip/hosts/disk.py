@@ -81,7 +81,7 @@ def recover(hosts_dir: Path) -> None:
 
 
 def apply(step: Step) -> None:
-    """Carry out one planned step, which writes or removes a hosts.toml.
+    """Carry out one planned step.
 
     Raises:
         OSError: the write failed.

@@ -97,11 +97,7 @@ def add_mirror(
 ) -> bytes:
     """Return the content of a hosts.toml with the mirror's entry added or updated. Idempotent.
 
-    Args:
-        content: the current file; None if it does not exist
-        desired: the mirror and upstream registry that the file should list
-        certificates: values for the `ca` and `client` keys, listing the TLS files next to hosts.toml
-        is_new_folder: whether the file's parent folder has to be created too
+    `content` is None if the file does not exist. `certificates` has the `ca` and `client` settings.
 
     Raises:
         UneditableFileError: the file cannot be edited safely.
@@ -137,8 +133,7 @@ def add_mirror(
 def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
     """Remove the mirror's entry from the content of a hosts.toml.
 
-    Return the remaining content, and what was created when the entry was added (a table, file or folder), so
-    that the caller can delete that too. The second value is None if there was no entry.
+    Return the remaining content, and what was created for the entry, or None if there was no entry.
 
     Raises:
         UneditableFileError: the file cannot be parsed.
@@ -194,13 +189,9 @@ def is_written_by_spegel(content: bytes) -> bool:
 
 
 def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
-    """Remove the block of lines that spegel-gossip added to a hosts.toml.
+    """Return the text without the marked block, and what was created for it, or None without markers.
 
-    Two marker comments enclose the block. If it was edited by hand, only the markers and the mirror's table
-    are removed.
-
-    Returns the remaining text, and what was created to add the block (the table, file or folder). The second
-    value is None if there are no markers.
+    If the block was edited by hand, only the markers and the mirror's table are removed.
     """
     block = _BLOCK.search(text)
     if block is not None and _digest(block["body"]) == block["digest"]:

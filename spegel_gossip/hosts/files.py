@@ -38,11 +38,7 @@ MAX_ATTEMPTS = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostsConfig:
-    """Settings for writing `hosts.toml`: the directory, the mirror's address and the registries to mirror."""
-
     hosts_dir: ConfigPath
-    """The directories in which containerd looks for hosts.toml files (its `config_path` setting)."""
-
     mirror: Address
     """The address at which the local containerd reaches the mirror."""
 
@@ -61,7 +57,6 @@ class HostsConfig:
 
     @property
     def mirror_url(self) -> str:
-        """The mirror's URL in `hosts.toml`."""
         return mirror_url(self.mirror)
 
 

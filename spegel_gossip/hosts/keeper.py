@@ -134,7 +134,6 @@ class HostsKeeper:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield diagnostic results that say whether the hosts.toml files list the mirror."""
         blocked = self._blocked()
         if self._write_error:
             summary, _, remedy = self._write_error.rpartition(": ")
@@ -198,7 +197,6 @@ class Watch:
                 await self._inotify.wait()
 
     def drain(self) -> None:
-        """Discard all pending inotify events."""
         while self._inotify is not None and any(True for _ in self._inotify.read()):
             pass
 

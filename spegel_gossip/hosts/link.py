@@ -23,14 +23,10 @@ class LinkError(SpegelGossipError):
 
 
 def create_link(config_path: str, root: Path) -> bool:
-    """Create a symlink that lets containerd find hosts.toml when `config_path` lists several directories.
+    """Create the symlink, and return False if it already exists.
 
-    containerd 2.x mistakes a list such as `/a:/b` for a single path. The symlink is created at that literal
-    path and points to `/a`. Return False if it already exists.
-
-    Args:
-        config_path: the colon-separated list, exactly as it is configured in containerd
-        root: the directory under which this process sees the node's file system
+    `config_path` is the list exactly as it is configured in containerd. `root` is the directory under which
+    this process sees the node's file system.
 
     Raises:
         LinkError: the link would activate existing registry configuration, or cannot be written.

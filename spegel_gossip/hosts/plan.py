@@ -59,8 +59,6 @@ class Folder:
 
 @dataclass(frozen=True, slots=True)
 class WriteFile:
-    """A planned step that writes `content` to the folder's `hosts.toml`."""
-
     folder: Path
     content: bytes
     previous: bytes | None
@@ -69,8 +67,6 @@ class WriteFile:
 
 @dataclass(frozen=True, slots=True)
 class RemoveFile:
-    """A planned step that deletes the folder's `hosts.toml`."""
-
     folder: Path
     previous: bytes
     with_folder: bool
@@ -81,7 +77,7 @@ Step = WriteFile | RemoveFile
 
 
 class HostsState(StrEnum):
-    """Whether a folder's hosts.toml is up to date, outdated, missing, or not managed by the mirror."""
+    """The state of a folder's hosts.toml. A foreign file is not managed by the mirror."""
 
     CURRENT = "current"
     OUTDATED = "outdated"
@@ -106,17 +102,11 @@ class HostsEntry:
 def wanted_folders(
     mirror: str, registries: Sequence[RegistryUrl], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> dict[Path, WantedMirror]:
-    """Return the directories whose hosts.toml should list the mirror.
+    """Return the folders whose hosts.toml should list the mirror. No `registries` means all registries.
 
-    containerd searches the entries of `config_path` for a subdirectory named after the registry or named
-    `_default`, and uses the first match. If there is none, a new subdirectory is chosen so that it overrides
+    containerd searches `directories`, the entries of `config_path`, for a folder named after the registry or
+    named `_default`, and uses the first match. If there is none, a new folder is chosen so that it overrides
     no existing one.
-
-    Args:
-        mirror: the mirror's URL
-        registries: the registries to mirror; empty for all
-        directories: the entries of `config_path`, in order
-        seen: the existing subdirectories of those entries
     """
     existing = [path for path, folder in seen.items() if is_preexisting(folder)]
     if not registries:
