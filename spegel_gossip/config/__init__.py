@@ -86,12 +86,9 @@ class NodeConfig:
         "Address of the read-only status page, metrics and health checks.",
         default=Address("127.0.0.1", 29502),
     )
-    status_loopback: bool = setting.define(
+    status_loopback: bool = setting.switch(
         "status-loopback",
-        None,
-        "",
         "Also serve the status port on 127.0.0.1, where `kubectl port-forward` connects.",
-        default=False,
     )
     admin_socket: Path | None = setting.define(
         "admin-socket",
@@ -125,14 +122,11 @@ class NodeConfig:
         default=None,
         default_text="not set; required unless `--plaintext` is set",
     )
-    plaintext: bool = setting.define(
+    plaintext: bool = setting.switch(
         "plaintext",
-        None,
-        "",
         "Accept unauthenticated traffic from anyone who can reach the peer port. With "
         "`--cluster-key-file`, authenticated traffic is accepted too, so that a running cluster can "
         "migrate to a key.",
-        default=False,
     )
     seeds: tuple[SeedAddress, ...] = setting.define(
         "seed",
@@ -151,7 +145,6 @@ class NodeConfig:
         "A DNS name that resolves to existing nodes, used to join the cluster. Write "
         "`_peers-udp._udp.NAME` to look up SRV records.",
         default=None,
-        default_text="none",
     )
     discovery: Discovery | None = setting.define(
         "discovery",
@@ -170,7 +163,6 @@ class NodeConfig:
         "The Kubernetes Service that selects the mirror's pods, used to join the cluster. The Service's "
         "EndpointSlices are read from the API server with the pod's ServiceAccount.",
         default=None,
-        default_text="none",
     )
     zone: str = setting.define(
         "zone",
@@ -178,14 +170,10 @@ class NodeConfig:
         "ZONE",
         "This node's topology zone. Downloads prefer peers in the same zone.",
         default="",
-        default_text="none",
     )
-    zone_from_node: bool = setting.define(
+    zone_from_node: bool = setting.switch(
         "zone-from-node",
-        None,
-        "",
         "If `--zone` is not set, read the Kubernetes node's zone from the API server at startup.",
-        default=False,
     )
     store: Store = setting.define(
         "store",
@@ -215,10 +203,8 @@ class NodeConfig:
         "containerd's root directory. Blobs are served directly from the files under it.",
         default=_CONTAINERD.root,
     )
-    keep_layers: bool = setting.define(
+    keep_layers: bool = setting.switch(
         "keep-layers",
-        None,
-        "",
         "Keep the layers of pulled images for other nodes, even if containerd is set to discard them after "
         "unpacking.",
         default=True,
@@ -257,13 +243,10 @@ class NodeConfig:
         is_many=True,
         default_text="all images",
     )
-    warm_updates: bool = setting.define(
+    warm_updates: bool = setting.switch(
         "warm-updates",
-        None,
-        "",
         "When any node pulls a new image of a repository that this node uses, download it from peers and "
         "unpack it, so that its pull on this node takes almost no time.",
-        default=False,
         has_negative=True,
     )
     warm: tuple[re.Pattern[str], ...] = setting.define(
@@ -274,7 +257,6 @@ class NodeConfig:
         "expression is searched in `registry/repository`, without a tag.",
         default=(),
         is_many=True,
-        default_text="none",
     )
     spare_budget: int = setting.define(
         "spare-budget",
@@ -334,7 +316,6 @@ class NodeConfig:
         "`registry/repository[:tag]`.",
         default=(),
         is_many=True,
-        default_text="none",
     )
     resolve_policies: ResolvePolicies = setting.define(
         "resolve-policy",
@@ -360,13 +341,10 @@ class NodeConfig:
         is_many=True,
         default_text="none",
     )
-    repository_scope: bool = setting.define(
+    repository_scope: bool = setting.switch(
         "repository-scope",
-        None,
-        "",
         "Serve a blob or manifest only if it is part of a local image from the repository named in the "
         "request.",
-        default=False,
     )
     hosts_dir: ConfigPath = setting.define(
         "hosts-dir",
@@ -385,36 +363,26 @@ class NodeConfig:
         default=None,
         default_text="the address of `--registry-listen`",
     )
-    write_hosts: bool = setting.define(
+    write_hosts: bool = setting.switch(
         "write-hosts",
-        None,
-        "",
         "Add this mirror to containerd's `hosts.toml` files, and add it again if another program "
         "overwrites the files.",
-        default=False,
         has_negative=True,
     )
-    remove_hosts_on_exit: bool = setting.define(
+    remove_hosts_on_exit: bool = setting.switch(
         "remove-hosts-on-exit",
-        None,
-        "",
         "With `--write-hosts`, remove this mirror from the `hosts.toml` files when the node stops.",
-        default=False,
         has_negative=True,
     )
-    swarm: bool = setting.define(
+    swarm: bool = setting.switch(
         "swarm",
-        None,
-        "",
         "Let one node fetch each blob from the registry and stream it to the other nodes as it arrives. If "
         "disabled, nodes share only blobs that are fully downloaded.",
         default=True,
         has_negative=True,
     )
-    bypass_slow_peers: bool = setting.define(
+    bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
-        None,
-        "",
         "Fetch a blob from the registry when this node could receive it at least twice as fast as its peers "
         "can send it. Turn this off if the link to the registry is metered.",
         default=True,
@@ -443,7 +411,6 @@ class NodeConfig:
         "Maximum total upload bandwidth to other nodes in bytes per second, such as `100MiB`. Each upload "
         "reserves 64KiB per second, so a low limit also reduces the number of concurrent uploads.",
         default=_TRANSFER.upload_rate,
-        default_text="none",
     )
     drop_cache_above: int | None = setting.define(
         "drop-cache-above",
@@ -469,7 +436,6 @@ class NodeConfig:
         "FILE",
         "The PEM private key for `--peer-tls-cert`.",
         default=None,
-        default_text="none",
     )
     peer_tls_ca: Path | None = setting.define(
         "peer-tls-ca",
@@ -477,7 +443,6 @@ class NodeConfig:
         "FILE",
         "The PEM CA certificate that other nodes' certificates are verified against.",
         default=None,
-        default_text="none",
     )
 
     log_level: LogLevel = setting.define(

@@ -38,7 +38,6 @@ class Setting:
 
     @property
     def is_switch(self) -> bool:
-        """Whether this is a boolean flag."""
         return self.parse is None
 
     @property
@@ -48,15 +47,21 @@ class Setting:
 
 def define(
     flag: str,
-    parse: Callable[[Any], object] | None,
+    parse: Callable[[Any], object],
     metavar: str,
     text: str,
     *,
     default: _Value,
     is_many: bool = False,
-    has_negative: bool = False,
     default_text: str = "",
 ) -> _Value:
     """Return a dataclass field with a default and a `Setting` in its metadata."""
-    metadata = Setting(flag, parse, metavar, text, is_many, has_negative, default_text)
+    if default in (None, "", ()):
+        default_text = default_text or "none"
+    metadata = Setting(flag, parse, metavar, text, is_many=is_many, default_text=default_text)
     return field(default=default, metadata={KEY: metadata})
+
+
+def switch(flag: str, text: str, *, default: bool = False, has_negative: bool = False) -> bool:
+    """Return the dataclass field of a boolean flag."""
+    return field(default=default, metadata={KEY: Setting(flag, None, "", text, has_negative=has_negative)})
