@@ -130,7 +130,7 @@ class NodeConfig:
     )
     seeds: tuple[SeedAddress, ...] = setting.define(
         "seed",
-        values.parse_seeds,
+        values.each(SeedAddress.parse),
         "HOST[:PORT]",
         "Address of an existing node through which to join the cluster. The default port is the port of "
         "`--peer-listen`.",
@@ -294,7 +294,7 @@ class NodeConfig:
     )
     mirror_registries: tuple[RegistryUrl, ...] = setting.define(
         "mirror-registry",
-        values.parse_registry_urls,
+        values.each(RegistryUrl.parse),
         "URL",
         "Mirror only this registry, such as `https://ghcr.io`. Repeat the flag to mirror several registries.",
         default=(),
@@ -468,7 +468,11 @@ class NodeConfig:
         _check_min_copies(self.min_copies, self.store)
         if self.warms_images and self.store is not Store.CONTAINERD:
             raise ConfigError("--warm and --warm-updates need --store containerd: remove them on this node")
-        _check_key_choice(self.cluster_key_file, is_plaintext=self.plaintext)
+        if self.cluster_key_file is None and not self.plaintext:
+            raise ConfigError(
+                "--cluster-key-file is missing: generate a key with `spegel-gossip keyring new` and use the "
+                "same file on every node, or set --plaintext to trust anyone who can reach the peer port"
+            )
         _check_discovery(self.seed_source, self.seed_dns, self.kubernetes_service)
         _check_ports(
             {
@@ -504,12 +508,10 @@ class NodeConfig:
 
     @property
     def admin_socket_path(self) -> Path:
-        """The path of the admin socket: `--admin-socket`, or `admin.sock` in the state directory."""
         return admin_socket_path(self.admin_socket, self.state_dir)
 
     @property
     def containerd(self) -> ContainerdConfig:
-        """The settings for connecting to the local containerd."""
         return ContainerdConfig(
             address=self.containerd_address, namespace=self.containerd_namespace, root=self.containerd_root
         )
@@ -521,7 +523,6 @@ class NodeConfig:
 
     @property
     def layout_root_path(self) -> Path:
-        """The OCI image layout directory: `--layout-root`, or `layout` in the state directory."""
         return self.layout_root or self.state_dir / "layout"
 
     @property
@@ -565,13 +566,11 @@ SETTINGS: Final[dict[str, Setting]] = {
 
 
 def default_of(name: str) -> object:
-    """Return the default of a field of `NodeConfig`."""
     item = next(item for item in dataclasses.fields(NodeConfig) if item.name == name)
     return item.default if item.default_factory is dataclasses.MISSING else item.default_factory()
 
 
 def admin_socket_path(admin_socket: Path | None, state_dir: Path) -> Path:
-    """Return `admin_socket`, or the default path in the state directory."""
     return admin_socket or state_dir / "admin.sock"
 
 
@@ -582,15 +581,6 @@ def _check_min_copies(count: int, store: Store) -> None:
         )
     if count > 1 and store is not Store.CONTAINERD:
         raise ConfigError("--min-copies needs --store containerd: remove --min-copies on this node")
-
-
-def _check_key_choice(key_file: Path | None, *, is_plaintext: bool) -> None:
-    """Require either a cluster key or an explicit `--plaintext`."""
-    if key_file is None and not is_plaintext:
-        raise ConfigError(
-            "--cluster-key-file is missing: generate a key with `spegel-gossip keyring new` and use the "
-            "same file on every node, or set --plaintext to trust anyone who can reach the peer port"
-        )
 
 
 def _check_discovery(source: Discovery, seed_dns: str | None, service: str | None) -> None:

@@ -25,7 +25,7 @@ def check_paths(config: NodeConfig, *, create_state_dir: bool = True) -> None:
     """
     if config.cluster_key_file is not None:
         load_keyring(config.cluster_key_file)
-    _check_state_dir(config.state_dir)
+    _check_dir_or_parent("--state-dir", config.state_dir, os.W_OK | os.X_OK)
     if create_state_dir:
         _make_state_dir(config.state_dir)
     pending_dir = None if config.state_dir.exists() else config.state_dir
@@ -34,17 +34,12 @@ def check_paths(config: NodeConfig, *, create_state_dir: bool = True) -> None:
     if config.containerd_root != default_of("containerd_root"):
         _check_dir("--containerd-root", config.containerd_root, os.X_OK)
     if config.store is Store.LAYOUT and config.layout_root_path.parent != pending_dir:
-        _check_layout_root(config.layout_root_path)
+        _check_dir_or_parent("--layout-root", config.layout_root_path, os.R_OK | os.X_OK)
     if config.write_hosts:
         # When `config_path` lists several directories, containerd skips those that do not exist.
         directories = config.hosts_dir.directories
         for directory in [path for path in directories if _exists("--hosts-dir", path)] or directories[:1]:
             _check_dir("--hosts-dir", directory, os.W_OK | os.X_OK)
-
-
-def _check_state_dir(path: Path) -> None:
-    # Do not create parents: a missing parent means a typo or an unmounted volume.
-    _check_dir("--state-dir", path if _exists("--state-dir", path) else path.parent, os.W_OK | os.X_OK)
 
 
 def _make_state_dir(path: Path) -> None:
@@ -56,11 +51,12 @@ def _make_state_dir(path: Path) -> None:
         ) from exc
 
 
-def _check_layout_root(path: Path) -> None:
-    if _exists("--layout-root", path):
-        _check_dir("--layout-root", path, os.R_OK | os.X_OK)
+def _check_dir_or_parent(flag: str, path: Path, wanted: int) -> None:
+    if _exists(flag, path):
+        _check_dir(flag, path, wanted)
     else:
-        _check_dir("--layout-root", path.parent, os.W_OK | os.X_OK)
+        # Do not create parents: a missing parent means a typo or an unmounted volume.
+        _check_dir(flag, path.parent, os.W_OK | os.X_OK)
 
 
 def _check_dir(flag: str, path: Path, wanted: int) -> None:

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from spegel_gossip.errors import ConfigError, redact_url
-from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry, without_transport
@@ -182,7 +181,6 @@ parse_namespace = _matching(_NAMESPACE, "a containerd namespace such as k8s.io")
 
 
 def parse_zone(text: str) -> str:
-    """Parse a zone name, which may be empty."""
     return parse_label(text) if text else text
 
 
@@ -195,7 +193,6 @@ def parse_seed_dns(text: str) -> str:
 
 
 def parse_kubernetes_service(text: str) -> str:
-    """Parse a Kubernetes Service's `NAME` or `NAMESPACE/NAME`."""
     if _SERVICE.fullmatch(text) is None:
         raise ConfigError(
             f"{text!r} is not a Service name: write NAME, or NAMESPACE/NAME if it is in another namespace"
@@ -292,10 +289,6 @@ def each(parse: Callable[[str], T]) -> Callable[[Sequence[str]], tuple[T, ...]]:
     return lambda texts: tuple(parse(text) for text in texts)
 
 
-parse_seeds = each(SeedAddress.parse)
-parse_registry_urls = each(RegistryUrl.parse)
-
-
 def parse_registry_filters(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
     """Compile the regular expressions of `--registry-filter`, which exclude images from mirroring."""
     return ContentFilter.make(texts).patterns
@@ -311,11 +304,7 @@ def parse_size(text: str) -> int:
 
 
 def parse_free_space(text: str) -> FreeSpaceFloor:
-    """Parse a percentage or a size. A bare number is rejected, because it could mean either.
-
-    Raises:
-        ConfigError: the text is neither a percentage nor a size.
-    """
+    """Parse a percentage or a size. A bare number is rejected, because it could mean either."""
     text = text.strip()
     if text == "0":
         return FreeSpaceFloor()
@@ -327,29 +316,20 @@ def parse_free_space(text: str) -> FreeSpaceFloor:
 
 
 def parse_interval(text: str) -> float:
-    """Parse a positive duration into seconds.
-
-    Raises:
-        ConfigError: the text is not a positive duration.
-    """
+    """Parse a positive duration into seconds."""
     if not (seconds := parse_duration(text.strip().lower())):
         raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 12h or 7d")
     return seconds
 
 
 def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
-    """Compile the regular expressions of `--min-copies-match` or `--warm`, which select images.
-
-    Raises:
-        ConfigError: an expression is empty or invalid.
-    """
+    """Compile the regular expressions of `--min-copies-match` or `--warm`, which select images."""
     if not all(texts):
         raise ConfigError("the regular expression is empty: write . to select all images")
     return ContentFilter.make(texts).patterns
 
 
 def parse_count(text: str) -> int:
-    """Parse a positive integer."""
     if re.fullmatch(r"[0-9]{1,6}", text) is None or int(text) < 1:
         raise ConfigError(f"{text[:80]!r} is not a number from 1 to 999999")
     return int(text)
