@@ -11,12 +11,12 @@ import os
 import shutil
 import signal
 import socket
+import sys
 import time
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
-from types import FrameType
-from typing import NoReturn
+from typing import Any
 
 import click
 
@@ -52,7 +52,7 @@ def cleanup_content(**flags: object) -> None:
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """
-    _release_content(_containerd(flags))
+    _release_content(load_settings(flags))
 
 
 @cleanup.command("node")
@@ -79,23 +79,23 @@ def cleanup_node(
     """Clean up this node, then signal completion by listening on a port until terminated."""
     address = parse_listen_address(answer)
     # PID 1 of a container ignores signals that have no handler.
-    signal.signal(signal.SIGTERM, _exit)
-    if remove_hosts:
-        remove_hosts_until_stable(hosts_config(flags))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     values = load_settings(flags)
+    if remove_hosts:
+        remove_hosts_until_stable(hosts_config(values))
     state_dir = values["state_dir"]
     admin_socket = admin_socket_path(values["admin_socket"], state_dir)
     # A mirror that is still running would write labels and state again.
     while (remove_content or remove_state) and has_listener(admin_socket):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
     if remove_content:
-        containerd = _containerd(flags)
-        if containerd.address.exists():
-            _release_content(containerd)
+        containerd = values["containerd_address"]
+        if containerd.exists():
+            _release_content(values)
         else:
             # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
             print_line(
-                f"containerd's socket {containerd.address} does not exist, so the layers and images kept "
+                f"containerd's socket {containerd} does not exist, so the layers and images kept "
                 "for the mirror were not removed: check --containerd-address",
                 err=True,
             )
@@ -137,26 +137,18 @@ def remove_hosts_until_stable(config: HostsConfig) -> None:
     )
 
 
-def _containerd(flags: Mapping[str, object]) -> ContainerdConfig:
-    values = load_settings(flags)
-    return ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
-
-
-def _release_content(config: ContainerdConfig) -> None:
+def _release_content(values: Mapping[str, Any]) -> None:
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.retention import release_all
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
     from spegel_gossip.stores.containerd.spares import remove_all
 
+    config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
     if (problem := diagnose_socket(config.address)) is not None:
         raise SpegelGossipError(problem)
     with closing(ContainerdService(config)) as service:
         print_line(f"spare copies removed: {remove_all(service)}")
         print_line(f"layer labels removed: {release_all(service)}")
-
-
-def _exit(_number: int, _frame: FrameType | None) -> NoReturn:
-    raise SystemExit(0)
 
 
 def _empty(directory: Path) -> None:

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -44,17 +45,16 @@ def hosts() -> None:
     envvar="SPEGEL_GOSSIP_HOSTS_LINK",
     help="Create a symlink that makes containerd 2.2 and later read hosts.toml without a restart.",
 )
-@click.pass_context
-def write(context: click.Context, /, lenient: bool, link: bool, **flags: object) -> None:
+def write(lenient: bool, link: bool, **flags: object) -> None:
     """Add this mirror as the first host in each mirrored registry's hosts.toml, keeping other entries.
 
     If containerd is running, also check that it reads the files, and print the fix if it does not.
     """
-    config = hosts_config(flags)
+    values = load_settings(flags)
+    config, address = hosts_config(values), values["containerd_address"]
     is_complete = False
     with _tolerating_errors(lenient):
         is_complete = _write_and_report(config)
-    address = load_settings(flags)["containerd_address"]
     if link:
         try:
             _link(address, config)
@@ -63,7 +63,7 @@ def write(context: click.Context, /, lenient: bool, link: bool, **flags: object)
             is_complete = False
     _print_bypass_reasons(address, config)
     if not (is_complete or lenient):
-        context.exit(1)
+        raise click.exceptions.Exit(1)
 
 
 @hosts.command("remove")
@@ -80,13 +80,12 @@ def write(context: click.Context, /, lenient: bool, link: bool, **flags: object)
     envvar="SPEGEL_GOSSIP_HOSTS_MARKED_ONLY",
     help="Keep entries for this mirror that lack spegel-gossip's marker comments, such as your own.",
 )
-@click.pass_context
-def remove(context: click.Context, /, lenient: bool, marked_only: bool, **flags: object) -> None:
+def remove(lenient: bool, marked_only: bool, **flags: object) -> None:
     """Remove this mirror from every hosts.toml, keeping all other content."""
-    config = hosts_config(flags)
+    config = hosts_config(load_settings(flags))
     with _tolerating_errors(lenient):
         if not (remove_and_report(config, marked_only=marked_only) or lenient):
-            context.exit(1)
+            raise click.exceptions.Exit(1)
 
 
 @hosts.command("show")
@@ -94,7 +93,7 @@ def remove(context: click.Context, /, lenient: bool, marked_only: bool, **flags:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def show(as_json: bool, **flags: object) -> None:
     """Show whether the mirror is configured in each registry's hosts.toml."""
-    config = hosts_config(flags)
+    config = hosts_config(load_settings(flags))
     entries = show_hosts(config)
     if as_json:
         print_json(
@@ -111,9 +110,7 @@ def show(as_json: bool, **flags: object) -> None:
     )
 
 
-def hosts_config(flags: Mapping[str, object]) -> HostsConfig:
-    """Build the hosts.toml configuration from flags, environment and configuration file."""
-    values = load_settings(flags)
+def hosts_config(values: Mapping[str, Any]) -> HostsConfig:
     return HostsConfig(
         hosts_dir=values["hosts_dir"],
         mirror=values["mirror_address"] or values["registry_listen"],
@@ -135,7 +132,7 @@ def _tolerating_errors(lenient: bool) -> Iterator[None]:
 def _write_and_report(config: HostsConfig) -> bool:
     """Write the mirror's hosts.toml entries, print the changes, and return whether all were written."""
     changes, entries = write_hosts(config)
-    print_changes(config, changes)
+    _print_changes(config, changes)
     for entry in entries:
         if entry.note:
             print_line(f"{entry.directory}/{entry.folder}: {entry.note}", err=True)
@@ -183,7 +180,7 @@ def remove_and_report(config: HostsConfig, *, marked_only: bool = False) -> bool
     Return whether everything was removed.
     """
     changes, left = remove_hosts(config, marked_only=marked_only)
-    print_changes(config, changes)
+    _print_changes(config, changes)
     for file, reason in left.items():
         print_line(f"{file} may still list the mirror: {reason}", err=True)
     try:
@@ -195,7 +192,7 @@ def remove_and_report(config: HostsConfig, *, marked_only: bool = False) -> bool
     return not left
 
 
-def print_changes(config: HostsConfig, changes: list[Change]) -> None:
+def _print_changes(config: HostsConfig, changes: list[Change]) -> None:
     for change in changes:
         print_line(f"{'removed' if change.is_removed else 'wrote'} {change.file}")
     if not changes:
