@@ -27,6 +27,7 @@ MAX_CONFIG_BYTES = 1024 * 1024
 
 _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
+_TOML_TYPES: dict[type, str] = {bool: "a boolean", list: "an array", dict: "a table"}
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -154,19 +155,8 @@ def _text(raw: object, where: str) -> str:
     """Convert a TOML string or integer to a string, so that 128 and "128" are equivalent."""
     if isinstance(raw, (str, int)) and not isinstance(raw, bool):
         return str(raw)
-    raise ConfigError(f"{where}: must be a string in quotes, not {_toml_type(raw)}")
-
-
-def _toml_type(raw: object) -> str:
-    match raw:
-        case bool():
-            return "a boolean"
-        case list():
-            return "an array"
-        case dict():
-            return "a table"
-        case _:
-            return "a date or time"
+    kind = _TOML_TYPES.get(type(raw), "a date or time")
+    raise ConfigError(f"{where}: must be a string in quotes, not {kind}")
 
 
 def _parsed(setting: Setting, given: _RawValue) -> object:
