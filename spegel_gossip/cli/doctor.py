@@ -12,7 +12,7 @@ import click
 
 from spegel_gossip.cli.cluster import print_health
 from spegel_gossip.cli.inspect import key_argument, node_socket
-from spegel_gossip.cli.output import print_finding, print_json, print_level, print_line
+from spegel_gossip.cli.output import json_option, print_finding, print_json, print_level, print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get
@@ -40,7 +40,7 @@ _CHECKS = [check.value for check in Check]
 @click.command("doctor")
 @click.argument("image", required=False)
 @click.option("--cluster", is_flag=True, help="Check every node in the cluster, and group identical results.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.option(
     "--bundle",
     metavar="FILE",
@@ -102,13 +102,12 @@ def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> Findi
                 finding_shape(finding) for finding in _check_image(image, socket, known_remedies)
             ]
     except NodeNotRunningError as exc:
-        return {
-            "node": "",
-            "findings": [finding_shape(finding) for finding in in_order(_check_host(exc, flags))],
-        }
+        findings = in_order(_check_host(exc, flags))
     except AdminError as exc:
-        return {"node": "", "findings": [finding_shape(_error_finding(Check.NODE, exc))]}
-    return response
+        findings = [_error_finding(Check.NODE, exc)]
+    else:
+        return response
+    return {"node": "", "findings": [finding_shape(finding) for finding in findings]}
 
 
 def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> Iterator[Finding]:
@@ -148,16 +147,14 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
 def _check_host(error: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Finding]:
     from spegel_gossip.diagnostics.doctor.machine import examine
 
-    findings = [
-        Check.NODE.fail(
-            f"the mirror is not running: {str(error).partition(': ')[0]}",
-            "start the mirror; if it exited, see the other failed checks and the end of its log",
-        )
-    ]
+    not_running = Check.NODE.fail(
+        f"the mirror is not running: {str(error).partition(': ')[0]}",
+        "start the mirror; if it exited, see the other failed checks and the end of its log",
+    )
     try:
-        return [*findings, *examine(load_settings(flags))]
+        return [not_running, *examine(load_settings(flags))]
     except ConfigError as exc:
-        return [*findings, _error_finding(Check.SETTINGS, exc)]
+        return [not_running, _error_finding(Check.SETTINGS, exc)]
 
 
 def _error_finding(check: Check, error: SpegelGossipError) -> Finding:
@@ -201,10 +198,10 @@ def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapp
         except AdminError as exc:
             files[f"{route}.txt"] = str(exc)
             continue
-        is_log = route == "log"
-        files["log.txt" if is_log else f"{route}.json"] = (
-            "\n".join(value["lines"]) if is_log else json.dumps(value, indent=2)
-        )
+        if route == "log":
+            files["log.txt"] = "\n".join(value["lines"])
+        else:
+            files[f"{route}.json"] = json.dumps(value, indent=2)
     hosts_dirs: list[Path] = []
     try:
         settings = _settings(socket, flags)

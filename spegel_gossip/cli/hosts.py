@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from spegel_gossip.cli.output import print_json, print_line, print_table
+from spegel_gossip.cli.output import json_option, print_json, print_line, print_table
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
@@ -90,7 +90,7 @@ def remove(lenient: bool, marked_only: bool, **flags: object) -> None:
 
 @hosts.command("show")
 @setting_options(*HOSTS_SETTINGS)
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 def show(as_json: bool, **flags: object) -> None:
     """Show whether the mirror is configured in each registry's hosts.toml."""
     config = hosts_config(load_settings(flags))

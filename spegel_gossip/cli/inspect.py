@@ -16,6 +16,7 @@ from spegel_gossip.cli.output import (
     Cell,
     human_bytes,
     human_seconds,
+    json_option,
     print_fields,
     print_finding,
     print_json,
@@ -51,8 +52,7 @@ _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
 
 def admin_options(command: _Command) -> _Command:
     """Decorate a command with `--json` and the flags that select the running node's admin socket."""
-    as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-    return setting_options("admin_socket", "state_dir")(as_json(command))
+    return setting_options("admin_socket", "state_dir")(json_option(command))
 
 
 def node_socket(flags: Mapping[str, object]) -> Path:

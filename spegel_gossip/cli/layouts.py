@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.output import Duration, human_bytes, print_json, print_line
+from spegel_gossip.cli.output import Duration, human_bytes, json_option, print_json, print_line
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -123,9 +123,7 @@ def find_image(
 
 
 def _has_name(entry: NamedEntry, image: str) -> bool:
-    if image in {*entry.names, str(entry.target.digest)}:
-        return True
-    return short_tag_of(image) in _tags_of(entry)
+    return image in {*entry.names, str(entry.target.digest)} or short_tag_of(image) in _tags_of(entry)
 
 
 def _tags_of(entry: NamedEntry) -> list[TagName]:
@@ -176,7 +174,7 @@ def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> l
     help="Keep unreferenced blobs that were added or reused within this time, because a running pull may "
     "need them.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 def gc(layout: Path, grace: float, as_json: bool) -> None:
     """Remove unreferenced blobs and abandoned downloads from the OCI image layout DIR.
 

@@ -1,4 +1,4 @@
-"""Terminal and JSON output, and the parser for duration options."""
+"""Terminal and JSON output, and the options that several commands share."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ _MAX_WRAPPED_ROWS = 1_000
 _LEVEL_MARKS = {"ok": ("ok    ", "green"), "warn": ("warn  ", "yellow"), "fail": ("FAIL  ", "red")}
 _SHOWN_HEX = 12
 INDENT = " " * 6
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,11 +202,11 @@ def view(*, is_silent: bool) -> Iterator[ProgressView]:
 class _Lines:
     def __init__(self, *, is_silent: bool) -> None:
         self._is_silent = is_silent
-        self._done: dict[str, None] = {}
+        self._done: set[str] = set()
 
     def update(self, name: str, detail: str, *, completed: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
         if is_done and name not in self._done:
-            self._done[name] = None
+            self._done.add(name)
             self.note(f"{name}: {detail}")
 
     def note(self, text: str) -> None:
