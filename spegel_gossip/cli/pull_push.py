@@ -7,6 +7,7 @@ import platform
 import random
 import sys
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -313,22 +314,20 @@ class TransferProgress:
     """A `ProgressListener` that keeps totals and updates a progress view."""
 
     def __init__(self, view: ProgressView, preposition: str, clock: Callable[[], float]) -> None:
-        """Start tracking a transfer.
-
-        `preposition` precedes server names in the output: "from" for a pull, "to" for a push.
-        """
+        """`preposition` precedes server names in the output: "from" for a pull, "to" for a push."""
         self._view = view
         self._preposition = preposition
         self._clock = clock
         self._started_at = clock()
         self.blobs: dict[Digest, BlobProgress] = {}
-        self.by_source: dict[str, int] = {}
+        self.by_source: Counter[str] = Counter()
+        """The bytes downloaded from or uploaded to each server, including retries."""
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
         self._show(self._get(blob, role, resumed_at=offset))
 
     def move(self, digest: Digest, count: int, source: str) -> None:
-        self.by_source[source] = self.by_source.get(source, 0) + count
+        self.by_source[source] += count
         if (progress := self.blobs.get(digest)) is not None:
             progress.completed += count
             progress.transferred += count
@@ -357,19 +356,15 @@ class TransferProgress:
         return self._clock() - self._started_at
 
     @property
-    def transferred(self) -> int:
-        """Total number of bytes downloaded or uploaded by this command, including retries."""
-        return sum(self.by_source.values())
-
-    @property
     def unfinished(self) -> int:
         """Number of bytes transferred so far for the blobs that are still incomplete."""
         return sum(progress.completed for progress in self.blobs.values() if progress.outcome is None)
 
     def summary(self) -> str:
         """Return one line with the bytes transferred, the time taken and each server's share of the bytes."""
-        rate = self.transferred / max(self.seconds, 0.001)
-        parts = [f"{human_bytes(self.transferred)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
+        transferred = self.by_source.total()
+        rate = transferred / max(self.seconds, 0.001)
+        parts = [f"{human_bytes(transferred)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
         parts += [
             f"{human_bytes(count)} {self._preposition} {source}" for source, count in self.by_source.items()
         ]
@@ -385,7 +380,7 @@ class TransferProgress:
     def as_json(self) -> dict[str, Any]:
         """Return the transfer statistics for `--json`. For compatibility, keys must never be removed."""
         return {
-            "bytes": self.transferred,
+            "bytes": self.by_source.total(),
             "seconds": round(self.seconds, 3),
             "sources": self.by_source,
             "blobs": [
@@ -404,10 +399,7 @@ class TransferProgress:
         }
 
     def _get(self, blob: Descriptor, role: Role, *, resumed_at: int = 0) -> BlobProgress:
-        progress = self.blobs.get(blob.digest)
-        if progress is None:
-            progress = self.blobs[blob.digest] = BlobProgress(blob, role, resumed_at, completed=resumed_at)
-        return progress
+        return self.blobs.setdefault(blob.digest, BlobProgress(blob, role, resumed_at, completed=resumed_at))
 
     def _show(self, progress: BlobProgress) -> None:
         blob, outcome = progress.blob, progress.outcome

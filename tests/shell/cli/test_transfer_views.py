@@ -41,7 +41,7 @@ def test_restarted_bytes_count_as_transferred_but_not_as_completed() -> None:
         progress.restart(LAYER.digest)
         progress.move(LAYER.digest, 200, "a.example")
 
-    assert (progress.transferred, progress.unfinished) == (700, 200)
+    assert (progress.as_json()["bytes"], progress.unfinished) == (700, 200)
 
 
 def test_without_a_terminal_each_blob_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:
