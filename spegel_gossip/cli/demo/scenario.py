@@ -7,7 +7,6 @@ import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -180,7 +179,8 @@ class Scenario:
             self._start(node, [other for other in self._initial_nodes if other is not node][:2])
         registry.folder.mkdir()
         tag = TagName.make(str(registry.addresses.registry), REPOSITORY, TAG)
-        self._demo.image = image = await make_image(registry.layout, tag, self._size, self._rng)
+        image = await make_image(registry.layout, tag, self._size, self._rng)
+        self._demo.layers = image.layers
         self._cluster.start(registry)
 
         async def count_blobs() -> object:
@@ -304,11 +304,12 @@ class Scenario:
 
     async def _check_digests(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
         """Check that each of `nodes` has every blob of the image on disk, with the correct digest."""
-        check = [partial(invalid_blobs, node.layout, image.descriptors) for node in nodes]
         self._runner.check(
             f"all digests verified on {_abbreviate([node.name for node in nodes])}",
             expected=[[]] * len(nodes),
-            seen=[await trio.to_thread.run_sync(verify) for verify in check],
+            seen=[
+                await trio.to_thread.run_sync(invalid_blobs, node.layout, image.descriptors) for node in nodes
+            ],
         )
 
 

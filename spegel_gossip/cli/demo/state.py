@@ -11,7 +11,6 @@ from typing import Final
 import trio
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoNode
-from spegel_gossip.cli.demo.image import DemoImage
 from spegel_gossip.client.progress import Outcome, Role
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -93,20 +92,22 @@ class NodeState:
     """The duration of the node's image pull in seconds, or 0 until the pull finishes."""
 
     blobs: dict[str, BlobState] = field(default_factory=dict)
-    advertised: set[str] = field(default_factory=set)
-    """Digests of the layers that this node has advertised, so that other nodes can find them."""
-
     names: Mapping[str, str] = field(default_factory=dict)
     """Maps the addresses of the registry and of the node's mirror to the names shown on screen."""
 
     def blob(self, digest: str) -> BlobState:
-        """Return a blob's progress, creating it if necessary."""
         return self.blobs.setdefault(digest, BlobState())
 
     @property
     def by_source(self) -> Counter[str]:
         """Number of bytes that the node has received, by the name of the sending node or registry."""
         return sum((blob.by_source for blob in self.blobs.values()), Counter())
+
+    @property
+    def active_sources(self) -> set[str]:
+        """The main source of each blob that the node is receiving."""
+        arriving = (blob for blob in self.blobs.values() if blob.received and not blob.is_complete)
+        return {blob.main_source for blob in arriving} if self.is_pulling else set()
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
         """Do nothing: a transfer is displayed only once its first bytes arrive."""
@@ -133,11 +134,14 @@ class NodeState:
 
 @dataclass(slots=True)
 class DemoState:
-    """Everything that the demo's live view displays: the steps, the nodes, the image and the registry."""
+    """Everything that the demo's live view displays: the steps, the nodes, the layers and the registry."""
 
     steps: Sequence[Step] = ()
     nodes: dict[str, NodeState] = field(default_factory=dict)
-    image: DemoImage | None = None
+    layers: Sequence[Descriptor] = ()
+    holders: dict[Digest, set[str]] = field(default_factory=dict)
+    """The names of the nodes that have advertised each layer, so that other nodes can find it."""
+
     running_nodes: int = 0
 
     registry_state: str = "starting"
@@ -184,9 +188,6 @@ async def _update_ring(node: DemoNode, demo: DemoState) -> None:
 
 
 async def _update_holders(node: DemoNode, demo: DemoState) -> None:
-    for layer in () if demo.image is None else demo.image.layers:
-        digest = str(layer.digest)
-        if (response := await node.query("/holders", key=digest)) is not None:
-            holders = {holder["name"] for holder in response["holders"]}
-            for shown in demo.nodes.values():
-                (shown.advertised.add if shown.name in holders else shown.advertised.discard)(digest)
+    for layer in demo.layers:
+        if (response := await node.query("/holders", key=str(layer.digest))) is not None:
+            demo.holders[layer.digest] = {holder["name"] for holder in response["holders"]}

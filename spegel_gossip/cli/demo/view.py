@@ -19,7 +19,6 @@ from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY
 from spegel_gossip.cli.demo.state import BlobState, DemoState, NodeState, Step, StepState, by_number
-from spegel_gossip.oci.descriptor import Descriptor
 
 COLOURS = ("cyan", "green", "magenta", "blue", "bright_red", "bright_cyan", "bright_green", "bright_magenta")
 REGISTRY_COLOUR = "yellow"
@@ -112,7 +111,7 @@ def _draw_nodes(demo: DemoState, now: float, *, is_wide: bool) -> RenderableType
         Text(REGISTRY, f"bold {REGISTRY_COLOUR}"),
         Text(demo.registry_state, _STATES.get(demo.registry_state, "dim")),
         "",
-        _bar_of_layers([(1.0, REGISTRY_COLOUR) for _ in _layers_of(demo)], demo, layers) if is_up else "",
+        _bar_of_layers([(1.0, REGISTRY_COLOUR) for _ in demo.layers], demo, layers) if is_up else "",
         "",
     )
     return table
@@ -136,11 +135,11 @@ def _ring(node: NodeState, width: int) -> Text:
 
 def _layers(node: NodeState, demo: DemoState, width: int) -> Text:
     parts = []
-    for layer in _layers_of(demo):
+    for layer in demo.layers:
         blob = node.blobs.get(str(layer.digest), BlobState())
         colour = _colour(blob.main_source)
         # A layer is dim until it is advertised, because only then can other nodes find it.
-        is_known = str(layer.digest) in node.advertised
+        is_known = node.name in demo.holders.get(layer.digest, ())
         fraction = 1.0 if blob.is_complete else blob.received / layer.size
         parts.append(
             (fraction, "bright_black" if node.is_killed else colour if is_known else f"dim {colour}")
@@ -150,9 +149,8 @@ def _layers(node: NodeState, demo: DemoState, width: int) -> Text:
 
 def _bar_of_layers(parts: Sequence[tuple[float, str]], demo: DemoState, columns: int) -> Text:
     text = Text()
-    layers = _layers_of(demo)
-    whole = sum(layer.size for layer in layers)
-    for (fraction, style), layer in zip(parts, layers, strict=True):
+    whole = sum(layer.size for layer in demo.layers)
+    for (fraction, style), layer in zip(parts, demo.layers, strict=True):
         width = max(1, round(columns * layer.size / whole))
         text.append(_bar(fraction, width), style).append(" ")
     return text
@@ -161,8 +159,7 @@ def _bar_of_layers(parts: Sequence[tuple[float, str]], demo: DemoState, columns:
 def _receives(node: NodeState, now: float) -> Text:
     if not node.is_pulling:
         return Text()
-    arriving = [blob for blob in node.blobs.values() if not blob.is_complete and blob.received]
-    sources = by_number({blob.main_source for blob in arriving})
+    sources = by_number(node.active_sources)
     if not sources:
         return Text("   waiting…", "dim")
     received = sum(blob.received for blob in node.blobs.values())
@@ -183,10 +180,6 @@ def _draw_totals(demo: DemoState) -> RenderableType:
     ):
         table.add_row(label, Text(_bar(count / most, TOTAL_WIDTH), colour), f"{count / 1e6:6.0f} MB")
     return table
-
-
-def _layers_of(demo: DemoState) -> Sequence[Descriptor]:
-    return () if demo.image is None else demo.image.layers
 
 
 def _colour(name: str) -> str:
@@ -215,22 +208,13 @@ async def save_busiest_frame(demo: DemoState, path: Path) -> None:
     best = 0
     while True:
         view = draw(demo, trio.current_time(), VIEW_WIDTH)
-        colours = _sources_arriving(demo)
+        transfers = sum(len(node.active_sources) for node in demo.nodes.values())
         # Prefer the latest such frame, because little is visible early in a pull.
-        if len(colours) >= max(best, 1):
-            best = len(colours)
+        if transfers >= max(best, 1):
+            best = transfers
             console = Console(record=True, width=VIEW_WIDTH, file=io.StringIO(), force_terminal=True)
             console.print(view)
             svg = console.export_svg(title="scripts/demo", unique_id="demo")
             # Remove web fonts, so that viewing the SVG makes no network requests.
             await trio.Path(path).write_text(_FONTS.sub("", svg))
         await trio.sleep(FRAME_INTERVAL)
-
-
-def _sources_arriving(demo: DemoState) -> set[tuple[str, str]]:
-    return {
-        (node.name, blob.main_source)
-        for node in demo.nodes.values()
-        for blob in node.blobs.values()
-        if node.is_pulling and blob.received and not blob.is_complete
-    }

@@ -5,22 +5,14 @@ import pytest
 from rich.console import Console
 
 from spegel_gossip.cli.demo.cluster import REGISTRY
-from spegel_gossip.cli.demo.image import DemoImage
 from spegel_gossip.cli.demo.state import DemoState, NodeState, Step, StepState
 from spegel_gossip.cli.demo.view import draw, draw_steps
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
 
 LAYERS = tuple(
     Descriptor(Digest.of(bytes([number])), size * 1_000_000, "layer")
     for number, size in enumerate((80, 40, 50, 20, 10, 40))
-)
-IMAGE = DemoImage(
-    TagName.parse("127.29.1.7:29500/demo/app:v1"),
-    Descriptor(Digest.of(b"m"), 1, "m"),
-    Descriptor(Digest.of(b"c"), 1, "c"),
-    LAYERS,
 )
 
 
@@ -30,7 +22,7 @@ def picture_of_a_pull(nodes: int = 6) -> DemoState:
         Step("node-2 pulls", StepState.RUNNING, 11.5, 0.0, [f"check {n}" for n in range(5)]),
         *(Step(f"step {number}") for number in range(3, 7)),
     ]
-    picture = DemoState(steps=steps, image=IMAGE, running_nodes=nodes - 1, registry_state="serves")
+    picture = DemoState(steps=steps, layers=LAYERS, running_nodes=nodes - 1, registry_state="serves")
     for number in range(1, nodes + 1):
         node = NodeState(f"node-{number}", "alive", nodes - 1, 1 / nodes)
         picture.nodes[node.name] = node
