@@ -56,27 +56,20 @@ def admin_options(command: _Command) -> _Command:
 
 
 def node_socket(flags: Mapping[str, object]) -> Path:
-    """Return the path of the running node's admin socket."""
     values = load_settings(flags)
     return admin_socket_path(values["admin_socket"], values["state_dir"])
 
 
 def node_get(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
-    """Send a GET request to the running node's admin socket, and return the JSON response."""
     return admin_get(node_socket(flags), route, query)
 
 
 def node_post(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
-    """Send a POST request to the running node's admin socket, and return the JSON response."""
     return admin_post(node_socket(flags), route, arguments)
 
 
 def key_argument(text: str) -> str:
-    """Normalize an image name or digest from the command line.
-
-    Raises:
-        click.BadParameter: the text is neither a digest nor an image name.
-    """
+    """Normalize an image name or digest from the command line, or raise `click.BadParameter`."""
     try:
         return str(parse_key(without_transport(text)))
     except (InvalidDigestError, InvalidReferenceError) as exc:

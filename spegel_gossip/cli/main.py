@@ -176,11 +176,9 @@ class LazyGroup(click.Group):
     """A click command group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
-        """Return the command names."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's signature
-        """Import and return a command, or None if the name is unknown."""
         if (listed := COMMANDS.get(cmd_name)) is None:
             return None
         module = importlib.import_module(f"spegel_gossip.cli.{listed.module}")
@@ -215,9 +213,7 @@ def cli() -> None:
 
 
 def main() -> None:
-    """Run the program and exit."""
-    code = run_cli(sys.argv[1:])
-    sys.exit(code)
+    sys.exit(run_cli(sys.argv[1:]))
 
 
 def run_cli(arguments: Sequence[str]) -> int:

@@ -138,7 +138,6 @@ class ServedNames:
             yield from images.get(name.tag, ())
 
     def tags_of(self, registry: str, repository: str) -> set[str]:
-        """Return the tags available in a repository."""
         return {tag for images in self._images_of(registry, repository) for tag in images}
 
     def _images_of(self, registry: str, repository: str) -> Iterator[Mapping[str, list[NamedEntry]]]:
@@ -195,15 +194,9 @@ class ServedLayout(IndexServingStore):
             return self._read[1]
 
     def listed(self) -> list[str]:
-        """Return one `repository:tag` name for each image in the layout.
-
-        Raises:
-            ContentStoreUnavailableError: the index cannot be read.
-        """
         return self.names().listed
 
     async def tags_of(self, registry: str, repository: str) -> set[str]:
-        """Return the tags that the layout has for a repository."""
         names = await in_thread(self.names)
         return names.tags_of(registry, repository)
 

@@ -80,7 +80,6 @@ def _option(name: str, setting: Setting, *, is_hidden: bool) -> Callable[[_Comma
 
 
 def format_default(value: object) -> str:
-    """Format a setting's default value for the help text."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 

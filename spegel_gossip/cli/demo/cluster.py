@@ -76,8 +76,6 @@ class DemoError(SpegelGossipError):
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """The registry, peer and status addresses that one demo node listens on."""
-
     registry: Address
     peers: Address
     status: Address
@@ -85,8 +83,6 @@ class NodeAddresses:
 
 @dataclass(slots=True)
 class DemoNode:
-    """One node of the demo: its addresses, its directory and, once started, its process."""
-
     name: str
     addresses: NodeAddresses
     folder: Path
@@ -122,8 +118,6 @@ class DemoNode:
 
 
 class Cluster:
-    """Starts and stops the demo's processes."""
-
     def __init__(self, folder: Path, nodes: int) -> None:
         """Assign addresses and directories under `folder` to a registry and `nodes` nodes."""
         self.folder = folder

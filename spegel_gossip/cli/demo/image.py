@@ -37,17 +37,14 @@ class DemoImage:
 
     @property
     def blobs(self) -> tuple[Descriptor, ...]:
-        """The descriptors of the image's config and layers."""
         return (self.config, *self.layers)
 
     @property
     def descriptors(self) -> tuple[Descriptor, ...]:
-        """The descriptors of the image's manifest, config and layers."""
         return (self.manifest, *self.blobs)
 
     @property
     def size(self) -> int:
-        """The total size of the image's manifest, config and layers, in bytes."""
         return sum(blob.size for blob in self.descriptors)
 
 
