@@ -304,36 +304,29 @@ async def _run_helper(name: object, registry: str, *, configured_at: str) -> Log
         )
     program = f"docker-credential-{name}"
     server = _HUB_KEY if registry == DOCKER_HUB else registry
+
+    def failure(problem: str, remedy: str = "fix the credential helper") -> CredentialsError:
+        return CredentialsError(f"{configured_at}: {program} {problem}: {remedy}, or use --username")
+
     try:
         with trio.fail_after(HELPER_TIMEOUT):
             done: subprocess.CompletedProcess[bytes] = await trio.run_process(
                 [program, "get"], stdin=server.encode(), capture_stdout=True, capture_stderr=True, check=False
             )
     except OSError as exc:
-        raise CredentialsError(
-            f"{configured_at}: {program} cannot be run ({exc.strerror}): install it, or use --username"
-        ) from exc
+        raise failure(f"cannot be run ({exc.strerror})", "install it") from exc
     except trio.TooSlowError as exc:
-        raise CredentialsError(
-            f"{configured_at}: {program} timed out after {HELPER_TIMEOUT:.0f} s: "
-            "fix the credential helper, or use --username"
-        ) from exc
+        raise failure(f"timed out after {HELPER_TIMEOUT:.0f} s") from exc
     if done.returncode != 0:
         # A helper reports missing credentials only by failing with "credentials not found in native
         # keychain".
         if b"not found" in done.stdout + done.stderr:
             return None
-        raise CredentialsError(
-            f"{configured_at}: {program} failed with exit code {done.returncode}: "
-            "fix the credential helper, or use --username"
-        )
+        raise failure(f"failed with exit code {done.returncode}")
     try:
         response = json.loads(done.stdout)
     except (ValueError, RecursionError):
         response = None
     if not isinstance(response, dict):
-        raise CredentialsError(
-            f"{configured_at}: {program} did not print a JSON object: "
-            "fix the credential helper, or use --username"
-        )
+        raise failure("did not print a JSON object")
     return _credentials(_text(response, "Username"), _text(response, "Secret"))
