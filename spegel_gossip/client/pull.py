@@ -126,7 +126,7 @@ class _PulledImage:
     known: dict[Digest, ManifestDocument] = field(default_factory=dict)
     """The manifests loaded during this pull, by digest, including those read only to select a platform."""
 
-    fetched: dict[Digest, None] = field(default_factory=dict)
+    fetched: set[Digest] = field(default_factory=set)
     """Digests of the blobs downloaded during this pull, so that none is handled twice.
 
     An image's config blob can be requested twice: first to check its platform, and then along with the
@@ -191,7 +191,7 @@ class _PulledImage:
             await self._download(blob, download)
         finally:
             await download.close()
-        self.fetched[blob.digest] = None
+        self.fetched.add(blob.digest)
         puller.progress.end(blob, role, Outcome.MOVED)
 
     async def _open_ingest(self, blob: Descriptor, role: Role) -> Ingest | None:

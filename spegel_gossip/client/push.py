@@ -125,7 +125,8 @@ class Pusher:
         """Collect the manifests and blobs to push."""
         top = await self._read(root)
         if platform is not None:
-            selection = Selection(str(root), platform, read=self._find, platform_of=self._platform_of)
+            platform_of = partial(manifests.read_platform, self.store)
+            selection = Selection(str(root), platform, read=self._find, platform_of=platform_of)
             while top.parsed.kind is ManifestKind.INDEX:
                 selected = await selection.select(top.parsed.manifests)
                 top = await self._read_entry(selected[0])
@@ -162,9 +163,6 @@ class Pusher:
 
     async def _find(self, entry: IndexEntry) -> ManifestDocument | None:
         return await manifests.read_held(self.store, entry.descriptor.digest)
-
-    async def _platform_of(self, config: Descriptor) -> Platform | None:
-        return await manifests.read_platform(self.store, config)
 
 
 @dataclass(frozen=True, slots=True)

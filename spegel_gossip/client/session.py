@@ -152,7 +152,6 @@ class Session:
         raise failures[0]
 
     async def _follow_redirects(self, endpoint: Endpoint, root: ApiRoot, ask: Ask) -> Answer:
-        """Send a request and follow redirects."""
         base = await self._base_url(endpoint)
         url = _keep_tls(base, _url(endpoint, root, ask), host=endpoint.host)
         own_scopes = tuple(scope.replace(":", f":{root.prefix}", 1) for scope in ask.scopes)

@@ -62,8 +62,8 @@ class Endpoints:
     config: ClientConfig
     rng: random.Random
     progress: ProgressListener
-    _unreachable: dict[str, None] = field(default_factory=dict, init=False)
-    _reported: dict[tuple[str, type[ClientError]], None] = field(default_factory=dict, init=False)
+    _unreachable: set[str] = field(default_factory=set, init=False)
+    _reported: set[tuple[str, type[ClientError]]] = field(default_factory=set, init=False)
 
     def elsewhere(self, url: str) -> Endpoints:
         """Return an `Endpoints` that contacts only the server of `url`, with the same retry settings."""
@@ -129,10 +129,10 @@ class Endpoints:
         Each kind of failure is reported once per mirror, rather than for every blob.
         """
         if isinstance(failure, TransientError) and failure.is_unreachable:
-            self._unreachable[mirror.url] = None
+            self._unreachable.add(mirror.url)
         kind = (mirror.url, type(failure))
         if kind not in self._reported:
-            self._reported[kind] = None
+            self._reported.add(kind)
             # A miss is normal on the first pull of an image.
             is_miss = isinstance(failure, NotThereError)
             self.progress.pass_over(
