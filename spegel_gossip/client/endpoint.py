@@ -84,10 +84,7 @@ def endpoints_of(
 ) -> tuple[Endpoint, ...]:
     """Return the endpoints to try for a registry, in order.
 
-    Args:
-        registry: the normalised registry name
-        mirrors: mirror URLs as entered by the user
-        plain_http: contact the registry without TLS, which is the default on loopback
+    `registry` is a normalised name. `plain_http` contacts it without TLS, which is the default on loopback.
 
     Raises:
         ConfigError: a mirror URL is invalid.

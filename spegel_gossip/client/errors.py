@@ -25,15 +25,10 @@ class TransientError(ClientError):
         retry_after: float | None = None,
         is_unreachable: bool = False,
     ) -> None:
-        """Create the error.
-
-        Args:
-            message: what happened, and what to do if all retries fail
-            retry_after: seconds that the registry asked us to wait
-            is_unreachable: there was no connection or no response, so retries are likely to be slow
-        """
         self.retry_after = retry_after
+        """Seconds that the registry asked the client to wait."""
         self.is_unreachable = is_unreachable
+        """Whether there was no connection or no response, so that retries are likely to be slow."""
         super().__init__(message)
 
 

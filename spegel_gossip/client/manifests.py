@@ -164,11 +164,7 @@ class Tree:
     def __init__(
         self, read: Callable[[IndexEntry], Awaitable[ManifestDocument]], choose: Choose | None = None
     ) -> None:
-        """Create an empty tree.
-
-        `read` loads the manifest of an index entry. `choose`, if given, selects which entries of each index
-        to follow.
-        """
+        """`read` loads an index entry's manifest. `choose`, if given, selects the entries to follow."""
         self._read = read
         self._choose = choose
         self.manifests: dict[Digest, ManifestDocument] = {}

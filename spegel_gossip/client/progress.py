@@ -87,15 +87,10 @@ async def wait_for(
     at_most: float = math.inf,
     begins: trio.Event | None = None,
 ) -> _Result:
-    """Run `step` with a timeout, and notify the user once if it is slow.
+    """Run `step` with a timeout of `at_most` seconds, and notify the user once after `patient_for` seconds.
 
-    Args:
-        step: the operation to run
-        what: describes the result, as in "a token from auth.example"
-        tell: receives the notice
-        patient_for: seconds before the notice
-        at_most: timeout in seconds
-        begins: if given, both timers start when this event is set
+    `what` describes the result, as in "a token from auth.example". If `begins` is given, both timers start
+    when that event is set.
 
     Raises:
         TransientError: the step timed out.

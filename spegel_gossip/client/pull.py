@@ -72,14 +72,9 @@ class Puller:
     async def pull(
         self, reference: Reference, endpoints: Sequence[Endpoint], platform: Platform | None
     ) -> Descriptor:
-        """Pull an image and return its root descriptor.
+        """Pull an image for `platform`, or for all platforms if it is None, and return its root descriptor.
 
         After a failure or cancellation, partial blobs stay in the store and the next pull resumes them.
-
-        Args:
-            reference: the image
-            endpoints: the servers to try, in order
-            platform: the platform to select from an index, or None for all
 
         Raises:
             ClientError: the image cannot be fetched.

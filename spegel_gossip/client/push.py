@@ -89,14 +89,10 @@ class Pusher:
         platform: Platform | None = None,
         mount_from: Sequence[str] = (),
     ) -> Descriptor:
-        """Push an image and return its root descriptor.
+        """Push the manifest or index `root`, and return the pushed image's root descriptor.
 
-        Args:
-            root: the manifest or index to push
-            reference: the destination; without a tag, the image is pushed by digest
-            endpoint: the registry
-            platform: the platform to push; by default all, or the only one in the store
-            mount_from: repositories in the same registry to try mounting blobs from
+        If `reference` has no tag, the image is pushed by digest. Without `platform`, all platforms are
+        pushed, or the only one in the store. `mount_from` lists repositories to try mounting blobs from.
 
         Raises:
             IncompleteImageError: part of the image is missing from the store.

@@ -116,11 +116,7 @@ class Session:
         at_most: float = math.inf,
         begins: trio.Event | None = None,
     ) -> _Result:
-        """Run `step` with a timeout of `at_most` seconds, and notify the user if it is slow.
-
-        `what` names the awaited result in messages, as in "a token from auth.example". If `begins` is given,
-        the clock starts only when that event is set.
-        """
+        """Call `progress.wait_for` with this session's `tell` and `patient_for`."""
         patient_for = self._config.patient_for
         return await wait_for(
             step, what, tell=self.tell, patient_for=patient_for, at_most=at_most, begins=begins

@@ -74,9 +74,7 @@ class Endpoints:
     ) -> _Result:
         """Run `attempt` against each endpoint in turn and return the first result.
 
-        Args:
-            attempt: makes one attempt, resuming after any earlier failure
-            position: returns the number of bytes transferred so far
+        `attempt` resumes after any earlier failure. `position` returns the bytes transferred so far.
 
         Raises:
             ClientError: the last endpoint failed permanently. Mirror failures go to the progress listener.
