@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import DOCKER_HUB, TagName, normalize_registry
+from spegel_gossip.oci.reference import DOCKER_HUB, TagName
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
 
@@ -79,7 +78,7 @@ def check_name(
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryConfig:
     default_registry: str = DOCKER_HUB
-    """The upstream registry to assume if a request has no `ns` parameter. containerd always sends `ns`."""
+    """The normalized registry to assume if a request has no `ns` parameter. containerd always sends `ns`."""
 
     tag_policies: TagPolicies = field(default_factory=TagPolicies)
 
@@ -87,18 +86,3 @@ class RegistryConfig:
 
     repository_scope: bool = False
     """Whether to serve a digest only if a local image from the requested repository references it."""
-
-    def __post_init__(self) -> None:
-        """Normalize the default registry.
-
-        Raises:
-            ConfigError: `default_registry` is not a valid registry name.
-        """
-        try:
-            normal = normalize_registry(self.default_registry)
-        except InvalidReferenceError as exc:
-            raise ConfigError(
-                f"--default-registry {self.default_registry!r} is not a registry ({exc.reason}): "
-                "give a host, such as docker.io"
-            ) from exc
-        object.__setattr__(self, "default_registry", normal)

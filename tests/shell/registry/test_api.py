@@ -5,6 +5,7 @@ import pytest
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
+from spegel_gossip.config.values import parse_default_registry
 from spegel_gossip.interfaces.routing import AllHoldersFailedError, OwnersUnreachableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
@@ -158,7 +159,7 @@ async def test_the_parameter_ns_names_the_registry(
 class TestAnotherDefaultRegistry:
     @pytest.fixture
     def config(self) -> RegistryConfig:
-        return RegistryConfig(default_registry="Registry.LAN:5000")
+        return RegistryConfig(default_registry=parse_default_registry("Registry.LAN:5000"))
 
     async def test_it_applies_to_requests_without_ns(self, client: HttpClient, router: MemoryRouter) -> None:
         await client.ask("/v2/a/manifests/b")

@@ -6,6 +6,7 @@ import pytest
 
 from fakes.memory_peers import MemoryRouter
 from fakes.memory_store import MemoryStore
+from spegel_gossip.config.values import parse_default_registry
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types
@@ -16,7 +17,6 @@ from spegel_gossip.oci.tag_policy import CLUSTER, NEVER, TagPolicy
 from spegel_gossip.registry.manifests import Tags
 from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.responses import TagPolicyError
-from spegel_gossip.registry.rules import RegistryConfig
 
 INDEX = json.dumps({"schemaVersion": 2, "manifests": []}).encode()
 PULLED = Candidate.of_tag_record(Digest.of(INDEX), 1000.0)
@@ -76,10 +76,10 @@ async def test_a_tag_left_to_the_registry_says_why(
 
 
 @pytest.mark.parametrize("registry", ["", "http://docker.io", "a/b"])
-def test_an_invalid_default_registry_names_the_flag(registry: str) -> None:
-    with pytest.raises(ConfigError, match="--default-registry"):
-        RegistryConfig(default_registry=registry)
+def test_an_invalid_default_registry_is_rejected(registry: str) -> None:
+    with pytest.raises(ConfigError, match="is not a registry"):
+        parse_default_registry(registry)
 
 
 def test_the_default_registry_is_normalized() -> None:
-    assert RegistryConfig(default_registry="Index.Docker.IO").default_registry == "docker.io"
+    assert parse_default_registry("Index.Docker.IO") == "docker.io"
