@@ -178,7 +178,7 @@ class Mirror:
                         name.digest
                     ), "the manifest belongs to an image index that the mirror just served"
             self._sticky.record_failure(name.digest)
-            raise MissingPlatformError(name)
+            raise MissingPlatformError(f"the cluster does not have a complete copy of {name}")
         is_unqualified = client is Client.STICKY_UNQUALIFIED
         if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
             manifest, why = await self._manifest(request.reference, is_head=True)

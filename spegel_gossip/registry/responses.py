@@ -106,7 +106,6 @@ class TagPolicyError(SpegelGossipError):
     """The tag policy forbids resolving this tag in the cluster, or the cluster's digest for it is too old."""
 
     def __init__(self, name: TagName, why: str) -> None:
-        self.name = name
         self.why = why
         super().__init__(f"--tag-policy requires the registry to resolve {name}: {why}")
 
@@ -130,9 +129,6 @@ class MissingPlatformError(SpegelGossipError):
     This is reported as MANIFEST_BLOB_UNKNOWN, because podman does not retry a pull after MANIFEST_UNKNOWN.
     """
 
-    def __init__(self, name: Reference) -> None:
-        super().__init__(f"the cluster does not have a complete copy of {name}")
-
 
 class ForeignManifestError(SpegelGossipError):
     def __init__(self, name: Reference) -> None:
@@ -143,7 +139,6 @@ class NotAManifestError(SpegelGossipError):
     """The digest exists, but its content is not a manifest."""
 
     def __init__(self, digest: Digest) -> None:
-        self.digest = digest
         super().__init__(f"{digest} is not a manifest")
 
 
@@ -157,25 +152,15 @@ class NotInRegistryError(NoHolderError):
 
 
 class UnknownRepositoryError(SpegelGossipError):
-    def __init__(self, repository: str) -> None:
-        self.repository = repository
-        super().__init__(f"repository {repository} is not in this registry")
+    """A standalone registry has no tags for the repository."""
 
 
 class InvalidPageError(SpegelGossipError):
     """The page size of a tag list is not a non-negative integer."""
 
-    def __init__(self, count: str) -> None:
-        self.count = count
-        super().__init__(
-            f"invalid page size n={count!r}: expected a non-negative integer of at most 9 digits"
-        )
-
 
 class MethodNotAllowedError(SpegelGossipError):
-    def __init__(self, method: str) -> None:
-        self.method = method
-        super().__init__(f"method {method} is not allowed")
+    """The request is neither `GET` nor `HEAD`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,28 +21,11 @@ class ExcludedError(SpegelGossipError):
 
 
 class FilteredError(ExcludedError):
-    """Raised when a configured registry or image filter excludes the requested image from mirroring."""
-
     remedy = "to share the image, change the filter setting on all nodes"
-
-    def __init__(self, name: str, obstacle: str) -> None:
-        """Create the error for the image `name`, given as `registry/repository[:tag]`.
-
-        `obstacle` is a message that says which filter excludes the image.
-        """
-        self.name = name
-        super().__init__(f"{obstacle}: {name}")
 
 
 class OutOfScopeError(ExcludedError):
-    """`--repository-scope` forbids a digest, because no local image in the repository references it."""
-
     remedy = "pull the image by its tag, or remove --repository-scope"
-
-    def __init__(self, repository: str, digest: Digest) -> None:
-        self.repository = repository
-        self.digest = digest
-        super().__init__(f"--repository-scope: no image of {repository} on this node references {digest}")
 
 
 def check_name(
@@ -66,13 +49,13 @@ def check_name(
     name = f"{registry}/{repository}"
     obstacle = filters.obstacle(registry, repository, tag)
     if obstacle is not None:
-        raise FilteredError(name if tag is None else f"{name}:{tag}", obstacle)
+        raise FilteredError(f"{obstacle}: {name}" if tag is None else f"{obstacle}: {name}:{tag}")
     if (
         scope is not None
         and isinstance(reference, Digest)
         and not scope.reaches(registry, repository, reference)
     ):
-        raise OutOfScopeError(name, reference)
+        raise OutOfScopeError(f"--repository-scope: no image of {name} on this node references {reference}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -197,7 +197,7 @@ class RegistryServer:
         kind = Kind.OTHER
         try:
             if request.method not in METHODS:
-                raise MethodNotAllowedError(request.method[:32])  # noqa: TRY301
+                raise MethodNotAllowedError(f"method {request.method[:32]} is not allowed")  # noqa: TRY301
             if self._tags_of is not None:
                 tag_list = await tag_list_response(
                     request, self._tags_of, default_registry=self._default_registry

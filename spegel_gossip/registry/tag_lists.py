@@ -44,10 +44,12 @@ async def tag_list_response(
     registry = normalize_registry(query["ns"]) if query.get("ns") else default_registry
     count = query.get("n")
     if count is not None and _COUNT.fullmatch(count) is None:
-        raise InvalidPageError(count[:40])
+        raise InvalidPageError(
+            f"invalid page size n={count[:40]!r}: expected a non-negative integer of at most 9 digits"
+        )
     tags = sorted(await tags_of(registry, repository))
     if not tags:
-        raise UnknownRepositoryError(repository)
+        raise UnknownRepositoryError(f"repository {repository} is not in this registry")
     tags = [tag for tag in tags if tag > query.get("last", "")]
     page = tags if count is None else tags[: int(count)]
     headers = {"Content-Type": "application/json"}
