@@ -32,13 +32,10 @@ class Blobs:
             RoutingError: no node can serve the blob.
         """
         try:
-            return _blob_response(
-                digest, await self._store.size(digest), source=LOCAL, outcome=ResponseOutcome.LOCAL
-            )
+            return _blob_response(digest, await self._store.size(digest), ResponseOutcome.LOCAL, LOCAL)
         except ContentStoreError as exc:
             metrics.count_store_failure(exc)
-        size = await self._fetcher.size(digest)
-        return _blob_response(digest, size, source=PEER, outcome=ResponseOutcome.PEER)
+        return _blob_response(digest, await self._fetcher.size(digest), ResponseOutcome.PEER, PEER)
 
     async def get(self, digest: Digest, requested: RequestedRange | None) -> RegistryResponse:
         """Open a blob, or the requested range of it.
@@ -51,54 +48,46 @@ class Blobs:
             reader = await self._store.open(digest)
         except ContentStoreError as exc:
             metrics.count_store_failure(exc)
-            try:
-                return await self._get_from_peer(digest, requested)
-            except SlotYieldedError as yielded:
-                part = None if requested is None else requested.within(yielded.size)
-                return _blob_response(
-                    digest, yielded.size, part, source=PEER, outcome=ResponseOutcome.YIELDED
-                )
+            return await self._get_from_peer(digest, requested)
         try:
-            part = None if requested is None else requested.within(reader.size)
+            return _blob_response(digest, reader.size, ResponseOutcome.LOCAL, LOCAL, requested, reader)
         except InvalidRangeError:
             await reader.aclose()
             raise
-        return _blob_response(digest, reader.size, part, reader, source=LOCAL, outcome=ResponseOutcome.LOCAL)
 
     async def _get_from_peer(self, digest: Digest, requested: RequestedRange | None) -> RegistryResponse:
-        if requested is None:
-            stream = await self._fetcher.open(digest)
-            return _blob_response(
-                digest, stream.size, None, stream, source=stream.source, outcome=ResponseOutcome.PEER
-            )
-        if requested.start is None:
-            # The offset of a suffix range depends on the blob's size.
-            part = requested.within(await self._fetcher.size(digest))
-            start, stop = (0, None) if part is None else (part.start, part.stop)
-        else:
-            # A resumed download needs no separate request for the size.
-            start, stop = requested.start, None if requested.last is None else requested.last + 1
-        stream = await self._fetcher.open(digest, start=start, stop=stop)
+        start, stop = await self._bounds(digest, requested)
         try:
-            part = requested.within(stream.size)
+            stream = await self._fetcher.open(digest, start=start, stop=stop)
+        except SlotYieldedError as yielded:
+            return _blob_response(digest, yielded.size, ResponseOutcome.YIELDED, PEER, requested)
+        try:
+            return _blob_response(digest, stream.size, ResponseOutcome.PEER, stream.source, requested, stream)
         except InvalidRangeError:
             await stream.aclose(delivered=0)
             raise
-        return _blob_response(
-            digest, stream.size, part, stream, source=stream.source, outcome=ResponseOutcome.PEER
-        )
+
+    async def _bounds(self, digest: Digest, requested: RequestedRange | None) -> tuple[int, int | None]:
+        if requested is None:
+            return 0, None
+        if requested.start is not None:
+            # A resumed download needs no separate request for the size.
+            return requested.start, None if requested.last is None else requested.last + 1
+        # The offset of a suffix range depends on the blob's size.
+        part = requested.within(await self._fetcher.size(digest))
+        return (0, None) if part is None else (part.start, part.stop)
 
 
 def _blob_response(
     digest: Digest,
     size: int,
-    part: ByteRange | None = None,
-    body: BlobReader | BlobStream | None = None,
-    *,
-    source: str,
     outcome: ResponseOutcome,
+    source: str,
+    requested: RequestedRange | None = None,
+    body: BlobReader | BlobStream | None = None,
 ) -> RegistryResponse:
     """Build the response for a blob or a range of it. Without `body`, only headers are sent."""
+    part = None if requested is None else requested.within(size)
     sent = part or ByteRange(0, size)
     headers = content_headers(digest, OCTET_STREAM, sent.length, source=source) | {"Accept-Ranges": "bytes"}
     if part is not None:
