@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 import structlog
@@ -24,13 +25,7 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicy
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.resolve.candidates import Candidate, choose
-from spegel_gossip.registry.responses import (
-    LOCAL,
-    PEER,
-    NotAManifestError,
-    ResponseOutcome,
-    TagPolicyError,
-)
+from spegel_gossip.registry.responses import NotAManifestError, ResponseOutcome, TagPolicyError
 
 log = structlog.get_logger(__name__)
 
@@ -55,11 +50,6 @@ class VerifiedManifest:
 
     outcome: ResponseOutcome
     """Whether the manifest came from the local store or from a peer."""
-
-    @property
-    def source(self) -> str:
-        """The value of the `Spegel-Gossip-Source` response header: `local` or `peer`."""
-        return LOCAL if self.outcome is ResponseOutcome.LOCAL else PEER
 
 
 class Manifests:
@@ -123,24 +113,18 @@ class Manifests:
 
     async def _may_be_manifest(self, digest: Digest) -> bool:
         try:
-            reader = await self._store.open(digest)
-            try:
+            async with aclosing(await self._store.open(digest)) as reader:
                 return (await reader.read_at(0, _SNIFFED_BYTES)).lstrip()[:1] in b"{"
-            finally:
-                await reader.aclose()
         except ContentStoreError:
             return await self._fetcher.size(digest) <= MAX_MANIFEST_BYTES
 
     async def _read_local(self, digest: Digest) -> bytes | None:
         """Return verified content from the local store, or None if it is missing or corrupt."""
         try:
-            reader = await self._store.open(digest)
-            try:
+            async with aclosing(await self._store.open(digest)) as reader:
                 if reader.size > MAX_MANIFEST_BYTES:
                     raise NotAManifestError(digest)
                 content = await read_whole(reader)
-            finally:
-                await reader.aclose()
         except ContentStoreError as exc:
             metrics.count_store_failure(exc)
             return None
@@ -189,13 +173,6 @@ class Tags:
             return accepted
         reason = policy.reason(choose(known)[0].confirmed_at, now)
         raise TagPolicyError(name, f"the digest that the cluster has for the tag is too old ({reason})")
-
-    def report(self, name: TagName, served: Candidate | None) -> None:
-        """Record how a tag request was resolved, to track when the registry last confirmed the tag.
-
-        `served` is None if the mirror left the request to the registry, which then confirms the tag now.
-        """
-        self._router.tag_answered(name, None if served is None else served.confirmed_at)
 
     async def _candidates(self, name: TagName) -> list[Candidate]:
         local = await self._local_candidates(name)

@@ -25,6 +25,8 @@ from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.responses import (
+    LOCAL,
+    PEER,
     DeferredToRegistryError,
     Kind,
     MissingPlatformError,
@@ -65,7 +67,7 @@ class Mirror:
         wall_clock: Callable[[], float],
     ) -> None:
         self._store = store
-        self._fetcher = fetcher
+        self._router = router
         self._filters = filters
         self._config = config
         self._reach = reach
@@ -174,9 +176,8 @@ class Mirror:
         if name.digest is not None and self._sticky.is_promised(name):
             with suppress(RoutingError, DeferredToRegistryError):
                 if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
-                    return await load(
-                        name.digest
-                    ), "the manifest belongs to an image index that the mirror just served"
+                    why = "the manifest belongs to an image index that the mirror just served"
+                    return await load(name.digest), why
             self._sticky.record_failure(name.digest)
             raise MissingPlatformError(f"the cluster does not have a complete copy of {name}")
         is_unqualified = client is Client.STICKY_UNQUALIFIED
@@ -217,7 +218,8 @@ class Mirror:
         try:
             return await self._manifest_of_tag(reference)
         except SpegelGossipError:
-            self._tags.report(reference, None)
+            # The request is left to the registry, which confirms the tag now.
+            self._router.tag_answered(reference, None)
             raise
 
     async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str]:
@@ -238,12 +240,12 @@ class Mirror:
             except RoutingError as exc:
                 failures.append(exc)
             else:
-                self._tags.report(name, candidate)
+                self._router.tag_answered(name, candidate.confirmed_at)
                 return manifest, policy.reason(candidate.confirmed_at, now)
         raise failures[-1]
 
 
 def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:
-    length = len(manifest.content)
-    headers = content_headers(manifest.digest, manifest.media_type, length, source=manifest.source)
+    source = LOCAL if manifest.outcome is ResponseOutcome.LOCAL else PEER
+    headers = content_headers(manifest.digest, manifest.media_type, len(manifest.content), source=source)
     return RegistryResponse(Kind.MANIFEST, 200, headers, manifest.content, manifest.outcome)
