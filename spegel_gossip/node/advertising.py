@@ -84,7 +84,7 @@ class AddressSelector:
     async def start(self) -> tuple[Address, ...]:
         """Return the addresses to advertise at startup, taking at most `INITIAL_SEED_TIMEOUT` seconds."""
         configured = self._configured
-        if configured is not None and not ipaddress.ip_address(configured).is_loopback:
+        if configured is not None and not _is_loopback(configured):
             self._addresses = (Address.make(configured, self._port),)
         else:
             self._addresses = self._choose(await self._seeds(within=INITIAL_SEED_TIMEOUT))
@@ -122,7 +122,7 @@ class AddressSelector:
             return seeds
         self._problem = ""
         # During a brief network outage only loopback remains. Do not advertise that.
-        if addresses != self._addresses and not _is_loopback(addresses):
+        if addresses != self._addresses and not all(_is_loopback(address.host) for address in addresses):
             log.info("advertised addresses changed", addresses=[str(address) for address in addresses])
             self._addresses = addresses
             self._on_change(addresses)
@@ -153,8 +153,8 @@ def _remedy(source: str) -> str:
     return f"correct {source}, or check this machine's DNS configuration"
 
 
-def _is_loopback(addresses: Sequence[Address]) -> bool:
-    return all(ipaddress.ip_address(address.host).is_loopback for address in addresses)
+def _is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host).is_loopback
 
 
 def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFACES) -> list[str]:
@@ -222,14 +222,15 @@ def own_addresses(
     def sources_towards(hosts: Iterable[str]) -> list[str]:
         # A socket bound to 0.0.0.0 does not listen on IPv6 addresses.
         served = [host for host in hosts if ":" in bound_host or ":" not in host]
-        return _usable(map(source_towards, served[:MAX_ROUTES]))
+        sources = dict.fromkeys(map(source_towards, served[:MAX_ROUTES]))
+        return [host for host in sources if host and not ipaddress.ip_address(host).is_link_local]
 
     towards_seeds = sources_towards(seed.host for seed in seeds)
     # An address is local if the kernel picks it as the source for reaching it.
     still_local = [
         address.host
         for address in previous
-        if _is_routable(address.host) and source_towards(address.host) == address.host
+        if not _is_loopback(address.host) and source_towards(address.host) == address.host
     ]
     confirmed = [host for host in still_local if host in towards_seeds]
     usable = (
@@ -237,7 +238,7 @@ def own_addresses(
         or sources_towards(_ANYWHERE)
         or sources_towards(connected_networks(_read("/proc/net/route"), _read("/proc/net/ipv6_route")))
     )
-    routable = [host for host in usable if _is_routable(host)]
+    routable = [host for host in usable if not _is_loopback(host)]
     if routable:
         # One of each family: members try them in order and remember which works.
         families = {":" in host: host for host in reversed(routable)}
@@ -254,22 +255,10 @@ def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
 
     `why` explains where `host` came from, and becomes the first part of the error message.
     """
-    if ipaddress.ip_address(host).is_loopback and any(
-        not ipaddress.ip_address(seed.host).is_loopback for seed in seeds
-    ):
+    if _is_loopback(host) and not all(_is_loopback(seed.host) for seed in seeds):
         raise ConfigError(
             f"{why}, but the seeds are on other machines; set an address that the other nodes can reach"
         )
-
-
-def _usable(hosts: Iterable[str | None]) -> list[str]:
-    """Return `hosts` in order, without duplicates, link-local addresses and None."""
-    known = dict.fromkeys(host for host in hosts if host is not None)
-    return [host for host in known if not ipaddress.ip_address(host).is_link_local]
-
-
-def _is_routable(host: str) -> bool:
-    return not ipaddress.ip_address(host).is_loopback
 
 
 async def with_zone(config: NodeConfig) -> NodeConfig:
