@@ -86,15 +86,10 @@ class PrefetchControl:
             return parts.config.content_filter.allows(image.registry, image.repository, image.tag)
 
         self.jobs = Jobs(parts.puller, parts.ledger, may_pull=may_pull)
-        self._campaigns = Campaigns(
+        self.campaigns = Campaigns(
             self.jobs, parts.peer_client, own_name=parts.config.node_name, peer=parts.lookup.peer
         )
         parts.peer_server.route(PULL_PATH, self.jobs.serve)
-
-    async def run(self) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.jobs.run)
-            nursery.start_soon(self._campaigns.run)
 
     async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
         """Start a prefetch.
@@ -111,8 +106,7 @@ class PrefetchControl:
             if member.state is MemberState.ALIVE
         ]
         nodes = choose(members, arguments.get("nodes", "all"), own_zone=self._parts.config.zone, rng=_rng)
-        id_ = self._campaigns.begin(image, nodes, at_once=int(at_once))
-        return _campaign_shape(self._require(id_.hex()))
+        return _campaign_shape(self.campaigns.begin(image, nodes, at_once=int(at_once)))
 
     async def show(self, query: Mapping[str, str]) -> PrefetchShape:
         """Return the progress of prefetch `query["id"]`. A prefetch that is not polled gets cancelled."""
@@ -121,13 +115,13 @@ class PrefetchControl:
     async def stop(self, arguments: Mapping[str, str]) -> PrefetchShape:
         """Cancel the prefetch `arguments["id"]` and return its state."""
         campaign = self._require(arguments.get("id", ""))
-        self._campaigns.stop(campaign.request.id)
+        campaign.stop()
         await trio.lowlevel.checkpoint()
         return _campaign_shape(campaign)
 
     def _require(self, text: str) -> Campaign:
         try:
-            campaign = self._campaigns.get(bytes.fromhex(text))
+            campaign = self.campaigns.get(bytes.fromhex(text))
         except ValueError as exc:
             raise ArgumentError("a prefetch id must be hexadecimal") from exc
         if campaign is None:

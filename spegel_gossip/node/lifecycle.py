@@ -149,7 +149,8 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
     nursery.start_soon(reporter.traffic.run, parts.peer_client, cluster.other_members)
     nursery.start_soon(parts.resolver.run)
-    nursery.start_soon(prefetching.run)
+    nursery.start_soon(prefetching.jobs.run)
+    nursery.start_soon(prefetching.campaigns.run)
     nursery.start_soon(cluster.run)
     if parts.peer_tls is not None:
         await nursery.start(parts.peer_tls.run)

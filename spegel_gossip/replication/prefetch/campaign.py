@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from operator import attrgetter
@@ -66,6 +65,10 @@ class Campaign:
         """Whether the pull has succeeded or failed on every selected node."""
         return all(status.has_ended for status in self.nodes.values())
 
+    def stop(self) -> None:
+        """Pulls that have already started time out once this node stops polling them."""
+        self.scope.cancel()
+
 
 @dataclass(eq=False)
 class Campaigns:
@@ -79,17 +82,16 @@ class Campaigns:
     """Returns the live cluster member with the given name, or None if there is none."""
 
     def __post_init__(self) -> None:
-        self._campaigns: OrderedDict[bytes, Campaign] = OrderedDict()
+        self._campaigns: dict[bytes, Campaign] = {}
         self._new_send, self._new = trio.open_memory_channel[Campaign](MAX_CAMPAIGNS)
 
-    def begin(self, image: Reference, nodes: Sequence[Peer], *, at_once: int) -> bytes:
-        """Start prefetching an image onto `nodes`, at most `at_once` at a time. Return the prefetch's id."""
-        ended = [id_ for id_, campaign in self._campaigns.items() if campaign.has_ended]
-        if len(self._campaigns) >= MAX_CAMPAIGNS and not ended:
-            raise TooManyCampaignsError(
-                f"{MAX_CAMPAIGNS} prefetches are already running: wait for one to finish"
-            )
+    def begin(self, image: Reference, nodes: Sequence[Peer], *, at_once: int) -> Campaign:
         if len(self._campaigns) >= MAX_CAMPAIGNS:
+            ended = [id_ for id_, campaign in self._campaigns.items() if campaign.has_ended]
+            if not ended:
+                raise TooManyCampaignsError(
+                    f"{MAX_CAMPAIGNS} prefetches are already running: wait for one to finish"
+                )
             del self._campaigns[ended[0]]
         campaign = Campaign(
             PrefetchRequest(os.urandom(ID_BYTES), str(image)),
@@ -100,7 +102,7 @@ class Campaigns:
         )
         self._new_send.send_nowait(campaign)
         self._campaigns[campaign.request.id] = campaign
-        return campaign.request.id
+        return campaign
 
     def get(self, id_: bytes) -> Campaign | None:
         """Return the prefetch with this id, or None. Each call postpones the prefetch's idle timeout."""
@@ -108,12 +110,6 @@ class Campaigns:
         if campaign is not None:
             campaign.scope.deadline = trio.current_time() + CLIENT_TIMEOUT
         return campaign
-
-    def stop(self, id_: bytes) -> None:
-        """Cancel a prefetch. Pulls that have already started time out once this node stops polling them."""
-        campaign = self._campaigns.get(id_)
-        if campaign is not None:
-            campaign.scope.cancel()
 
     async def run(self) -> None:
         """Run each prefetch that `begin` queues, until cancelled."""

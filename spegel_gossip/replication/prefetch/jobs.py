@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Final
@@ -72,7 +71,7 @@ class Jobs:
     """Returns whether this node's registry filters allow an image to be mirrored."""
 
     def __post_init__(self) -> None:
-        self._jobs: OrderedDict[bytes, _Job] = OrderedDict()
+        self._jobs: dict[bytes, _Job] = {}
         self._has_work = trio.Event()
         self._current: _Job | None = None
 

@@ -22,10 +22,7 @@ APP = Reference.parse("registry.example.com/team/app:v1")
 
 
 def begin(campaigns: Campaigns, *names: str, at_once: int = 8) -> Campaign:
-    id_ = campaigns.begin(APP, [Peer(name, "z", ()) for name in names], at_once=at_once)
-    campaign = campaigns.get(id_)
-    assert campaign is not None
-    return campaign
+    return campaigns.begin(APP, [Peer(name, "z", ()) for name in names], at_once=at_once)
 
 
 async def until_ended(campaign: Campaign) -> None:
@@ -91,11 +88,10 @@ async def test_a_missing_node_is_reported_as_unreachable_after_a_timeout(
 
 async def test_a_stopped_prefetch_starts_no_more_pulls(nodes: Nodes) -> None:
     started = [await nodes.start(name) for name in "ab"]
-    campaigns = nodes.campaigns(started[0])
-    campaign = begin(campaigns, "a", "b", at_once=1)
+    campaign = begin(nodes.campaigns(started[0]), "a", "b", at_once=1)
     await until_true(lambda: begun(started) == 1)
 
-    campaigns.stop(campaign.request.id)
+    campaign.stop()
     await until_ended(campaign)
 
     assert {status.problem for status in campaign.nodes.values()} == {PullProblem.STOPPED}
