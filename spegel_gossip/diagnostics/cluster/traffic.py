@@ -50,13 +50,11 @@ def cluster_totals(copies: Iterable[NodeTraffic]) -> tuple[int, int]:
 
 
 class Traffic:
-    def __init__(self, node: str, ledger: Ledger, state_dir: Path | None, *, now_ms: int) -> None:
+    def __init__(self, node: str, ledger: Ledger, state_dir: Path, *, now_ms: int) -> None:
         self._totals = ledger.downloads.totals
-        self._file = None
-        if state_dir is not None:
-            loss = "after a restart, this node counts its registry traffic from zero"
-            self._file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_FILE_BYTES, loss=loss)
-        saved = (self._file and self._file.read(_parse_untrusted)) or []
+        loss = "after a restart, this node counts its registry traffic from zero"
+        self._file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_FILE_BYTES, loss=loss)
+        saved = self._file.read(_parse_untrusted) or []
         # The first entry belongs to another node if the state directory was cloned with a machine image.
         self._at_startup = (
             saved.pop(0) if saved and saved[0].node == node else NodeTraffic(node, now_ms, 0, 0)
@@ -120,8 +118,7 @@ class Traffic:
             self._witnessed[key] = copy
 
     def _save(self, copies: tuple[NodeTraffic, ...]) -> None:
-        if self._file is not None:
-            self._file.write(msgspec.json.encode(copies))
+        self._file.write(msgspec.json.encode(copies))
         self._saved = copies
 
 

@@ -12,7 +12,7 @@ from importlib.resources import files
 from typing import Final
 
 import trio
-from prometheus_client import REGISTRY, CollectorRegistry, Gauge, disable_created_metrics
+from prometheus_client import REGISTRY, Gauge, disable_created_metrics
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -121,11 +121,7 @@ _HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 
 
 def create_status_app(
-    *,
-    health: HealthCheck,
-    snapshots: Mapping[str, Snapshot],
-    registry: CollectorRegistry = REGISTRY,
-    stopping: trio.Event | None = None,
+    *, health: HealthCheck, snapshots: Mapping[str, Snapshot], stopping: trio.Event | None = None
 ) -> QuartTrio:
     """Create the status port's web application.
 
@@ -153,7 +149,7 @@ def create_status_app(
     @app.get("/metrics")
     async def metrics() -> Response:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-        return Response(encode(registry), content_type=content_type)
+        return Response(encode(REGISTRY), content_type=content_type)
 
     add_probes(app, health)
 

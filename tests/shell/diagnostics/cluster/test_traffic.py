@@ -59,8 +59,8 @@ async def test_a_cloned_state_directory_counts_once(tmp_path):
     assert cluster_totals(copy for node in (original, *clones) for copy in node.copies()) == PULL
 
 
-async def test_a_witness_reports_a_node_that_is_gone(nursery):
-    keyring, witness = make_keyring(), Traffic("b", Runtime().ledger, None, now_ms=1)
+async def test_a_witness_reports_a_node_that_is_gone(nursery, tmp_path):
+    keyring, witness = make_keyring(), Traffic("b", Runtime().ledger, tmp_path, now_ms=1)
     credentials = {name: Credentials(name=name, boot=1, cluster="test", keyring=keyring) for name in "ab"}
     with (
         closing(open_peer_sockets("127.0.0.1", 0)) as sockets,
@@ -71,7 +71,7 @@ async def test_a_witness_reports_a_node_that_is_gone(nursery):
         await nursery.start(server.run)
         members = [Peer("b", "", (Address("127.0.0.1", sockets.port),))]
 
-        await pull_and_stop("a", None, client=client, members=members, until=lambda: witness.copies()[1:])
+        await pull_and_stop("a", tmp_path, client=client, members=members, until=lambda: witness.copies()[1:])
         nursery.cancel_scope.cancel()
 
     assert cluster_totals(witness.copies()) == PULL

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, aclosing
 import pytest
 import trio
 import trio.testing
-from prometheus_client import CollectorRegistry, Counter
 from quart_trio import QuartTrio
 
 from fakes.http_client import HttpClient
@@ -25,6 +24,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.health import Health
+from spegel_gossip.version import __version__
 
 
 @pytest.fixture
@@ -53,10 +53,8 @@ async def stuck(query: Mapping[str, str]) -> object:
 
 @pytest.fixture
 def app(health: Health) -> QuartTrio:
-    registry = CollectorRegistry()
-    Counter("spegel_gossip_test_events", "Things that happened.", registry=registry).inc(3)
     snapshots = {"members": members, "holders": holders, "broken": broken, "stuck": stuck}
-    return create_status_app(health=lambda: health, snapshots=snapshots, registry=registry)
+    return create_status_app(health=lambda: health, snapshots=snapshots)
 
 
 @pytest.fixture
@@ -75,7 +73,7 @@ async def test_metrics_are_in_the_text_format(client: HttpClient) -> None:
 
     assert reply.status == 200
     assert reply.headers["content-type"].startswith("text/plain")
-    assert "spegel_gossip_test_events_total 3.0" in reply.body.decode()
+    assert f'spegel_gossip_build_info{{version="{__version__}"}} 1.0' in reply.body.decode()
 
 
 async def test_open_metrics_is_served_on_request(client: HttpClient) -> None:
