@@ -239,7 +239,10 @@ class Explainer:
             role = "index" if manifest is not None and manifest.kind is ManifestKind.INDEX else "manifest"
             size = visit.path[-1].descriptor.size if visit.path else 0
             parts.append(_ImagePart(role, visit.digest, size, str(visit.platform or "")))
-            parts += [] if manifest is None else _children(manifest)
+            if manifest is not None:
+                if manifest.config is not None:
+                    parts.append(_ImagePart("config", manifest.config.digest, manifest.config.size))
+                parts += [_ImagePart("layer", layer.digest, layer.size) for layer in manifest.layers]
         return parts[:MAX_PARTS]
 
     async def _manifest(self, digest: Digest) -> Manifest | None:
@@ -311,12 +314,6 @@ def _name_of(text: str, key: Digest | TagName) -> Reference | None:
     if isinstance(key, TagName):
         return Reference(key.registry, key.repository, key.tag, None)
     return pinned(Reference.parse(text), key) if "@" in text else None
-
-
-def _children(manifest: Manifest) -> list[_ImagePart]:
-    configs = [] if manifest.config is None else [manifest.config]
-    parts = [("config", config) for config in configs] + [("layer", layer) for layer in manifest.layers]
-    return [_ImagePart(role, blob.digest, blob.size) for role, blob in parts]
 
 
 def images_for(machine: str, index: Manifest) -> list[IndexEntry]:

@@ -11,6 +11,7 @@ import socket
 import stat
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -134,26 +135,20 @@ def listen_at(path: Path) -> socket.socket:
     """
     try:
         _remove_stale_socket(path)
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        with ExitStack() as on_failure:
+            listener = on_failure.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+            listener.setblocking(False)
+            listener.bind(os.fspath(path))
+            # Restrict the mode before listen(), so that other users can never connect.
+            path.chmod(_OWNER_ONLY)
+            listener.listen(_BACKLOG)
+            on_failure.pop_all()
     except OSError as exc:
-        raise _listen_error(path, exc) from exc
-    try:
-        listener.setblocking(False)
-        listener.bind(os.fspath(path))
-        # Restrict the mode before listen(), so that other users can never connect.
-        path.chmod(_OWNER_ONLY)
-        listener.listen(_BACKLOG)
-    except OSError as exc:
-        listener.close()
-        raise _listen_error(path, exc) from exc
+        raise ConfigError(
+            f"--admin-socket: cannot listen at {path} ({exc.strerror or exc}): "
+            "give a path in a directory that this user may write to"
+        ) from exc
     return listener
-
-
-def _listen_error(path: Path, error: OSError) -> ConfigError:
-    return ConfigError(
-        f"--admin-socket: cannot listen at {path} ({error.strerror or error}): "
-        "give a path in a directory that this user may write to"
-    )
 
 
 def _remove_stale_socket(path: Path) -> None:

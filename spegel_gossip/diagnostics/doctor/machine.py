@@ -70,12 +70,12 @@ def full_disk(root: Path, needed: int = MIN_FREE_FOR_IMAGES) -> Finding | None:
     )
 
 
-def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
-    """Check that each listen address can be bound.
-
-    `listeners` pairs each command-line flag with its address.
-    """
-    for flag, address in listeners:
+def _ports(config: NodeConfig) -> Finding:
+    for flag, address in (
+        ("--registry-listen", config.registry_listen),
+        ("--peer-listen", config.peer_listen),
+        ("--status-listen", config.status_listen),
+    ):
         error = bind_error(address)
         if error is None:
             continue
@@ -192,13 +192,7 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
         check_paths(config, create_state_dir=False)
     except ConfigError as exc:
         yield finding_from_error(Check.SETTINGS, str(exc))
-    yield ports(
-        [
-            ("--registry-listen", config.registry_listen),
-            ("--peer-listen", config.peer_listen),
-            ("--status-listen", config.status_listen),
-        ]
-    )
+    yield _ports(config)
     if config.state_dir.exists():
         yield state_dir(config.state_dir)
     if config.store is Store.CONTAINERD:

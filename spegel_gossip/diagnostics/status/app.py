@@ -168,20 +168,16 @@ def create_status_app(
             abort(
                 404, description=f"unknown snapshot {name[:64]!r}; available: {', '.join(sorted(snapshots))}"
             )
-        return await _snapshot_response(snapshot, request.args.to_dict())
+        try:
+            with trio.fail_after(SNAPSHOT_TIMEOUT):
+                return jsonify(await snapshot(request.args.to_dict())), 200
+        except trio.TooSlowError:
+            return jsonify(error="the request timed out; see the node's log"), 504
+        except SpegelGossipError as exc:
+            # Invalid input is a ValueError. Any other error means that the data is unavailable.
+            return jsonify(error=str(exc)), 400 if isinstance(exc, ValueError) else 503
 
     return app
-
-
-async def _snapshot_response(snapshot: Snapshot, query: Mapping[str, str]) -> tuple[Response, int]:
-    try:
-        with trio.fail_after(SNAPSHOT_TIMEOUT):
-            return jsonify(await snapshot(query)), 200
-    except trio.TooSlowError:
-        return jsonify(error="the request timed out; see the node's log"), 504
-    except SpegelGossipError as exc:
-        # Invalid input is a ValueError. Any other error means that the data is unavailable.
-        return jsonify(error=str(exc)), 400 if isinstance(exc, ValueError) else 503
 
 
 class FindingsCollector(Collector):
