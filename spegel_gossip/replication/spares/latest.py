@@ -27,7 +27,7 @@ from spegel_gossip.interfaces.messages import WireStruct, decode_untrusted, enco
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.interfaces.spares import Image, SpareStore
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.replication.spares.offer import WireImage
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -109,7 +109,7 @@ class LatestImages:
             if first is None or first.digest != event.digest:
                 self._first_pulls[event.name] = event
                 if event.updated_at > self._started_at:
-                    self._pulled.add(f"{event.name.registry}/{event.name.repository}")
+                    self._pulled.add(repository_of(event.name))
                     self._has_pulled.set()
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:

@@ -193,13 +193,9 @@ class Receiver:
             raise ContentStoreError("the mirror is paused")
         if self.store.headroom() < 0:
             raise ContentStoreError(_NO_ROOM)
-        data = await _read_from_peers(self.fetcher, blob, offset)
+        stop = min(offset + CHUNK_BYTES, blob.size)
+        data, size = await self.fetcher.read(blob.digest, start=offset, stop=stop)
+        if size != blob.size:
+            raise ContentMismatchError(blob.digest, f"a peer's copy has {size} bytes instead of {blob.size}")
         COPIED_BYTES.inc(len(data))
         return data
-
-
-async def _read_from_peers(fetcher: BlobFetcher, blob: Descriptor, offset: int) -> bytes:
-    data, size = await fetcher.read(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
-    if size != blob.size:
-        raise ContentMismatchError(blob.digest, f"a peer's copy has {size} bytes instead of {blob.size}")
-    return data
