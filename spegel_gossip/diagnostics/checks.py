@@ -43,8 +43,6 @@ STALL_WARNING_INTERVAL = 900.0
 
 @dataclass(slots=True, kw_only=True)
 class Readiness:
-    """Computes the node's readiness from the current state of its components."""
-
     store: ContentStore
     needs_seed: Callable[[], bool]
     """Returns whether the configured seeds include a node other than this one."""
@@ -72,7 +70,6 @@ class Readiness:
         self._listening_at = now
 
     def stopping(self) -> None:
-        """Record that the node is shutting down."""
         self._is_stopping = True
 
     def check(self) -> Health:
@@ -140,7 +137,6 @@ class NodeChecks:
         self._stall_seconds = 0.0
 
     def record_stall(self, seconds: float) -> None:
-        """Record that the event loop did not run for `seconds`, so that `doctor` warns about it."""
         self._stalled_at, self._stall_seconds = trio.current_time(), seconds
 
     def findings(self) -> Iterator[Finding]:
@@ -204,7 +200,6 @@ class NodeChecks:
 
 
 def plaintext_remedy(config: NodeConfig) -> str:
-    """Return advice for the operator on how to replace `--plaintext` with a cluster key."""
     if config.cluster_key_file is None:
         return "set --cluster-key-file on all nodes"
     return "once all nodes have the key, remove --plaintext"

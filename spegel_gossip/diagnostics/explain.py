@@ -52,10 +52,7 @@ MAX_PLATFORMS: Final = 4
 
 
 def from_registry(why: str, remedy: str = "") -> DecisionShape:
-    """Build the `explain` result for content that a pull would get from the upstream registry.
-
-    `remedy` tells the operator how to make the pull use the cluster instead.
-    """
+    """`remedy` tells the operator how to make the pull use the cluster instead."""
     decision: DecisionShape = {"source": "upstream", "members": [], "why": why}
     if remedy:
         decision["remedy"] = remedy
@@ -170,10 +167,7 @@ class Explainer:
     async def _decide_tag(
         self, name: TagName, report: KeyReport, bypass: DecisionShape | None
     ) -> tuple[DecisionShape, Candidate | None]:
-        """Predict whether the upstream registry or the cluster would resolve a tag.
-
-        Also return the digest to which the cluster could resolve the tag, or None.
-        """
+        """Predict who would resolve a tag. Also return the digest that the cluster could give, if any."""
         excluded = self._exclusion(name.registry, name.repository, name) or bypass
         if excluded is not None:
             return excluded.copy(), None
@@ -307,20 +301,14 @@ class Explainer:
 
 
 def _name_of(text: str, key: Digest | TagName) -> Reference | None:
-    """Return the image name that a runtime would resolve, or None if `text` is only a digest.
-
-    If `text` has both a tag and a digest, the tag is dropped.
-    """
+    """Return the name that a runtime would resolve: a digest replaces a tag, and alone it has no name."""
     if isinstance(key, TagName):
         return Reference(key.registry, key.repository, key.tag, None)
     return pinned(Reference.parse(text), key) if "@" in text else None
 
 
 def images_for(machine: str, index: Manifest) -> list[IndexEntry]:
-    """Return the entries of a multi-platform index to show for the architecture `machine` (`uname -m`).
-
-    This is the matching entry, or the first `MAX_PLATFORMS` entries if none matches.
-    """
+    """Return the index's entry for `machine` (`uname -m`), or the first few entries if none matches."""
     images = [entry for entry in index.manifests if not entry.is_attestation]
     try:
         chosen = choose(images, platform_of_machine(machine))

@@ -28,10 +28,7 @@ from spegel_gossip.util.findings import Check, Finding, Level, format_names
 CHECK_INTERVAL: Final = 30.0
 
 RECHECK_INTERVAL: Final = 5.0
-"""Seconds between checks that the container runtime uses the mirror, while a problem persists.
-
-This is also the delay before the first check.
-"""
+"""Seconds before the first check, and between checks while a problem persists."""
 
 CONNECT_TIMEOUT: Final = 1.2
 """Seconds allowed for a test connection to the mirror's port, enough for one retransmitted SYN."""
@@ -48,10 +45,7 @@ class MirrorUse:
         self._runtime = "Docker" if self._is_docker else "containerd"
         self._problems: list[Finding] = []
         self._explained: set[Bypass] = set()
-        """Pulls that bypassed the mirror for a known reason, such as a broken hosts.toml.
-
-        `doctor` already reports the reason, so it does not warn about these pulls separately.
-        """
+        """Bypasses with a known cause, such as a broken hosts.toml. `doctor` reports only the cause."""
 
         self._limiter = trio.CapacityLimiter(1)
 
@@ -88,10 +82,7 @@ class MirrorUse:
             )
 
     async def bypass_cause(self, registry: str) -> Finding | None:
-        """Return the problem that makes the runtime bypass the mirror for a registry.
-
-        Return None if no such problem is known.
-        """
+        """Return the known problem, if any, that makes the runtime bypass the mirror for a registry."""
         found = self._configuration_problem() or await trio.to_thread.run_sync(
             lambda: self._check_node() or self._check_files(registry), limiter=self._limiter
         )

@@ -66,10 +66,9 @@ class AddressSelector:
         members: Callable[[], Sequence[Address]] = tuple,
         source_towards: Callable[[str], str | None] = source_address,
     ) -> None:
-        """Create a selector that derives this node's addresses from its network routes to the seeds.
+        """`on_change` is called whenever this node's addresses change after `start`.
 
-        A cluster's first node has no seeds. It uses its routes to the other members, whose addresses
-        `members` returns. After `start`, `on_change` is called whenever this node's addresses change.
+        A cluster's first node has no seeds. It uses its routes to the addresses that `members` returns.
         """
         self._configured = config.advertise_address
         self._bound_host = config.peer_listen.host
@@ -91,13 +90,11 @@ class AddressSelector:
         return self._addresses
 
     def seed_failures(self) -> list[SeedFailure]:
-        """Return the seed sources that failed on their last lookup, with the reasons."""
         return [
             SeedFailure(source, problem, _remedy(source)) for source, problem in self._seeds.failures.items()
         ]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield a `doctor` warning for each DNS or Kubernetes seed lookup that currently fails."""
         for source, problem in self._seeds.failures.items():
             check = Check.API_SERVER if _is_kubernetes_source(source) else Check.SEEDS
             yield check.warn(
@@ -106,11 +103,7 @@ class AddressSelector:
             )
 
     async def find_seeds(self) -> Sequence[Address]:
-        """Look up and return the addresses of the seed nodes.
-
-        This node's advertised addresses depend on its routes to the seeds, so they are recomputed too.
-        `on_change` is called if they have changed.
-        """
+        """Look up the seeds, and choose this node's addresses again from the routes to them."""
         seeds = await self._seeds()
         try:
             addresses = self._choose(seeds or self._members())
@@ -251,10 +244,7 @@ def own_addresses(
 
 
 def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
-    """Raise `ConfigError` if this node's address, `host`, is loopback but a seed is on another machine.
-
-    `why` explains where `host` came from, and becomes the first part of the error message.
-    """
+    """Raise `ConfigError`, beginning with `why`, if `host` is loopback but a seed is on another machine."""
     if _is_loopback(host) and not all(_is_loopback(seed.host) for seed in seeds):
         raise ConfigError(
             f"{why}, but the seeds are on other machines; set an address that the other nodes can reach"

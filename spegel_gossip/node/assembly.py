@@ -275,10 +275,6 @@ def _discovers_all_nodes(config: NodeConfig) -> bool:
 
 
 def _needs_seed(config: NodeConfig, gossip: Gossip, selector: AddressSelector) -> bool:
-    """Return whether this node must contact another node (a seed) to join the cluster.
-
-    The result is False if no seeds are configured, or if this node is the only seed.
-    """
     if gossip.is_only_seed and not selector.seed_failures():
         return False
     return _discovers_all_nodes(config) or bool(config.seeds)

@@ -17,10 +17,7 @@ from spegel_gossip.node.assembly import Parts
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2
-"""Seconds allowed for rerunning this node's health checks when another node asks for fresh results.
-
-The limit keeps the other node's request from timing out.
-"""
+"""Seconds for rerunning the health checks at another node's request, which must not time out."""
 
 
 class Reporter:

@@ -34,7 +34,7 @@ class KeyringControl:
     """Shows and changes the keyring of a running node."""
 
     def __init__(self, path: Path | None, credentials: Credentials) -> None:
-        """Manage the cluster key file at `path`, which is None if the node runs without a key."""
+        """`path` is None if the node runs without a key."""
         self._file = None if path is None else KeyringFile(path)
         self._credentials = credentials
 
@@ -44,14 +44,12 @@ class KeyringControl:
         return {f"/keyring/{verb}": partial(self._change, verb, name) for verb, name in arguments.items()}
 
     async def show(self, _query: Mapping[str, str]) -> KeyringShape:
-        """Return the keys in use, by their fingerprints."""
         file, keyring = self._require_file(), self._credentials.keyring
         if keyring is None:
             raise KeyringChangeError(f"the key file {file.path} has not been loaded")
         return self._shape(file, keyring)
 
     async def _change(self, verb: str, name: str, arguments: Mapping[str, str]) -> KeyringShape:
-        """Add a key to the keyring, make a key the primary one, or remove a key, depending on `verb`."""
         file = self._require_file()
         change = {"add": file.add, "use": file.use, "remove": file.remove}[verb]
         keyring = await trio.to_thread.run_sync(change, arguments.get(name, ""))
@@ -92,10 +90,6 @@ class PrefetchControl:
         parts.peer_server.route(PULL_PATH, self.jobs.serve)
 
     async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """Start a prefetch.
-
-        The arguments are `image`, `nodes` (a selector) and `at_once` (a concurrency limit).
-        """
         image = Reference.parse(arguments.get("image", ""))
         at_once = arguments.get("at_once", str(MAX_AT_ONCE))
         if not (at_once.isascii() and at_once.isdigit()) or int(at_once) < 1:
@@ -113,7 +107,6 @@ class PrefetchControl:
         return _campaign_shape(self._require(query.get("id", "")))
 
     async def stop(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """Cancel the prefetch `arguments["id"]` and return its state."""
         campaign = self._require(arguments.get("id", ""))
         campaign.stop()
         await trio.lowlevel.checkpoint()

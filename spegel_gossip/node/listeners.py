@@ -51,11 +51,7 @@ def listen(flag: str, address: Address) -> socket.socket:
 
 
 def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
-    """Yield the listening sockets of the status server.
-
-    The first is bound to `--status-listen`. With `--status-loopback`, a second is bound to 127.0.0.1, unless
-    the first already covers that address.
-    """
+    """Yield the listener of `--status-listen`, and that of `--status-loopback` if it adds an address."""
     address = config.status_listen
     yield listen("--status-listen", address)
     loopback = Address("127.0.0.1", address.port)

@@ -55,10 +55,7 @@ class Client(Enum):
         return self not in {Client.RUNTIME, Client.OTHER}
 
     def without_ns(self, *, has_location: bool) -> Client:
-        """Reclassify this client for a request that has no `ns` query parameter.
-
-        `ns` normally names the upstream registry. `has_location` is True if the URL path names the registry.
-        """
+        """Reclassify for a request without `ns`. `has_location` is whether the path names the registry."""
         if has_location:
             return Client.STICKY_NO_RETRY if self is Client.OTHER else self
         return Client.STICKY_UNQUALIFIED if self.is_sticky else self

@@ -72,7 +72,6 @@ CORRUPT_MANIFESTS = Counter(
 
 
 def count_store_failure(failure: ContentStoreError) -> None:
-    """Increment the store failure metric, unless the error only means that the content is missing."""
     if not isinstance(failure, ContentNotFoundError):
         STORE_FAILURES.inc()
 
@@ -87,8 +86,6 @@ def requests_by_outcome() -> dict[str, int]:
 
 
 class Counts(NamedTuple):
-    """The Prometheus metrics to update for one kind of request, with their label values already set."""
-
     requests: Counter
     first_byte_seconds: Histogram
     sent_bytes: Counter

@@ -40,7 +40,6 @@ from spegel_gossip.registry.sticky import StickyPulls
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_CACHED_RESPONSES = 256
-"""Maximum number of entries in the cache of manifest responses."""
 
 MAX_CACHED_RESPONSE_BYTES = 16 * 1024
 """A response is not cached if its manifest or its request URL is larger than this."""
@@ -82,10 +81,7 @@ class Mirror:
         )
 
     def cached_response(self, target: str) -> RegistryResponse | None:
-        """Return the cached manifest response for the URL `target`, or None.
-
-        The response is used only if this node still has the manifest and everything that the manifest lists.
-        """
+        """Return the cached response for a URL, if this node still has the manifest and all that it lists."""
         if (cached := self._responses.get(target)) is None:
             return None
         manifest, response = cached

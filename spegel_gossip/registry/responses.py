@@ -98,7 +98,6 @@ class RegistryResponse:
     """The HTTP reason phrase, which is the only error text that containerd shows for a failed `HEAD`."""
 
     def with_decision(self, decision: str) -> Self:
-        """Return a copy of the response with `decision` in the `Spegel-Gossip-Decision` header."""
         return replace(self, headers={**self.headers, DECISION_HEADER: decision})
 
 
@@ -165,14 +164,9 @@ class MethodNotAllowedError(SpegelGossipError):
 
 @dataclass(frozen=True, slots=True)
 class ErrorResponse:
-    """The HTTP status, error code and advice to send for one exception type."""
-
     status: int
     code: str
-    """The distribution-spec error code.
-
-    An empty string selects the default: MANIFEST_UNKNOWN for a manifest, and BLOB_UNKNOWN for a blob.
-    """
+    """The distribution-spec error code. If empty, `_UNKNOWN_CODES` supplies it."""
 
     advice: str
     """The suggested next step, which is appended to the error message."""

@@ -120,7 +120,6 @@ class RegistryServer:
         self._server = HttpServer(listener, self._serve)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve HTTP requests until cancelled, or until `drain` completes."""
         await self._quart.serve_through(self._server, task_status=task_status)
 
     async def drain(self) -> None:

@@ -29,10 +29,7 @@ CHECK_TIMEOUT: Final = 3.0
 CONCURRENT_CHECKS: Final = 8
 
 PROMISE_INTERVAL: Final = 60.0
-"""Seconds after serving an image index during which the mirror also serves the manifests that it lists.
-
-The upstream registry is not consulted again for those manifests.
-"""
+"""Seconds after serving an index for which its manifests are served without asking the registry again."""
 
 RETRY_INTERVAL: Final = 60.0
 """Seconds for which the mirror declines an image after a pull of it from the cluster failed."""
@@ -57,11 +54,7 @@ class StickyPulls:
         return trio.current_time() < self._promised_until.get(name, -math.inf)
 
     def record_failure(self, digest: Digest) -> None:
-        """Record that the cluster failed to serve `digest`.
-
-        For the next `RETRY_INTERVAL` seconds, the mirror serves no manifest that references this digest. A
-        client that retries the pull therefore uses the upstream registry.
-        """
+        """Decline manifests that reference `digest` for a while, so that a retry uses the registry."""
         self._failed_until[digest] = trio.current_time() + RETRY_INTERVAL
 
     async def require_complete(self, root: VerifiedManifest, platform: Platform | None) -> None:

@@ -50,8 +50,6 @@ def has_listener(path: Path) -> bool:
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    """HTTP over a Unix socket."""
-
     def __init__(self, path: Path, timeout: float) -> None:
         super().__init__("spegel-gossip", timeout=timeout)
         self._path = path
@@ -65,20 +63,12 @@ class _UnixConnection(http.client.HTTPConnection):
 def admin_get(
     path: Path, route: str, query: Mapping[str, str] | None = None, *, timeout: float = TIMEOUT
 ) -> Any:  # noqa: ANN401 - JSON
-    """Send a GET request to the node at `path`, and return the decoded JSON.
-
-    Raises:
-        AdminError: no response, or an error response.
-    """
+    """Return the node's decoded JSON response, or raise `AdminError`."""
     return _exchange(path, "GET", f"{route}?{urlencode(query)}" if query else route, None, timeout)
 
 
 def admin_post(path: Path, route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
-    """Send a POST request to the node at `path`, and return the decoded JSON.
-
-    Raises:
-        AdminError: no response, or an error response.
-    """
+    """Return the node's decoded JSON response, or raise `AdminError`."""
     return _exchange(path, "POST", route, json.dumps(arguments).encode(), TIMEOUT)
 
 

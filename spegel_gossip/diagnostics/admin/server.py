@@ -109,11 +109,6 @@ def _error(message: str) -> dict[str, str]:
 
 
 def _arguments_untrusted(body: bytes) -> dict[str, str]:
-    """Parse a POST request's JSON body into the command's arguments.
-
-    Raises:
-        ArgumentError: the body is not a JSON object of strings.
-    """
     try:
         arguments = json.loads(body or b"{}")
     except (ValueError, RecursionError) as exc:
@@ -179,5 +174,4 @@ def record_log_line(_logger: object, _method: str, line: Any) -> Any:  # noqa: A
 
 
 async def show_log(_query: Mapping[str, str]) -> LogShape:
-    """Return the last lines of this process's log."""
     return {"lines": list(_log_lines)}

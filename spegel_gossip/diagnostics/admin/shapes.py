@@ -38,7 +38,6 @@ class FindingShape(TypedDict):
 
 
 def finding_shape(finding: Finding) -> FindingShape:
-    """Convert the result of a health check to its JSON form."""
     return {
         "check": finding.check.value,
         "level": finding.level.value,

@@ -69,7 +69,6 @@ class Catalog:
         self.is_truncated = False
 
     def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
-        """Add the images that the member `node` holds to the cluster-wide image list."""
         for image in images:
             key = image.repository, image.digest
             if key not in self._images:

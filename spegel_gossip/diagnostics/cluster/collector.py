@@ -64,8 +64,6 @@ class MissingReports:
 
 
 class Collector:
-    """Serves this node's reports, and requests those of other members."""
-
     def __init__(
         self, own_name: str, client: PeerClient, server: PeerServer, sources: Mapping[str, ReportSource]
     ) -> None:

@@ -73,11 +73,7 @@ class ImageInventory:
             self._targets[event.name] = event.digest
 
     async def images(self) -> list[ReportedImage] | None:
-        """Return the local images that the registry filters allow.
-
-        Return None if reading their manifests takes more than `READ_TIMEOUT`. The next call continues the
-        work.
-        """
+        """Return the local images that the filters allow, or None if `READ_TIMEOUT` passes first."""
         listed = self._listed()
         known, unread = {}, []
         for number, digest in enumerate({digest for _, digest in listed}):

@@ -8,9 +8,7 @@ from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untru
 
 
 class ReportedFinding(WireStruct, frozen=True):
-    """A health check result received from another member.
-
-    `cause`, `summary` and `remedy` are empty if the check passed.
+    """A member's health check result. `cause`, `summary` and `remedy` are empty if the check passed.
 
     `check` is a plain string because a newer release may report checks that this one does not know.
     """

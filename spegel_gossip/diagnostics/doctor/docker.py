@@ -18,10 +18,7 @@ DATA_ROOT: Final = "/var/lib/docker"
 def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = DAEMON_FILE) -> Finding | None:
     """Return a failure if Docker's configuration makes it bypass the mirror. This does blocking I/O.
 
-    Args:
-        hosts_dirs: the directories in which the mirror writes hosts.toml files, if any
-        has_images: whether containerd holds any of Docker's images
-        daemon_file: dockerd's configuration
+    The mirror writes to `hosts_dirs`, if any. `has_images` is whether containerd holds Docker's images.
     """
     if not has_images and _uses_classic_store(daemon_file):
         return Check.HOSTS_READ.fail(

@@ -35,10 +35,7 @@ class RegistryStatus(Enum):
     OK = auto()
 
     DENIED = auto()
-    """The registry denied anonymous access.
-
-    A pull may still work, because the runtime may have credentials.
-    """
+    """The registry denied anonymous access. A pull may still work with the runtime's credentials."""
 
     NOT_FOUND = auto()
     FAILING = auto()
@@ -95,14 +92,9 @@ def summarize(explained: ExplainShape) -> str:
 
 
 def _source(part: ExplainedPartShape) -> str:
-    """Return where a pull would get a blob.
+    """Return the decision's source, or `relayed` if no node has the whole blob that a peer would send.
 
-    - `local`: this node already has the blob.
-    - `peer`: from a peer.
-    - `wait`: from a peer, after waiting for one to become available.
-    - `upstream`: from the registry.
-    - `relayed`: from the registry through a peer, because no node has the whole blob. That peer's pull may
-      already have failed, since the cluster takes seconds to notice a failure.
+    That peer's pull may already have failed, since the cluster takes seconds to notice a failure.
     """
     source = part["decision"]["source"]
     has_complete_copy = any(holder["kind"] == "complete" for holder in part["holders"])
@@ -121,15 +113,10 @@ def image_findings(
     machine: str = "",
     check_registry: CheckRegistry = lambda _method: RegistryReport(),
 ) -> Iterator[Finding]:
-    """Yield the check results that `doctor IMAGE` prints.
+    """Yield why the image bypasses the mirror, how its last pull went, or what its next pull would do.
 
-    They say why the image bypasses the mirror, how its last pull went, or what its next pull would do.
-
-    Args:
-        explained: the node's report on where it would get each of the image's blobs
-        known_remedies: fixes that other checks have already suggested, which are not repeated
-        machine: the node's CPU architecture, as printed by `uname -m`
-        check_registry: requests the image from its registry; called only if a result depends on that
+    `known_remedies` are not repeated. `machine` is the output of `uname -m`. `check_registry` is called only
+    if a result depends on it.
     """
     image = explained["image"]
     if (mismatch := _platform_mismatch(explained, machine)) is not None:

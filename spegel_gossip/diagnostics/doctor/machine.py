@@ -34,7 +34,6 @@ MIN_FREE_FOR_IMAGES = 100_000_000
 
 
 def state_dir(path: Path) -> Finding:
-    """Check that the state directory is writable and has free space."""
     fail = Check.STATE_DIR.fail
     try:
         stats = os.statvfs(path)

@@ -50,19 +50,13 @@ class EventStreams:
     """Streams changes in the node's state to open status pages as server-sent events."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
-        """Set up the streams. `snapshots` maps each event type to a function that returns its current data.
-
-        Setting `stopping` ends all streams, so that shutdown can proceed.
-        """
+        """Setting `stopping` ends all streams, so that shutdown can proceed."""
         self._snapshots = {name: snapshots[name] for name in INTERVALS if name in snapshots}
         self._stopping = stopping
         self._viewers = 0
 
     async def events(self, names: Container[str] = INTERVALS) -> AsyncGenerator[bytes]:
-        """Yield the server-sent events of the types in `names` for one browser.
-
-        The stream ends immediately if `MAX_VIEWERS` streams are already open.
-        """
+        """Yield the server-sent events of the types in `names` for one browser."""
         if self._viewers >= MAX_VIEWERS:
             return
         self._viewers += 1
@@ -123,10 +117,7 @@ _HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 def create_status_app(
     *, health: HealthCheck, snapshots: Mapping[str, Snapshot], stopping: trio.Event | None = None
 ) -> QuartTrio:
-    """Create the status port's web application.
-
-    Each handler in `snapshots` is served at `/api/<name>.json`. Setting `stopping` ends the event streams.
-    """
+    """Create the status port's application, which serves each snapshot at `/api/<name>.json`."""
     streams = EventStreams(snapshots, trio.Event() if stopping is None else stopping)
     app = QuartTrio(__name__, static_folder=None)
 

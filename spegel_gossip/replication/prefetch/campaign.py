@@ -62,7 +62,6 @@ class Campaign:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the pull has succeeded or failed on every selected node."""
         return all(status.has_ended for status in self.nodes.values())
 
     def stop(self) -> None:
@@ -112,7 +111,6 @@ class Campaigns:
         return campaign
 
     async def run(self) -> None:
-        """Run each prefetch that `begin` queues, until cancelled."""
         async with trio.open_nursery() as nursery:
             async for campaign in self._new:
                 nursery.start_soon(self._run, campaign)

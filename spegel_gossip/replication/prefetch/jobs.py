@@ -76,7 +76,6 @@ class Jobs:
         self._current: _Job | None = None
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Respond to a peer's prefetch request with the pull's progress, queuing the pull if it is new."""
         if request.method != "POST":
             await exchange.respond(405, headers={"Allow": "POST"})
             return
@@ -116,7 +115,6 @@ class Jobs:
             self._current.stored_bytes += event.size
 
     async def run(self) -> None:
-        """Run the queued image pulls one at a time, until cancelled."""
         while True:
             job = next((queued for queued in self._jobs.values() if queued.state is PullState.WAITING), None)
             if job is None:

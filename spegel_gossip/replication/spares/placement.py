@@ -93,10 +93,7 @@ class Placement:
 
     copies: Copies = field(default_factory=Copies, init=False)
     _holders: dict[str, str] = field(default_factory=dict, init=False)
-    """Maps each node that has the image to the node's zone.
-
-    A node whose copy disappears stays listed for a grace period of `self.delay` seconds.
-    """
+    """The zone of each node with a copy. A node whose copy disappears stays listed for `delay` seconds."""
 
     _missing_since: dict[str, float] = field(default_factory=dict, init=False)
     _surplus_since: float | None = field(default=None, init=False)
@@ -119,15 +116,10 @@ class Placement:
             self._surplus_since = now
 
     def is_settled(self, now: float) -> bool:
-        """Return whether the image's copies are stable, so that they can be checked less often.
-
-        This requires that the image has been tracked for `delay` seconds, that no copy vanished in the last
-        `delay` seconds, and that this node's copy is not surplus.
-        """
+        """Return whether the copies are stable, so that they can be checked less often."""
         return now - self.created_at >= self.delay and not self._missing_since and self._surplus_since is None
 
     def is_surplus(self, now: float) -> bool:
-        """Return whether this node should delete the image copy that it keeps for `--min-copies`."""
         return self._surplus_since is not None and now - self._surplus_since >= self.delay
 
     def is_coordinator(self, now: float) -> bool:
@@ -149,14 +141,7 @@ class Placement:
         pending: Collection[str] = (),
         is_excluded: Callable[[str], bool] = lambda _name: False,
     ) -> list[str]:
-        """Return the members that this node should ask to store an extra copy of the image.
-
-        Args:
-            zones: maps each live member to its zone
-            now: the current time
-            pending: members that have already agreed to store a copy; they are chosen first
-            is_excluded: returns True for a member that cannot store a copy
-        """
+        """Return the members to ask for a spare. Those in `pending` have agreed already, and come first."""
         if len(self.copies.own) >= MAX_COUNTED_COPIES or not self.is_coordinator(now):
             return []
         covered = set(self._holders.values()) - {""}

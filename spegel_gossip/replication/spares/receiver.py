@@ -73,11 +73,7 @@ class Receiver:
     """Seconds for which requests to replicate an image are declined after an attempt to copy it failed."""
 
     prepare: Callable[[Image], Awaitable[None]]
-    """A hook that runs before an image is copied to this node.
-
-    The hook looks up when the original image was pulled or imported, so that this node advertises the same
-    information for its copy.
-    """
+    """Looks up when the original was pulled or imported, so that this node advertises its copy alike."""
 
     on_wrong_blob: Callable[[Digest], None]
     is_paused: Callable[[], bool] = lambda: False
