@@ -63,9 +63,10 @@ class ClusterImageShape(TypedDict):
     """Some of the nodes that hold the image."""
 
     risk: str
+    """Why the image is at risk, or empty."""
+
     warm: int
     """The number of nodes that have unpacked the image ahead of a pull."""
-    """Why the image is at risk, or empty."""
 
 
 class CatalogShape(TypedDict):
