@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from spegel_gossip.interfaces.content import BlobReader, ContentStore, ContentStoreError
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream, SlotYieldedError
+from spegel_gossip.net.splice.pump import close_source
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, RequestedRange
 from spegel_gossip.registry import metrics
+from spegel_gossip.registry.manifests import may_be_manifest
 from spegel_gossip.registry.responses import (
     LOCAL,
     PEER,
@@ -37,35 +41,48 @@ class Blobs:
             metrics.count_store_failure(exc)
         return _blob_response(digest, await self._fetcher.size(digest), ResponseOutcome.PEER, PEER)
 
-    async def get(self, digest: Digest, requested: RequestedRange | None) -> RegistryResponse:
+    async def get(
+        self,
+        digest: Digest,
+        requested: RequestedRange | None,
+        *,
+        guard_manifest: Callable[[], Awaitable[None]] | None = None,
+    ) -> RegistryResponse:
         """Open a blob, or the requested range of it.
+
+        If the blob may be a manifest, `guard_manifest` can refuse it by raising. It may ask other nodes, so
+        it runs last: a layer then never depends on their response.
 
         Raises:
             RoutingError: no node can serve the blob.
             InvalidRangeError: the range lies outside the blob.
         """
         try:
-            reader = await self._store.open(digest)
-        except ContentStoreError as exc:
-            metrics.count_store_failure(exc)
-            return await self._get_from_peer(digest, requested)
-        try:
-            return _blob_response(digest, reader.size, ResponseOutcome.LOCAL, LOCAL, requested, reader)
-        except InvalidRangeError:
-            await reader.aclose()
-            raise
-
-    async def _get_from_peer(self, digest: Digest, requested: RequestedRange | None) -> RegistryResponse:
-        start, stop = await self._bounds(digest, requested)
-        try:
-            stream = await self._fetcher.open(digest, start=start, stop=stop)
+            body, outcome, source = await self._open(digest, requested)
         except SlotYieldedError as yielded:
             return _blob_response(digest, yielded.size, ResponseOutcome.YIELDED, PEER, requested)
-        try:
-            return _blob_response(digest, stream.size, ResponseOutcome.PEER, stream.source, requested, stream)
         except InvalidRangeError:
-            await stream.aclose(delivered=0)
+            if guard_manifest is not None:
+                await guard_manifest()  # the error tells the blob's size
             raise
+        try:
+            if guard_manifest is not None and await may_be_manifest(body):
+                await guard_manifest()
+            return _blob_response(digest, body.size, outcome, source, requested, body)
+        except BaseException:
+            await close_source(body)
+            raise
+
+    async def _open(
+        self, digest: Digest, requested: RequestedRange | None
+    ) -> tuple[BlobReader | BlobStream, ResponseOutcome, str]:
+        try:
+            return await self._store.open(digest), ResponseOutcome.LOCAL, LOCAL
+        except ContentStoreError as exc:
+            metrics.count_store_failure(exc)
+        start, stop = await self._bounds(digest, requested)
+        stream = await self._fetcher.open(digest, start=start, stop=stop)
+        return stream, ResponseOutcome.PEER, stream.source
 
     async def _bounds(self, digest: Digest, requested: RequestedRange | None) -> tuple[int, int | None]:
         if requested is None:

@@ -10,14 +10,20 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 
 import structlog
 
-from spegel_gossip.interfaces.content import ContentStore, ContentStoreError, read_whole
+from spegel_gossip.interfaces.content import (
+    BlobReader,
+    ContentStore,
+    ContentStoreError,
+    is_committed,
+    read_whole,
+)
 from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, Router, RoutingError
-from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
@@ -50,6 +56,19 @@ class VerifiedManifest:
 
     outcome: ResponseOutcome
     """Whether the manifest came from the local store or from a peer."""
+
+
+async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
+    """Return False if a blob's size or first bytes show that it is not a manifest."""
+    if blob.size > MAX_MANIFEST_BYTES:
+        return False
+    first = b""
+    if is_committed(blob):
+        with suppress(ContentStoreError):
+            first = await blob.read_at(0, _SNIFFED_BYTES)
+    elif blob.start == 0:
+        first = blob.head[:_SNIFFED_BYTES]
+    return first.lstrip()[:1] in b"{"
 
 
 class Manifests:
@@ -102,21 +121,12 @@ class Manifests:
             RoutingError: a node may have the blob, but none responds.
         """
         try:
-            if not await self._may_be_manifest(digest):
-                return False
             await self.get(digest, may_lease=False)
         except HoldersSkippedError:
             raise
         except (NotAManifestError, NoHolderError):
             return False
         return True
-
-    async def _may_be_manifest(self, digest: Digest) -> bool:
-        try:
-            async with aclosing(await self._store.open(digest)) as reader:
-                return (await reader.read_at(0, _SNIFFED_BYTES)).lstrip()[:1] in b"{"
-        except ContentStoreError:
-            return await self._fetcher.size(digest) <= MAX_MANIFEST_BYTES
 
     async def _read_local(self, digest: Digest) -> bytes | None:
         """Return verified content from the local store, or None if it is missing or corrupt."""

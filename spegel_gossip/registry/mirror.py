@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import ContentStore
@@ -190,13 +191,14 @@ class Mirror:
         self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
     ) -> RegistryResponse:
         name, digest = request.name, request.digest
-        resolver, requested = self._resolver, parse_range_header(range_header)
+        resolver, requested, guard = self._resolver, parse_range_header(range_header), None
         if resolver is not None and client is Client.RUNTIME and resolver.handles(name):
-            await resolver.admit_blob(name, digest, self._manifests, is_head=is_head)
+            resolver.admit_blob(name, digest, is_head=is_head)
+            guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
         if is_head:
             return await self._blobs.head(digest)
         try:
-            return await self._blobs.get(digest, requested)
+            return await self._blobs.get(digest, requested, guard_manifest=guard)
         except RoutingError:
             if client.is_sticky:
                 self._sticky.record_failure(digest)

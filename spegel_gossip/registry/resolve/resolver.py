@@ -271,23 +271,15 @@ class Resolver:
             raise ForeignManifestError(name)
         return manifest
 
-    async def admit_blob(
-        self, name: Reference, digest: Digest, manifests: Manifests, *, is_head: bool
-    ) -> None:
-        """Check that a `/blobs/` request does not bypass the access rules for manifests.
-
-        Manifests are stored as blobs, so a client could also request one through `/blobs/`.
+    def admit_blob(self, name: Reference, digest: Digest, *, is_head: bool) -> None:
+        """Record a runtime's request for a blob.
 
         Raises:
             DeferredToRegistryError: the request is a `HEAD`, which containerd can use to resolve an image
                 name.
-            ForeignManifestError: the blob is a manifest of another repository.
-            RoutingError: no node responds that could rule that out.
         """
         if is_head:
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
-        if not await self.scope.allows_as_blob(name, digest, manifests):
-            raise ForeignManifestError(name)
         self._requested_as[digest] = name
 
     def lacks_registry(self, digest: Digest) -> bool:

@@ -8,7 +8,6 @@ approve every request. It could also be nonexistent, which the mirror treats as 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
 
 import trio
@@ -18,9 +17,7 @@ from spegel_gossip.interfaces.routing import Facts, Purpose, Router, RoutingErro
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.registry.manifests import Manifests
-from spegel_gossip.util.bounded import BoundedTable
-
-MAX_BLOB_LOOKUPS: Final = 4_096
+from spegel_gossip.registry.responses import ForeignManifestError
 
 RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
 """Seconds between attempts to look up whether a manifest belongs to a repository.
@@ -44,14 +41,6 @@ the retries stop if the manifest is known only under other repositories.
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
 """Seconds for asking the directory whether a blob is a manifest. After that, the blob's content decides."""
 
-BLOB_CACHE_INTERVAL: Final = 1.0
-
-
-@dataclass(slots=True)
-class _BlobLookup:
-    lock: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
-    is_blob_until: float = 0.0
-
 
 class ManifestScope:
     def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
@@ -63,7 +52,6 @@ class ManifestScope:
         self._router = router
         self._is_legacy = is_legacy
         self._published: dict[Digest, set[FactKey]] = {}
-        self._blob_lookups: BoundedTable[Digest, _BlobLookup] = BoundedTable(MAX_BLOB_LOOKUPS)
 
     def add(self, name: Reference, digest: Digest) -> None:
         """Tell the cluster that the manifest `digest` belongs to the repository of the image `name`."""
@@ -98,25 +86,16 @@ class ManifestScope:
             await trio.sleep(delay)
         return await self._is_published(pinned(name, digest))
 
-    async def allows_as_blob(self, name: Reference, digest: Digest, manifests: Manifests) -> bool:
-        """Return whether a `/blobs/` request for `digest` is allowed. `name` gives the requested repository.
-
-        Layers and configs are always allowed. A manifest is allowed only if some node has stored it under the
-        requested repository.
+    async def guard_blob(self, name: Reference, digest: Digest, manifests: Manifests) -> None:
+        """Apply the restriction to a `/blobs/` request, because manifests are stored as blobs too.
 
         Raises:
-            RoutingError: neither the directory nor a holder of the blob responds.
+            ForeignManifestError: the blob is a manifest of another repository.
+            RoutingError: no node responds that could rule that out.
         """
-        is_manifest = self._facts.own(_key(digest)) is not None
-        # Parallel ranges and resumed downloads share one lookup, which keeps them in their order.
-        if (lookup := self._blob_lookups.get(digest)) is None:
-            lookup = self._blob_lookups[digest] = _BlobLookup()
-        async with lookup.lock:
-            if not is_manifest and trio.current_time() >= lookup.is_blob_until:
-                is_manifest = await self._is_manifest(digest, manifests)
-                if not is_manifest:
-                    lookup.is_blob_until = trio.current_time() + BLOB_CACHE_INTERVAL
-        return not is_manifest or await self._is_published(pinned(name, digest))
+        is_manifest = self._facts.own(_key(digest)) is not None or await self._is_manifest(digest, manifests)
+        if is_manifest and not await self._is_published(pinned(name, digest)):
+            raise ForeignManifestError(name)
 
     async def _is_manifest(self, digest: Digest, manifests: Manifests) -> bool:
         if not manifests.is_local(digest):

@@ -8,6 +8,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.manifests import Manifests
 from spegel_gossip.registry.resolve.scope import ManifestScope
+from spegel_gossip.registry.responses import ForeignManifestError
 
 
 class UnreachableOwners:
@@ -41,7 +42,11 @@ async def test_without_the_directory_a_blobs_content_decides(autojump_clock, nur
 
     async def allows(blob):
         digest = (store if is_local else fetcher).add_blob(blob.head)
-        return await scope.allows_as_blob(Reference.parse("registry.test/other:v1"), digest, manifests)
+        try:
+            await scope.guard_blob(Reference.parse("registry.test/other:v1"), digest, manifests)
+        except ForeignManifestError:
+            return False
+        return True
 
     assert all([await allows(blob) for blob in image.blobs])
     assert (facts.lookups == 0) == is_local
