@@ -14,6 +14,7 @@ from pathlib import Path
 
 import structlog
 import trio
+from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -113,8 +114,8 @@ This allows four ciphers for each of 4,000 members: one for datagrams and one fo
 after a restart.
 """
 
-
 COUNTER_START_BITS = 48
+_NONCE_BYTES = 12
 
 
 def first_counter() -> int:
@@ -130,6 +131,10 @@ def first_counter() -> int:
 @dataclass(slots=True)
 class Credentials:
     """This node's identity and keys, shared by all peer traffic.
+
+    AES-GCM ciphers are derived from a cluster key with HKDF-SHA256. Each sender gets a new one whenever it
+    restarts, so a counter is a safe nonce (docs/security.md). `use` is a label that gives each kind of
+    traffic its own cipher, and is empty for datagrams.
 
     `keyring` may be replaced at run time. Derived ciphers are cached by key, so the change applies at once.
     """
@@ -155,13 +160,12 @@ class Credentials:
     rejected_peers: RejectedPeers = field(init=False, default_factory=RejectedPeers)
     """Nodes rejected for having a different key or cluster name."""
 
-    ciphers: CipherCache = field(init=False)
+    _ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = field(
+        init=False, repr=False, default_factory=lambda: BoundedTable(MAX_CIPHERS)
+    )
     _encrypting_peers: BoundedTable[str, None] = field(
         init=False, default_factory=lambda: BoundedTable(MAX_CIPHERS)
     )
-
-    def __post_init__(self) -> None:
-        self.ciphers = CipherCache(self.cluster)
 
     def seals_for(self, peer: str) -> bool:
         """Return whether traffic to a peer is encrypted and signed."""
@@ -184,36 +188,33 @@ class Credentials:
         """The 64-bit hash of the cluster name."""
         return name_hash(self.cluster)
 
+    def encrypt(self, plain: bytes, associated: bytes, *, counter: int, use: bytes = b"") -> bytes:
+        if self.keyring is None:
+            raise RuntimeError("cannot encrypt without a cluster key")
+        source = self.keyring.primary, self.name, self.boot, use
+        cipher = self._ciphers.setdefault(source, self._cipher(*source))
+        return cipher.encrypt(counter.to_bytes(_NONCE_BYTES, "big"), plain, associated)
 
-class CipherCache:
-    """Derives AES-GCM ciphers from the cluster key with HKDF-SHA256, and caches them.
+    def decrypt_untrusted(
+        self, sealed: bytes, associated: bytes, *, sender: str, boot: int, counter: int, use: bytes = b""
+    ) -> bytes | None:
+        """Decrypt a message from one run of `sender`, or return None if no cluster key authenticates it."""
+        for key in () if self.keyring is None else self.keyring.keys:
+            cipher = self._cipher(key, sender, boot, use)
+            try:
+                plain = cipher.decrypt(counter.to_bytes(_NONCE_BYTES, "big"), sealed, associated)
+            except InvalidTag:
+                continue
+            # Caching earlier would let an attacker fill the cache with made-up names.
+            self._ciphers.setdefault((key, sender, boot, use), cipher)
+            return plain
+        return None
 
-    Each sender gets a new derived key whenever it restarts, so a counter is a safe nonce (docs/security.md).
-    """
-
-    def __init__(self, cluster: str) -> None:
-        self._info = cluster.encode()
-        self._ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = BoundedTable(MAX_CIPHERS)
-
-    def derive(self, key: bytes, *, name: str, boot: int, use: bytes = b"") -> AESGCM:
-        """Return the cipher for messages from the node `name`, derived from the cluster key `key`.
-
-        `boot` is that node's boot ID, which changes on every restart. `use` is a label that gives each kind
-        of traffic its own cipher, and is empty for datagrams. A new cipher is not cached until `keep` is
-        called.
-        """
-        found = self._ciphers.get((key, name, boot, use))
-        if found is not None:
-            return found
-        salt = name.encode() + boot.to_bytes(8, "big")
-        return AESGCM(HKDF(SHA256(), KEY_BYTES, salt, self._info + use).derive(key))
-
-    def keep(self, cipher: AESGCM, key: bytes, *, name: str, boot: int, use: bytes = b"") -> None:
-        """Cache a cipher after it has authenticated a message.
-
-        Caching earlier would let an attacker fill the cache with made-up names.
-        """
-        self._ciphers.setdefault((key, name, boot, use), cipher)
+    def _cipher(self, key: bytes, sender: str, boot: int, use: bytes) -> AESGCM:
+        if (cached := self._ciphers.get((key, sender, boot, use))) is not None:
+            return cached
+        salt = sender.encode() + boot.to_bytes(8, "big")
+        return AESGCM(HKDF(SHA256(), KEY_BYTES, salt, self.cluster.encode() + use).derive(key))
 
 
 RELOAD_INTERVAL = 10.0

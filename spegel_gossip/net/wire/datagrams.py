@@ -21,8 +21,6 @@ from enum import IntEnum
 from functools import lru_cache
 
 import trio
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from prometheus_client import Counter
 
 from spegel_gossip.errors import ConfigError, DecodeError
@@ -184,12 +182,7 @@ class Envelope:
         inner = (
             _INNER.pack(credentials.cluster_hash, name_hash(target) if target else ANY_RECIPIENT, kind) + body
         )
-        if credentials.keyring is None or not is_sealed:
-            return header + inner
-        key = credentials.keyring.primary
-        cipher = credentials.ciphers.derive(key, name=credentials.name, boot=credentials.boot)
-        credentials.ciphers.keep(cipher, key, name=credentials.name, boot=credentials.boot)
-        return header + cipher.encrypt(_nonce(self._counter), inner, header)
+        return header + (credentials.encrypt(inner, header, counter=self._counter) if is_sealed else inner)
 
     def open_untrusted(self, data: bytes) -> OpenedDatagram:
         """Authenticate and decrypt a datagram.
@@ -234,20 +227,10 @@ class Envelope:
         if credentials.keyring is None:
             raise EnvelopeError("sealed")
         header, sealed = data[:inner_at], data[inner_at:]
-        for key in credentials.keyring.keys:
-            cipher = credentials.ciphers.derive(key, name=name, boot=boot)
-            inner = _try_key(cipher, counter, sealed, header)
-            if inner is not None:
-                credentials.ciphers.keep(cipher, key, name=name, boot=boot)
-                return inner
-        raise EnvelopeError("key")
-
-
-def _try_key(cipher: AESGCM, counter: int, sealed: bytes, header: bytes) -> bytes | None:
-    try:
-        return cipher.decrypt(_nonce(counter), sealed, header)
-    except InvalidTag:
-        return None
+        inner = credentials.decrypt_untrusted(sealed, header, sender=name, boot=boot, counter=counter)
+        if inner is None:
+            raise EnvelopeError("key")
+        return inner
 
 
 def _parse_header_untrusted(data: bytes) -> tuple[int, str, int, int, int]:
@@ -266,10 +249,6 @@ def _parse_header_untrusted(data: bytes) -> tuple[int, str, int, int, int]:
         raise EnvelopeError("garbage") from exc
     boot, counter = _BOOT_AND_COUNTER.unpack_from(data, 2 + name_bytes)
     return version, name, boot, counter, inner_at
-
-
-def _nonce(counter: int) -> bytes:
-    return counter.to_bytes(12, "big")
 
 
 BURST = 64

@@ -21,7 +21,6 @@ from functools import lru_cache
 from hashlib import sha256
 from urllib.parse import quote, unquote
 
-from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
@@ -126,19 +125,11 @@ class BodySealer:
 
     def seal(self, body: bytes, *, context: str) -> bytes:
         """Encrypt a body. The same `context` is required to decrypt it."""
-        credentials = self._credentials
-        if credentials.keyring is None:
-            raise RuntimeError("cannot encrypt without a cluster key")
         self._counter += 1
-        key = credentials.keyring.primary
-        cipher = credentials.ciphers.derive(
-            key, name=credentials.name, boot=credentials.boot, use=BODY_KEY_PURPOSE
+        header = _HEADER.pack(BODY_VERSION, self._credentials.boot, self._counter)
+        return header + self._credentials.encrypt(
+            body, header + context.encode(), counter=self._counter, use=BODY_KEY_PURPOSE
         )
-        credentials.ciphers.keep(
-            cipher, key, name=credentials.name, boot=credentials.boot, use=BODY_KEY_PURPOSE
-        )
-        header = _HEADER.pack(BODY_VERSION, credentials.boot, self._counter)
-        return header + cipher.encrypt(self._counter.to_bytes(12, "big"), body, header + context.encode())
 
     def open_untrusted(self, data: bytes, *, sender: str, context: str) -> bytes:
         """Decrypt a body from `sender`.
@@ -146,24 +137,20 @@ class BodySealer:
         Raises:
             DecodeError: the body is malformed, or its key, sender or context does not match.
         """
-        credentials = self._credentials
-        if credentials.keyring is None:
+        if self._credentials.keyring is None:
             raise DecodeError("received an encrypted body, but no cluster key is configured")
         if len(data) < _HEADER.size or data[0] != BODY_VERSION:
             raise DecodeError(f"the encrypted body from {sender} is truncated or has an unknown version")
         _, boot, counter = _HEADER.unpack_from(data)
         header, sealed = data[: _HEADER.size], data[_HEADER.size :]
-        for key in credentials.keyring.keys:
-            cipher = credentials.ciphers.derive(key, name=sender, boot=boot, use=BODY_KEY_PURPOSE)
-            try:
-                body = cipher.decrypt(counter.to_bytes(12, "big"), sealed, header + context.encode())
-            except InvalidTag:
-                continue
-            credentials.ciphers.keep(cipher, key, name=sender, boot=boot, use=BODY_KEY_PURPOSE)
-            return body
-        raise DecodeError(
-            f"cannot decrypt the HTTP body from {sender}; check that both nodes use the same cluster key"
+        body = self._credentials.decrypt_untrusted(
+            sealed, header + context.encode(), sender=sender, boot=boot, counter=counter, use=BODY_KEY_PURPOSE
         )
+        if body is None:
+            raise DecodeError(
+                f"cannot decrypt the HTTP body from {sender}; check that both nodes use the same cluster key"
+            )
+        return body
 
 
 def request_context(nonce: str) -> str:

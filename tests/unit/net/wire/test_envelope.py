@@ -119,10 +119,9 @@ def test_an_encryption_mismatch_drops_datagrams_in_both_directions() -> None:
 def test_each_boot_uses_a_different_key() -> None:
     # Reusing a counter with the same key would break AES-GCM.
     first, second = Credentials("a", 1, "test", Keyring((OLD,))), Credentials("a", 2, "test", Keyring((OLD,)))
-    nonce = bytes(12)
 
-    one = first.ciphers.derive(OLD, name="a", boot=1).encrypt(nonce, bytes(16), None)
-    other = second.ciphers.derive(OLD, name="a", boot=2).encrypt(nonce, bytes(16), None)
+    one = first.encrypt(bytes(16), b"", counter=0)
+    other = second.encrypt(bytes(16), b"", counter=0)
 
     assert one != other
 
