@@ -105,10 +105,6 @@ class Signer:
             )
         return nonce, render_request(request.method, request.path, headers, body)
 
-    def signs(self, request: OutgoingRequest) -> bool:
-        """Return whether requests to this recipient are currently signed."""
-        return self._credentials.seals_for(request.peer)
-
     def learn_mode(self, request: OutgoingRequest, *, was_signed: bool) -> bool:
         """Switch between signed and unsigned requests to a peer, after the peer rejected `request` with 401.
 
@@ -184,6 +180,7 @@ class PeerClient:
         self, credentials: Credentials, *, clock: Callable[[], float], tls: PeerTls | None = None
     ) -> None:
         """Create a client with an empty connection pool. `clock` returns the Unix time in seconds."""
+        self._credentials = credentials
         self._sealer = BodySealer(credentials)
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()
@@ -273,7 +270,7 @@ class PeerClient:
             raise PeerProtocolError(request.peer, f"the response came from a different node, {sender!r}")
         # A HEAD response has no body to seal.
         has_body = request.method != "HEAD" and response.status not in BODYLESS
-        if not self._sealer.has_key or not has_body:
+        if self._credentials.keyring is None or not has_body:
             return BufferedResponse(response.status, response.headers, data, sender)
         if response.headers.get(signing.SEALED) == "1":
             try:
@@ -281,7 +278,7 @@ class PeerClient:
                 data = self._sealer.open_untrusted(data, sender=sender, context=context)
             except DecodeError as exc:
                 raise PeerProtocolError(request.peer, str(exc)) from exc
-        elif not self._sealer.accepts_plaintext:
+        elif not self._credentials.accepts_plaintext:
             raise PeerProtocolError(
                 request.peer,
                 f"the peer sent an unencrypted response (HTTP {response.status}), but encryption is required",
@@ -289,7 +286,7 @@ class PeerClient:
         return BufferedResponse(response.status, response.headers, data, sender)
 
     async def _exchange(self, request: OutgoingRequest) -> PeerResponse:
-        was_signed = self._signer.signs(request)
+        was_signed = self._credentials.seals_for(request.peer)
         response = await self._attempt(request)
         if response.status == 401:
             response.close(drained=False)

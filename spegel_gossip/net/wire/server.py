@@ -57,12 +57,12 @@ class PeerExchange:
     Call `respond` for a whole response. To stream a body, call `start`, write the body, and call `finish`.
     """
 
-    def __init__(self, exchange: Exchange, sealer: BodySealer, *, own_name: str) -> None:
+    def __init__(self, exchange: Exchange, credentials: Credentials, sealer: BodySealer) -> None:
         headers = exchange.request.headers
         self._exchange = exchange
+        self._credentials = credentials
         self._sealer = sealer
         self._nonce = headers.get(signing.NONCE, "")
-        self._own_name = own_name
         self._wants_sealed = headers.get(signing.SEALED) == "1"
 
     async def respond(
@@ -79,9 +79,9 @@ class PeerExchange:
         `sealed=True` to encrypt without being asked. This option has no effect on a node that accepts
         unencrypted traffic.
         """
-        fields = {**headers, signing.SENDER: signing.encode_name(self._own_name)}
-        wants_sealed = self._wants_sealed or (sealed and not self._sealer.accepts_plaintext)
-        if wants_sealed and self._sealer.has_key and status not in BODYLESS:
+        fields = {**headers, signing.SENDER: signing.encode_name(self._credentials.name)}
+        wants_sealed = self._wants_sealed or (sealed and not self._credentials.accepts_plaintext)
+        if wants_sealed and self._credentials.keyring is not None and status not in BODYLESS:
             body = self._sealer.seal(body, context=response_context(self._nonce, status))
             fields[signing.SEALED] = "1"
         _count(status)
@@ -166,7 +166,7 @@ class PeerServer:
         request, address = exchange.request, _address_of(exchange.peer)
         if address is None:
             raise BadRequestError(400, "the connection has an invalid source IP address or port")
-        responder = self._peer_exchange(exchange)
+        responder = PeerExchange(exchange, self._credentials, self._sealer)
         try:
             sender = self._verifier.check(request.method, request.target, request.headers)
             body = await self._read_body(exchange, sender)
@@ -190,10 +190,7 @@ class PeerServer:
                 await responder.respond(400)
 
     async def _send_error(self, exchange: Exchange, status: int, _reason: str) -> None:
-        await self._peer_exchange(exchange).respond(status)
-
-    def _peer_exchange(self, exchange: Exchange) -> PeerExchange:
-        return PeerExchange(exchange, self._sealer, own_name=self._credentials.name)
+        await PeerExchange(exchange, self._credentials, self._sealer).respond(status)
 
     async def _read_body(self, exchange: Exchange, sender: str) -> bytes:
         headers = exchange.request.headers

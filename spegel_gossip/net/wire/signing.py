@@ -113,16 +113,6 @@ class BodySealer:
         self._credentials = credentials
         self._counter = first_counter()
 
-    @property
-    def has_key(self) -> bool:
-        """Whether a cluster key is configured."""
-        return self._credentials.keyring is not None
-
-    @property
-    def accepts_plaintext(self) -> bool:
-        """Whether unencrypted bodies are allowed, for peers that have no key yet."""
-        return self._credentials.accepts_plaintext
-
     def seal(self, body: bytes, *, context: str) -> bytes:
         """Encrypt a body. The same `context` is required to decrypt it."""
         self._counter += 1
