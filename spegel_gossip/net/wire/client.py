@@ -169,10 +169,6 @@ CALL_TIMEOUT = 5.0
 _REFUSALS = frozenset({401, 403})
 
 
-class _StaleConnectionError(Exception):
-    """The connection was closed before any response byte arrived."""
-
-
 class PeerClient:
     """The HTTP client for peers. Use one per process, so that connections are shared."""
 
@@ -303,18 +299,19 @@ class PeerClient:
 
     async def _attempt(self, request: OutgoingRequest) -> PeerResponse:
         """Send the request on a pooled connection, falling back to a new one."""
-        addresses = self._addresses(request)
+        last_good = self._last_good_address.get(request.peer)
+        addresses = sorted(request.to.addresses, key=lambda address: address != last_good)
         for address in () if request.bypass_pool else addresses:
             kept = self._pool.take(address)
             if kept is not None:
                 try:
                     return await self._round_trip(request, address, kept)
-                except _StaleConnectionError:
-                    break
+                except OSError:
+                    break  # the pooled connection was stale
         address, sock = await self._connect(request, addresses)
         try:
             return await self._round_trip(request, address, sock)
-        except _StaleConnectionError as exc:
+        except OSError as exc:
             raise PeerUnreachableError(
                 request.peer, "the peer closed the connection without a response"
             ) from exc
@@ -324,30 +321,16 @@ class PeerClient:
     ) -> PeerResponse:
         """Send the request and read the response head; the socket is closed if that fails."""
         nonce, data = self._signer.sign(request)
-        response = None
         try:
             await send_all(sock, data)
             response = await read_response_head(sock, peer=request.peer, nonce=nonce)
-        except OSError as exc:
-            raise _StaleConnectionError from exc
-        finally:
-            if response is None:
-                sock.close()
-        if response is None:
-            raise _StaleConnectionError
+        except BaseException:
+            sock.close()
+            raise
         metrics.REQUESTS.labels("sent", f"{response.status // 100}xx").inc()
         if not request.bypass_pool:
             response.release_to(self._pool, address)
         return response
-
-    def _addresses(self, request: OutgoingRequest) -> list[Address]:
-        """Return the peer's addresses, starting with the one that worked last."""
-        working = self._last_good_address.get(request.peer)
-        addresses = list(request.to.addresses)
-        if working in addresses:
-            addresses.remove(working)
-            addresses.insert(0, working)
-        return addresses
 
     async def _connect(
         self, request: OutgoingRequest, addresses: list[Address]
@@ -370,18 +353,16 @@ async def _connect_to(address: Address) -> trio.socket.SocketType:
     """Connect within `CONNECT_TIMEOUT`, or raise `OSError`."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     sock = trio.socket.socket(family, socket.SOCK_STREAM)
-    connected = False
     try:
         with trio.move_on_after(CONNECT_TIMEOUT):
             disable_nagle(sock)
             await sock.connect((address.host, address.port))
-            connected = True
-    finally:
-        if not connected:
-            sock.close()
-    if not connected:
-        raise TimeoutError(f"the connection attempt timed out after {CONNECT_TIMEOUT:g} s")
-    return sock
+            return sock
+    except BaseException:
+        sock.close()
+        raise
+    sock.close()
+    raise TimeoutError(f"the connection attempt timed out after {CONNECT_TIMEOUT:g} s")
 
 
 def _describe(exc: OSError) -> str:

@@ -161,15 +161,15 @@ class PeerResponse:
             self._release_to = (pool, address)
 
     async def aclose(self, *, drained: bool) -> None:
-        """Close the response. If `drained` (the whole body was read), keep the connection for reuse.
-
-        Closing it again has no effect.
-        """
+        """Like `close`, but also let other tasks run."""
         self.close(drained=drained)
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     def close(self, *, drained: bool) -> None:
-        """Close the response. If `drained` (the whole body was read), keep the connection for reuse."""
+        """Close the response. If `drained` (the whole body was read), keep the connection for reuse.
+
+        Closing it again has no effect.
+        """
         if self._is_closed:
             return
         self._is_closed = True
@@ -180,15 +180,16 @@ class PeerResponse:
             self.socket.close()
 
 
-async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: str) -> PeerResponse | None:
-    """Read the response headers. Return None if the connection closes before the first byte.
+async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: str) -> PeerResponse:
+    """Read the response headers.
 
     Raises:
+        OSError: the connection broke, or was closed before the first byte.
         PeerProtocolError: the response is malformed.
     """
     data, status, headers = await sock.recv(HEAD_READ_BYTES), 0, NO_HEADERS
     if not data:
-        return None
+        raise ConnectionResetError
     while status < 200:  # skip interim 1xx responses
         while (end := data.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4) < 4:
             if len(data) > MAX_HEAD_BYTES or not data.startswith(b"HTTP/"[: len(data)]):
