@@ -230,21 +230,14 @@ async def run_keyring_reload(path: Path, credentials: Credentials) -> None:
     problem = ""
     while True:
         await trio.sleep(RELOAD_INTERVAL)
-        found = await trio.to_thread.run_sync(_load, path)
-        if isinstance(found, str):
-            if found != problem:
-                log.warning("cannot reload the keyring; keeping the current keys", problem=found)
-            problem = found
+        try:
+            found = await trio.to_thread.run_sync(load_keyring, path)
+        except ConfigError as exc:
+            if str(exc) != problem:
+                log.warning("cannot reload the keyring; keeping the current keys", problem=str(exc))
+            problem = str(exc)
             continue
         problem = ""
         if found != credentials.keyring:
             credentials.keyring = found
             log.info("reloaded the cluster keys because the key file changed", keys=len(found.keys))
-
-
-def _load(path: Path) -> Keyring | str:
-    """Return the keyring or an error message."""
-    try:
-        return load_keyring(path)
-    except ConfigError as exc:
-        return str(exc)

@@ -8,7 +8,6 @@ the file within seconds.
 from __future__ import annotations
 
 import base64
-import binascii
 import contextlib
 import os
 import secrets
@@ -64,12 +63,11 @@ def parse_keyring(text: str, *, source: str) -> Keyring:
     Raises:
         ConfigError: a key is invalid, or there are no keys or too many.
     """
-    keys: list[bytes] = []
-    for number, line in enumerate(text.splitlines(), start=1):
-        word = line.partition("#")[0].strip()
-        if not word:
-            continue
-        keys.append(_parse_key(word, where=f"{source} line {number}"))
+    keys = [
+        _parse_key(word, where=f"{source} line {number}")
+        for number, line in enumerate(text.splitlines(), start=1)
+        if (word := _key_of(line))
+    ]
     if not keys:
         raise ConfigError(f"--cluster-key-file: {source} holds no key; {_RESTORE}")
     if len(keys) > MAX_KEYS:
@@ -110,7 +108,7 @@ def load_keyring(path: Path) -> Keyring:
 def _parse_key(word: str, *, where: str) -> bytes:
     try:
         key = base64.b64decode(word, validate=True)
-    except (binascii.Error, ValueError) as exc:
+    except ValueError as exc:
         # Do not quote the line: it may be a key with a typo.
         raise ConfigError(f"--cluster-key-file: {where} is not base64; {_RESTORE}") from exc
     if len(key) != KEY_BYTES:
@@ -137,19 +135,16 @@ def fingerprint(key: bytes) -> str:
 class KeyringFile:
     """Edits the keyring file, preserving its comments, mode and owner.
 
-    All methods block on disk I/O, so call them from a thread.
+    All methods block on disk I/O, so call them from a thread. They raise `ConfigError` if the file cannot be
+    read, and `KeyringChangeError` if it cannot be written or the change is not possible.
     """
 
     path: Path
 
     def add(self, text: str) -> Keyring:
-        """Append the base64 key in `text`, unless it is present.
+        """Append the one base64 key in `text`, unless it is present.
 
         The new key is accepted for decryption. Call `use` to also encrypt with it.
-
-        Raises:
-            KeyringChangeError: the text is not one key, the keyring is full, or the file cannot be written.
-            ConfigError: the file cannot be read.
         """
         try:
             added = parse_keyring(text, source="the key to add").keys
@@ -167,12 +162,7 @@ class KeyringFile:
         return self._write([*self._lines(), next(line for line in text.splitlines() if _key_of(line))])
 
     def use(self, wanted: str) -> Keyring:
-        """Make the key with this fingerprint the primary key by moving it to the front.
-
-        Raises:
-            KeyringChangeError: there is no such key, or the file cannot be written.
-            ConfigError: the file cannot be read.
-        """
+        """Make the key with this fingerprint the primary key by moving it to the front."""
         self._find(wanted)
         lines = self._lines()
         chosen = [line for line in lines if _has_fingerprint(line, wanted)]
@@ -181,12 +171,7 @@ class KeyringFile:
         return self._write([*rest[:first], *chosen, *rest[first:]])
 
     def remove(self, wanted: str) -> Keyring:
-        """Remove the key with this fingerprint.
-
-        Raises:
-            KeyringChangeError: there is no such key, it is the primary key, or the file cannot be written.
-            ConfigError: the file cannot be read.
-        """
+        """Remove the key with this fingerprint, which must not be the primary key."""
         if self._find(wanted) == 0:
             raise KeyringChangeError(
                 "cannot remove the primary key, which encrypts all traffic: switch to another with "
