@@ -372,18 +372,15 @@ class Datagrams:
             handler(opened.body, sender)
         except EnvelopeError as exc:
             self._drop(exc.reason, exc, host, port)
-            return
         except DecodeError as exc:
             self._drop("body", exc, host, port)
-            return
         except ConfigError as exc:  # a source port of 0, which only a forger sends
             self._drop("source", exc, host, port)
-            return
         except Exception as exc:  # noqa: BLE001 - a bug in a handler must not stop the node
             metrics.DROPPED.labels("internal").inc()
             self._log_failed.failed(exc, sender=f"{host} port {port}")
-            return
-        _count(_RECEIVED[opened.kind], data)
+        else:
+            _count(_RECEIVED[opened.kind], data)
 
     def _handler(self, kind: int) -> DatagramHandler:
         try:
@@ -398,7 +395,6 @@ class Datagrams:
 
 @lru_cache(maxsize=MAX_ADDRESSES)
 def checked_address(host: str, port: int) -> Address:
-    """Validate a socket's host and port, and return them as an `Address`. Results are cached."""
     return Address.make(host, port)
 
 

@@ -88,11 +88,7 @@ class PeerTls:
         return await self._open(sock, self._server, server_side=True)
 
     async def connect(self, sock: trio.socket.SocketType) -> trio.socket.SocketType:
-        """Take ownership of an outgoing connection, do the handshake and return a plaintext socket.
-
-        Raises:
-            OSError: the handshake failed or timed out. `sock` is closed.
-        """
+        """Like `accept`, for an outgoing connection."""
         return await self._open(sock, self._client, server_side=False)
 
     async def _open(
@@ -209,9 +205,12 @@ class _Channel:
         relay_end.shutdown(socket.SHUT_WR)
 
     async def _forward_plaintext(self, relay_end: trio.socket.SocketType) -> None:
-        plain = self._read()
+        pieces = []
+        with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+            while piece := self._tls.read(CHUNK):
+                pieces.append(piece)
         await self._flush()  # reading can produce TLS control messages
-        await send_all(relay_end, plain)
+        await send_all(relay_end, b"".join(pieces))
 
     async def _encrypt(self, relay_end: trio.socket.SocketType) -> None:
         while data := await relay_end.recv(CHUNK):
@@ -219,13 +218,6 @@ class _Channel:
             await self._flush()
         # No close_notify is needed: Content-Length reveals any truncation.
         self._sock.shutdown(socket.SHUT_WR)
-
-    def _read(self) -> bytes:
-        pieces = []
-        with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
-            while piece := self._tls.read(CHUNK):
-                pieces.append(piece)
-        return b"".join(pieces)
 
     async def _flush(self) -> None:
         async with self._sending:
@@ -242,14 +234,14 @@ def _contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         context.verify_mode = ssl.CERT_REQUIRED
         try:
             context.load_cert_chain(files.certificate, files.key)
-        except (OSError, ssl.SSLError) as exc:
+        except OSError as exc:
             raise ConfigError(
                 f"--peer-tls-cert {files.certificate} and --peer-tls-key {files.key} cannot be used "
                 f"({exc}): provide a PEM certificate and its private key"
             ) from exc
         try:
             context.load_verify_locations(files.authority)
-        except (OSError, ssl.SSLError) as exc:
+        except OSError as exc:
             raise ConfigError(
                 f"--peer-tls-ca {files.authority} cannot be used ({exc}): provide the CA certificate in PEM "
                 "format"
