@@ -141,8 +141,7 @@ class Advertisement:
 
     def withdraw(self, key: PackedKey, now: float) -> None:
         """Stop advertising a key. Unknown keys are ignored."""
-        old = self._own.get(key)
-        if old is not None and not old.is_withdrawn:
+        if self.held_record(key) is not None:
             self._publish(Record(key, RecordKind.WITHDRAWN, self._sequence + 1), now)
 
     def repeat(self, key: PackedKey, now: float) -> None:
@@ -151,8 +150,7 @@ class Advertisement:
         When a peer reports that this node answered 404 for a blob, the ring owners stop listing this node for
         that blob. The new sequence number makes them list it again.
         """
-        old = self._own.get(key)
-        if old is not None and not old.is_withdrawn:
+        if (old := self.held_record(key)) is not None:
             self._publish(replace(old, sequence=self._sequence + 1), now)
 
     def boot_raised(self, boot: int, now: float) -> None:
@@ -225,7 +223,10 @@ class Advertisement:
         delivery = self._deliveries.get(owner)
         if delivery is None or delivery.in_flight is None or delivery.in_flight.id != id_:
             return
-        delivery.requeue(self._own)
+        sent, delivery.in_flight = delivery.in_flight, None
+        delivery.failures += 1
+        delivery.must_end_sync |= sent.ends_sync
+        delivery.pending.update((key, None) for key in sent.keys if key in self._own)
         pause = backoff(delivery.failures - 1, first=RETRY_INTERVAL, longest=MAX_RETRY_INTERVAL)
         self._schedule_at(owner, now + pause * self._rng.uniform(0.8, 1.2))
 
@@ -253,8 +254,7 @@ class Advertisement:
             delivery = self._deliveries[owner]
             if delivery.in_flight is not None:
                 self.failed(owner, delivery.in_flight.id, now)
-                continue
-            if not delivery.is_in_sync:
+            elif not delivery.is_in_sync:
                 outgoing.append(self._build_message(owner, delivery, now))
         return outgoing
 
@@ -276,10 +276,9 @@ class Advertisement:
 
     def _publish(self, record: Record, now: float) -> None:
         self._sequence = record.sequence
-        old = self._own.get(record.key)
+        old = self.held_record(record.key)
         self._own[record.key] = record
-        was_held = old is not None and not old.is_withdrawn
-        self.held += (not record.is_withdrawn) - was_held
+        self.held += (not record.is_withdrawn) - (old is not None)
         for owner in self._ring.preference_list(token_of(record.key)):
             delivery = self._deliveries[owner]
             delivery.summary = delivery.summary.with_change(old=old, new=record, boot=self._boot)
@@ -306,15 +305,13 @@ class Advertisement:
 
     def _build_message(self, owner: str, delivery: OwnerDelivery, now: float) -> OutgoingAdvertise:
         self._next_id += 1
-        keys = delivery.next_batch(self._next_id, self._own)
-        records = tuple(self._own[key] for key in keys)
+        batch = delivery.next_batch(self._next_id, self._own)
+        records = tuple(self._own[key] for key in batch.keys)
         end_of_sync = None
-        if delivery.in_flight is not None and delivery.in_flight.ends_sync:
+        if batch.ends_sync:
             end_of_sync = EndOfSync.of(self._ring.epoch, delivery.summary, delivery.round_sequence)
         is_long = sum(map(record_bytes, records)) > self._max_records_bytes
         by_stream = is_long or delivery.failures >= STREAM_AFTER_FAILURES
-        if delivery.in_flight is not None:
-            delivery.in_flight.by_stream = by_stream
         self._schedule_at(owner, now + (BATCH_TIMEOUT if by_stream else ACK_TIMEOUT))
         return OutgoingAdvertise(
             owner, Advertise(self._next_id, self._boot, delivery.round, records, end_of_sync), by_stream
@@ -372,8 +369,6 @@ class InFlightMessage:
     id: int
     keys: dict[PackedKey, None]
     ends_sync: bool
-    by_stream: bool = False
-    """Whether the message was sent over TCP, which can take much longer than UDP."""
 
 
 @dataclass(slots=True)
@@ -420,8 +415,8 @@ class OwnerDelivery:
         if self.in_flight is not None:
             self.in_flight.keys.pop(record.key, None)
 
-    def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
-        """Move as many queued keys as fit in one message to `in_flight`, and return them.
+    def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> InFlightMessage:
+        """Move as many queued keys as fit in one message to `in_flight`, and return that message.
 
         If this empties the queue and `must_end_sync` is set, the message also carries `EndOfSync`.
         """
@@ -437,13 +432,4 @@ class OwnerDelivery:
             del self.pending[key]
         self.in_flight = InFlightMessage(id_, keys, self.must_end_sync and is_last)
         self.must_end_sync = self.must_end_sync and not is_last
-        return list(keys)
-
-    def requeue(self, own: Mapping[PackedKey, Record]) -> None:
-        """Requeue the keys of an undelivered message, if they are still in `own` (this node's records)."""
-        sent = self.in_flight
-        if sent is not None:
-            self.in_flight = None
-            self.failures += 1
-            self.must_end_sync = self.must_end_sync or sent.ends_sync
-            self.pending.update((key, None) for key in sent.keys if key in own)
+        return self.in_flight

@@ -323,8 +323,7 @@ class Directory:
                 self._advertisement.acknowledged(self.name, advert.message.id, status, now)
             else:
                 body = encode(advert.message)
-                by_stream = advert.by_stream or len(body) > self._max_datagram
-                self._outbox.append(Outgoing(advert.owner, advert.message.id, body, by_stream))
+                self._outbox.append(Outgoing(advert.owner, advert.message.id, body, advert.by_stream))
 
     def messages_to_send(self) -> list[Outgoing]:
         """Drain the queue of outgoing messages."""
