@@ -38,7 +38,6 @@ from spegel_gossip.routing.directory.messages import (
     LookupResponse,
     Message,
     Miss,
-    Note,
     Receipt,
     Recheck,
     Record,
@@ -46,6 +45,7 @@ from spegel_gossip.routing.directory.messages import (
     Summary,
     SwarmState,
     TagVersion,
+    decode_note_untrusted,
     encode_note,
 )
 
@@ -139,7 +139,7 @@ def test_random_bytes_raise_decode_error_only(data: bytes) -> None:
     for parse in (decode_untrusted, unpack_key_untrusted):
         with contextlib.suppress(DecodeError):
             parse(data)
-    Note.decode_untrusted(data)
+    decode_note_untrusted(data, 0)
 
 
 JSONLIKE = st.recursive(
@@ -216,7 +216,4 @@ def test_an_unknown_key_kind_has_a_token_but_does_not_parse(kind: int, rest: byt
 def test_a_ping_note_round_trips_in_sixteen_bytes(epoch: int, summary: Summary) -> None:
     raw = encode_note(epoch, summary)
     assert len(raw) == 16
-    note = Note.decode_untrusted(raw + b"more of a later release")
-    assert note is not None
-    assert note.summary == summary
-    assert note.has_epoch(epoch)
+    assert decode_note_untrusted(raw + b"more of a later release", epoch) == summary

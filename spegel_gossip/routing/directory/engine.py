@@ -27,13 +27,13 @@ from spegel_gossip.routing.directory.messages import (
     LookupRequest,
     LookupResponse,
     Miss,
-    Note,
     Outgoing,
     Receipt,
     ReceivedResponse,
     Recheck,
     RecordKind,
     Resync,
+    decode_note_untrusted,
 )
 from spegel_gossip.swim.names import name_hash
 
@@ -294,11 +294,9 @@ class Directory:
         `data` is a checksum of those advertisements, piggybacked on a SWIM ping. If the local checksum
         differs, ask `sender` to resend them and return True.
         """
-        note = Note.decode_untrusted(data)
+        summary = decode_note_untrusted(data, self._ring.epoch)
         boot = self._roster.boot_of(sender)
-        if note is None or boot is None or not note.has_epoch(self._ring.epoch):
-            return False
-        if note.summary == self._shard.summary_of(sender, boot):
+        if summary is None or boot is None or summary == self._shard.summary_of(sender, boot):
             return False
         self._resyncs_requested += 1
         self._next_id += 1

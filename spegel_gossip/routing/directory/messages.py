@@ -100,38 +100,20 @@ _NOTE = struct.Struct(">IIQ")
 _LOW_EPOCH = 0xFFFFFFFF
 
 
-@dataclass(frozen=True, slots=True)
-class Note:
-    """A checksum of the directory records that the sender has sent to the recipient.
-
-    The recipient compares it with its own copy to detect lost records. The checksum is attached to SWIM
-    pings, so it needs no extra packets.
-    """
-
-    epoch_low: int
-    """The low 32 bits of the sender's hash ring version. A recipient with another ring ignores the note."""
-    summary: Summary
-
-    def has_epoch(self, epoch: int) -> bool:
-        """Return whether the sender was using version `epoch` of the hash ring."""
-        return self.epoch_low == epoch & _LOW_EPOCH
-
-    @classmethod
-    def decode_untrusted(cls, data: bytes) -> Self | None:
-        """Parse a `Note` from the payload of a SWIM ping. Return None if the payload is too short."""
-        if len(data) < _NOTE.size:
-            return None
-        epoch_low, count, xor = _NOTE.unpack_from(data)
-        return cls(epoch_low, Summary(count, xor))
-
-
 def encode_note(epoch: int, summary: Summary) -> bytes:
-    """Encode the fields of a `Note` as the 16-byte payload of a SWIM ping.
+    """Encode the checksum of the records sent to one member, which uses it to detect lost records.
 
-    Each member gets its own payload, and all of them are rebuilt when the hash ring changes. To keep that
-    fast, no `Note` object is created.
+    The 16 bytes are attached to SWIM pings, so they need no extra packets.
     """
     return _NOTE.pack(epoch & _LOW_EPOCH, min(summary.count, _LOW_EPOCH), summary.xor)
+
+
+def decode_note_untrusted(data: bytes, epoch: int) -> Summary | None:
+    """Return a note's checksum, or None if the note is too short or its ring's version is not `epoch`."""
+    if len(data) < _NOTE.size:
+        return None
+    epoch_low, count, xor = _NOTE.unpack_from(data)
+    return Summary(count, xor) if epoch_low == epoch & _LOW_EPOCH else None
 
 
 MAX_BATCH_RECORDS: Final = 4_096

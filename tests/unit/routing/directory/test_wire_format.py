@@ -21,7 +21,6 @@ from spegel_gossip.routing.directory.messages import (
     LookupResponse,
     Message,
     Miss,
-    Note,
     Receipt,
     ReceiptStatus,
     Recheck,
@@ -31,6 +30,7 @@ from spegel_gossip.routing.directory.messages import (
     Summary,
     SwarmState,
     TagVersion,
+    decode_note_untrusted,
     encode_note,
     record_hash,
 )
@@ -164,4 +164,6 @@ def test_ping_notes_match_the_golden_bytes() -> None:
     summary = Summary(2, 0x0123456789ABCDEF)
     raw = encode_note(0xFEDCBA9876543210, summary)
     assert raw.hex() == "76543210000000020123456789abcdef"
-    assert Note.decode_untrusted(raw) == Note(0x76543210, summary)
+    assert decode_note_untrusted(raw, 0x76543210) == summary
+    assert decode_note_untrusted(raw, 0x76543211) is None
+    assert decode_note_untrusted(raw[:-1], 0x76543210) is None
