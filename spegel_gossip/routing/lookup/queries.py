@@ -56,39 +56,36 @@ class HolderFinder:
     """Looks up which nodes have a blob or tag, and caches the results briefly."""
 
     def __init__(
-        self,
-        directory: Directory,
-        directory_client: DirectoryClient,
-        *,
-        rng: random.Random,
+        self, directory: Directory, directory_client: DirectoryClient, *, rng: random.Random
     ) -> None:
         self._directory = directory
         self._directory_client = directory_client
         self._rng = rng
-        self._cache = LookupCache()
+        self.cache = LookupCache()
 
-    async def find(self, key: Key, purpose: Purpose, kind: str) -> KeyResult:
+    async def find(self, key: Key, purpose: Purpose) -> KeyResult:
         """Look up which nodes have a blob or tag, using the cache if possible.
 
-        The lookup is read-only, so any of the key's ring owners may respond. `kind` labels the metrics.
+        The lookup is read-only, so any of the key's ring owners may respond.
 
         Raises:
             NoHolderError: no node has the blob or tag.
             OwnersUnreachableError: no ring owner responded.
         """
         packed = pack_key(key)
+        kind = "tag" if is_tag(packed) else "digest"
         started_at = trio.current_time()
-        cached = self._cache.get(packed, started_at)
+        cached = self.cache.get(packed, started_at)
         if purpose is Purpose.FETCH:
             # A cached response serves one GET. Another GET within a second means that its holders failed.
-            self._cache.drop(packed)
+            self.cache.drop(packed)
         if cached is not None:
             metrics.LOOKUPS.labels(kind, "cached").inc()
             return cached
         order = query_order(self._directory.live_owners(packed), self._directory.name)
         answer, outcome = await self._directory_client.query_owners(packed, order)
         if purpose is Purpose.READ and outcome is LookupOutcome.FOUND:
-            self.cache(packed, answer)
+            self.cache.put(packed, answer, trio.current_time())
         if outcome is LookupOutcome.UNREACHABLE:
             fallback = await self._directory_client.query_members(packed, self._fallback_members(packed))
             if fallback is not None:
@@ -110,14 +107,6 @@ class HolderFinder:
         if outcome is LookupOutcome.UNREACHABLE:
             return await self._directory_client.query_members(key, self._fallback_members(key)) or answer
         return answer
-
-    def cache(self, key: PackedKey, answer: KeyResult) -> None:
-        """Cache `answer` as the lookup result for `key`, so that the next lookup needs no request."""
-        self._cache.put(key, answer, trio.current_time())
-
-    def invalidate(self, key: PackedKey) -> None:
-        """Drop the cached lookup result for `key`, because the result turned out to be wrong."""
-        self._cache.drop(key)
 
     def _fallback_members(self, key: PackedKey) -> list[str]:
         """Pick random members to query directly when a key's ring owners do not respond.
@@ -141,7 +130,6 @@ class LookupCache:
         self._results: BoundedTable[PackedKey, tuple[float, KeyResult]] = BoundedTable(MAX_CACHED)
 
     def get(self, key: PackedKey, now: float) -> KeyResult | None:
-        """Return the cached response for a key, unless it has expired."""
         until, answer = self._results.get(key, (now, None))
         return answer if until > now else None
 
@@ -151,7 +139,6 @@ class LookupCache:
             self._results.popitem(last=False)
 
     def drop(self, key: PackedKey) -> None:
-        """Invalidate the cached response for a key."""
         self._results.pop(key, None)
 
 
@@ -215,11 +202,6 @@ class DirectoryClient:
                 self._send(_Request(member, receive), key, LookupPurpose.READ, sent)
             await self._pending.wait(receive, step)
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
-
-    async def query_owner(self, key: PackedKey, owner: str) -> KeyResult | None:
-        """Ask one ring owner for its diagnostic report on a key. Return None if the owner is unreachable."""
-        answer, outcome = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
-        return None if outcome is LookupOutcome.UNREACHABLE else answer
 
     def answered(self, answer: ReceivedResponse) -> None:
         """Pass a response to the lookup that awaits it. Late or unexpected responses are dropped."""

@@ -6,7 +6,6 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
 
 import structlog
 import trio
@@ -87,9 +86,6 @@ class LookupConfig:
     """Whether to advertise a blob only if it belongs to an image that the configured filters allow."""
 
 
-_DEFAULT_CONFIG: Final = LookupConfig()
-
-
 class Lookup:
     """Advertises the local node's content and finds content on peers. Implements `Router`."""
 
@@ -109,7 +105,7 @@ class Lookup:
         purge_of: PurgeOf,
         rng: random.Random,
         indexer: ImageIndexer | None = None,
-        config: LookupConfig = _DEFAULT_CONFIG,
+        config: LookupConfig,
     ) -> None:
         """Register the UDP and HTTP handlers. Nothing is sent before `run`.
 
@@ -131,10 +127,9 @@ class Lookup:
         """
         self._config = config
         self._indexer = indexer
-        self._me = record
         self._may_advertise = may_advertise
         self._purge_of = purge_of
-        self._directory = Directory(
+        self.directory = Directory(
             record.name,
             record.boot,
             record.zone,
@@ -146,13 +141,12 @@ class Lookup:
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._driver = DirectoryDriver(self._directory, self._transport, has=has, set_note=set_note)
-        self._directory_client = self._driver.directory_client
-        self._finder = HolderFinder(self._directory, self._directory_client, rng=rng)
-        self._tags = TagAdvertiser(self._directory, config.state_dir, purge_of=purge_of)
+        self._driver = DirectoryDriver(self.directory, self._transport, has=has, set_note=set_note)
+        self._finder = HolderFinder(self.directory, self._driver.directory_client, rng=rng)
+        self._tags = TagAdvertiser(self.directory, config.state_dir, purge_of=purge_of)
         self.saved_purges = self._tags.saved_purges
         self.facts = FactTable(
-            self._directory,
+            self.directory,
             config.state_dir,
             query=self._finder.query,
             purge_of=purge_of,
@@ -169,7 +163,7 @@ class Lookup:
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
         if purpose is Purpose.SEARCH:
             return await self._search(digest)
-        answer = await self._finder.find(digest, purpose, "digest")
+        answer = await self._finder.find(digest, purpose)
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         if not peers:
             raise HoldersSkippedError(digest)
@@ -178,16 +172,17 @@ class Lookup:
         return Holders(digest, tuple(peers), answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        answer = await self._finder.find(name, Purpose.READ, "tag")
+        answer = await self._finder.find(name, Purpose.READ)
         if (purge := self._purge_of(str(name))) is not None and answer.observed_at_ms <= purge.at_ms:
             raise NoHolderError(name)  # the owner has not heard of the purge
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         digest = digest_of(answer.digest)
-        if digest is None or (not peers and not self._directory.has_advertised(pack_key(digest))):
+        if digest is None or (not peers and not self.directory.has_advertised(pack_key(digest))):
             raise NoHolderError(name)
         if peers:
             # A tag's holders also have its manifest, which is looked up next. Cache that.
-            self._finder.cache(pack_key(digest), replace(answer, digest=None, observed_at_ms=0))
+            manifest = replace(answer, digest=None, observed_at_ms=0)
+            self._finder.cache.put(pack_key(digest), manifest, trio.current_time())
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
@@ -199,9 +194,9 @@ class Lookup:
     def report_miss(self, digest: Digest, holder: str) -> None:
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
-        self._finder.invalidate(key)
+        self._finder.cache.drop(key)
         self._choice.missed(holder)
-        self._directory.report_miss(key, holder, trio.current_time())
+        self.directory.report_miss(key, holder, trio.current_time())
         self._driver.wake()
 
     def report_unreachable(self, holder: str) -> None:
@@ -212,10 +207,6 @@ class Lookup:
         self._choice.transferred(holder, trio.current_time(), moved_bytes=moved_bytes, seconds=seconds)
 
     # For the swarm.
-
-    @property
-    def directory(self) -> Directory:
-        return self._directory
 
     def carry_swarm(self, receive: Callable[[bytes, str], bytes | None]) -> None:
         """Pass each swarm message and its sender to `receive`, which returns the response, if any."""
@@ -242,14 +233,14 @@ class Lookup:
                 self._member_alive(member, now)
             case MemberDied(member) | MemberLeft(member):
                 self._transport.remove(member.name)
-                self._directory.member_gone(member.name, now)
+                self.directory.member_gone(member.name, now)
             case NoteReceived(name, note):
-                if not self._directory.receive_note(name, note):
+                if not self.directory.receive_note(name, note):
                     return  # the checksums match, so an idle node need not wake its driver
             case UdpBlocked(member):
                 self._transport.mark_tcp_only(member.name, now)
             case BootRaised(boot):
-                self._directory.boot_raised(boot, now)
+                self.directory.boot_raised(boot, now)
             case ClockDiffers() | NameConflicted():
                 pass  # reported by gossip
         self._driver.wake()
@@ -271,7 +262,7 @@ class Lookup:
                 self._blob_added(digest, size, now)
             case BlobRemoved(digest):
                 self._unreached.pop(digest, None)
-                self._directory.withdraw(pack_key(digest), now)
+                self.directory.withdraw(pack_key(digest), now)
             case TagChanged():
                 self._tag_changed(event, now)
             case TagRemoved(name):
@@ -289,7 +280,7 @@ class Lookup:
         except InvalidReferenceError:
             return
         if (purge := self._purge_of(tag)) is not None:
-            self._finder.invalidate(pack_key(name))
+            self._finder.cache.drop(pack_key(name))
             self._tags.purged(name, purge.local_ms, trio.current_time())
             self.facts.withdraw_purged(tag)
             self._driver.wake()
@@ -309,21 +300,14 @@ class Lookup:
     @property
     def ring(self) -> Ring:
         """The current consistent-hash ring. Callers must not modify it."""
-        return self._directory.ring
-
-    def owners(self, key: Key) -> tuple[str, ...]:
-        """Return the key's owners on the hash ring, in order of preference.
-
-        The owners are the members that track which nodes have the blob or tag.
-        """
-        return self._directory.owners(pack_key(key))
+        return self.directory.ring
 
     async def survey(self, key: Key) -> Survey:
-        return await survey(key, self._directory, self._directory_client)
+        return await survey(key, self.directory, self._driver.directory_client)
 
     def counts(self) -> EngineCounts:
         """Return directory statistics, such as the numbers of stored records and advertised keys."""
-        return self._directory.counts()
+        return self.directory.counts()
 
     def set_own_addresses(self, own: tuple[Address, ...]) -> None:
         self._transport.set_own_addresses(own)
@@ -347,33 +331,33 @@ class Lookup:
         return Holders(digest, tuple(self._choice.order(found, trio.current_time())), view.size)
 
     def _peers_of(self, answer: KeyResult) -> list[Peer]:
-        names = (self._directory.name_of(hashed) for hashed in answer.holders)
+        names = (self.directory.name_of(hashed) for hashed in answer.holders)
         peers = (self._transport.peer(name) for name in names if name is not None)
         return [peer for peer in peers if peer is not None]
 
     def _member_alive(self, member: Member, now: float) -> None:
         record = member.record
-        if record.name == self._me.name:
+        if record.name == self.directory.name:
             return
         self._transport.put(Peer(record.name, record.zone, record.addresses))
-        self._directory.member_alive(record.name, record.boot, record.zone, now)
+        self.directory.member_alive(record.name, record.boot, record.zone, now)
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
         is_reached = self._indexer is None or self._indexer.reach.is_reached(digest)
         if self._config.advertises_reached_only and not is_reached:
             self._unreached[digest] = size
             return
-        self._directory.put(pack_key(digest), now, size=size)
+        self.directory.put(pack_key(digest), now, size=size)
 
     def _reached(self, digest: Digest) -> None:
         size = self._unreached.pop(digest, None)
         if size is not None:
-            self._directory.put(pack_key(digest), trio.current_time(), size=size)
+            self.directory.put(pack_key(digest), trio.current_time(), size=size)
             self._driver.wake()
 
     def _tag_changed(self, event: TagChanged, now: float) -> None:
         if not self._may_advertise(event.name):
-            self._directory.withdraw(pack_key(event.name), now)
+            self.directory.withdraw(pack_key(event.name), now)
             return
         if self._indexer is not None:
             name = Reference(event.name.registry, event.name.repository, event.name.tag, None)

@@ -11,7 +11,8 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.keys import Key, PackedKey, pack_key, unpack_key_untrusted
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.messages import KeyResult
+from spegel_gossip.routing.directory.hedged_lookup import LookupOutcome
+from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
 
@@ -41,15 +42,17 @@ async def survey(key: Key, directory: Directory, directory_client: DirectoryClie
     """Query all owners of a key concurrently, and collect the responses that arrive within one second."""
     packed = pack_key(key)
     owners = directory.owners(packed)
-    results: dict[str, KeyResult | None] = {}
+    results: dict[str, KeyResult] = {}
 
     async def query(owner: str) -> None:
-        results[owner] = await directory_client.query_owner(packed, owner)
+        answer, outcome = await directory_client.query_owners(packed, (owner,), LookupPurpose.EXPLAIN)
+        if outcome is not LookupOutcome.UNREACHABLE:
+            results[owner] = answer
 
     async with trio.open_nursery() as nursery:
         for owner in owners:
             nursery.start_soon(query, owner)
-    answers = {owner: answer for owner in owners if (answer := results[owner]) is not None}
+    answers = {owner: results[owner] for owner in owners if owner in results}
     holders = {directory.name_of(hashed) for answer in answers.values() for hashed in answer.holders}
     if directory.has_advertised(packed):
         holders.add(directory.name)  # owners omit the requester

@@ -14,6 +14,7 @@ import trio
 
 from fakes.swim_values import make_detail
 from spegel_gossip.diagnostics.admin.shapes import PurgeShape
+from spegel_gossip.interfaces.keys import Key, pack_key
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -82,6 +83,9 @@ class Node:
     @property
     def detail(self) -> MemberDetail:
         return make_detail(self.member)
+
+    def owners(self, key: Key) -> tuple[str, ...]:
+        return self.lookup.directory.owners(pack_key(key))
 
     async def purge(self, tag: TagName) -> PurgeShape:
         return await DeclarationControl(self.declarations).purge({"tag": str(tag)})

@@ -243,7 +243,7 @@ async def test_unreachable_owners_are_not_reported_as_a_miss(nodes: Nodes) -> No
         node.meets(*everybody[at + 1 :])
     await until_told(*everybody)
     asker = everybody[0]
-    digest = next(digest for digest in BLOBS if asker.name not in asker.lookup.owners(digest))
+    digest = next(digest for digest in BLOBS if asker.name not in asker.owners(digest))
     for node in everybody[1:]:
         node.scope.cancel()
     with pytest.raises(OwnersUnreachableError):
@@ -256,8 +256,8 @@ async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> 
         node.meets(*everybody[at + 1 :])
     await until_told(*everybody)
     asker = everybody[0]
-    digest = next(digest for digest in BLOBS if asker.name not in asker.lookup.owners(digest))
-    first = query_order(asker.lookup.owners(digest), asker.name)[0]
+    digest = next(digest for digest in BLOBS if asker.name not in asker.owners(digest))
+    first = query_order(asker.owners(digest), asker.name)[0]
     holder = next(node for node in everybody[1:] if node.name not in (first, asker.name))
     await add(holder, digest)
     await until(finding(asker, digest))
@@ -342,7 +342,7 @@ async def test_a_tag_lookup_caches_the_holders_of_its_manifest(nodes: Nodes) -> 
         node.meets(*everybody[at + 1 :])
     await until_told(*everybody)
     asker, *others = everybody
-    digest = next(digest for digest in BLOBS if asker.name not in asker.lookup.owners(digest))
+    digest = next(digest for digest in BLOBS if asker.name not in asker.owners(digest))
     holder = others[0]
     await add(holder, digest)
     await tag(holder, digest)
@@ -422,7 +422,7 @@ async def test_a_survey_shows_what_each_owner_says(nodes: Nodes) -> None:
     await add(a, BLOB, size=9)
     await until_advertised(a, (b, c), BLOB)
     survey = await b.lookup.survey(BLOB)
-    assert survey.owners == tuple(survey.answers) == b.lookup.owners(BLOB)
+    assert survey.owners == tuple(survey.answers) == b.owners(BLOB)
     assert all(answer.has_same_view for answer in survey.answers.values())
     assert (survey.holders, survey.size) == (["a"], 9)
 
@@ -447,8 +447,8 @@ async def test_a_holder_is_found_just_after_all_owners_died(
         node.meets(*everybody[at + 1 :])
     await until_told(*everybody)
     asker = everybody[0]
-    digest = next(digest for digest in BLOBS if asker.name not in asker.lookup.owners(digest))
-    owners = asker.lookup.owners(digest)
+    digest = next(digest for digest in BLOBS if asker.name not in asker.owners(digest))
+    owners = asker.owners(digest)
     holder = next(node for node in everybody[1:] if node.name not in owners)
     await add(holder, digest)
     await tag(holder, digest)

@@ -126,8 +126,8 @@ async def test_an_older_release_misses_a_purge_and_its_record_is_ignored(nodes: 
     new, old = await nodes.make("new"), await nodes.make("old", version="0.3.0")
     new.meets(old)
     tags = [TagName("docker.io", "library/nginx", str(number)) for number in range(20)]
-    await until_true(lambda: len(new.lookup.owners(TAG)) == 2)
-    tag = next(tag for tag in tags if new.lookup.owners(tag)[0] == "old")
+    await until_true(lambda: len(new.owners(TAG)) == 2)
+    tag = next(tag for tag in tags if new.owners(tag)[0] == "old")
     await pulled(old, OLD, tag)
     await until_named(new, OLD, tag)
 
