@@ -114,6 +114,7 @@ class KubernetesSeeds:
             watch_duration: seconds that one watch lasts
             watch_slack: extra seconds before a silent watch is abandoned
         """
+        self.name = f"--kubernetes-service {service}"
         self._service = service
         self._rng = rng
         self._configure = configure
@@ -126,11 +127,6 @@ class KubernetesSeeds:
         self._attempted = threading.Event()
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
-
-    @property
-    def name(self) -> str:
-        """The label of this seed source in logs: the command-line flag and value that configure it."""
-        return f"--kubernetes-service {self._service}"
 
     async def find(self) -> Sequence[Address]:
         """Return the last known endpoint addresses, even if stale. The first call starts the watch.

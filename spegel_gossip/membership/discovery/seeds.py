@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
-from dataclasses import dataclass
 from math import inf
 from typing import Protocol
 
@@ -52,56 +51,36 @@ class SeedSource(Protocol):
         """
 
 
-@dataclass(frozen=True, slots=True)
-class SeedName:
-    """A seed's host name or IP address, and its port."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-
-async def resolve(seed: SeedName) -> list[Address]:
+async def resolve(host: str, port: int) -> list[Address]:
     """Resolve a host name to all its IPv4 and IPv6 addresses. The resolver runs in a thread.
 
     Raises:
         DiscoveryError: the name does not resolve now.
     """
     try:
-        found = await trio.socket.getaddrinfo(seed.host, seed.port, type=socket.SOCK_DGRAM)
-        addresses = [Address.make(str(info[4][0]), seed.port) for info in found]
+        found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        addresses = [Address.make(str(info[4][0]), port) for info in found]
     except OSError as exc:
-        raise DiscoveryError(f"{seed.host} does not resolve ({exc.strerror or exc})") from exc
+        raise DiscoveryError(f"{host} does not resolve ({exc.strerror or exc})") from exc
     except (UnicodeError, ConfigError) as exc:
-        raise DiscoveryError(f"{seed.host} does not resolve ({exc})") from exc
+        raise DiscoveryError(f"{host} does not resolve ({exc})") from exc
     return list(dict.fromkeys(addresses))
 
 
 class NamedSeeds:
-    """A seed source that resolves one host name, given by `--seed` or `--seed-dns`.
+    """A seed source that resolves one host name, given by `--seed` or `--seed-dns`, without caching.
 
     A headless Service needs `publishNotReadyAddresses`, because a node must find its peers before it is
     ready.
     """
 
     def __init__(self, flag: str, host: str, port: int) -> None:
-        self._flag = flag
-        self._seed = SeedName(host, port)
-
-    @property
-    def name(self) -> str:
-        """The label of this seed source in logs: the command-line flag and value that configure it."""
-        return f"{self._flag} {self._seed}"
+        self.name = f"{flag} [{host}]:{port}" if ":" in host else f"{flag} {host}:{port}"
+        self._host = host
+        self._port = port
 
     async def find(self) -> Sequence[Address]:
-        """Resolve the name, without caching.
-
-        Raises:
-            DiscoveryError: the name does not resolve.
-        """
-        return await resolve(self._seed)
+        return await resolve(self._host, self._port)
 
 
 class Seeds:
@@ -120,8 +99,7 @@ class Seeds:
     async def __call__(self, *, within: float = inf) -> Sequence[Address]:
         """Return the unique addresses of all sources, in source order.
 
-        Args:
-            within: seconds after which slower sources are skipped, without counting as failed
+        Sources that take longer than `within` seconds are skipped, without counting as failed.
         """
         found: dict[str, Sequence[Address]] = {}
         with trio.move_on_after(within):
@@ -146,18 +124,8 @@ class Seeds:
             self._timeouts[source.name] = min(2 * timeout, MAX_TIMEOUT)
         if problem:
             FAILURES.inc()
-        self._record(source.name, problem)
-
-    def _record(self, name: str, problem: str) -> None:
-        """Record the latest error of the seed source `name`. An empty `problem` means success.
-
-        A message is logged only when the source starts failing or recovers.
-        """
-        was_failing = name in self._failures
-        if problem:
-            self._failures[name] = problem
-            if not was_failing:
-                log.warning("seed discovery failed, retrying", source=name, problem=problem)
-        elif was_failing:
-            del self._failures[name]
-            log.info("seed discovery recovered", source=name)
+            if source.name not in self._failures:
+                log.warning("seed discovery failed, retrying", source=source.name, problem=problem)
+            self._failures[source.name] = problem
+        elif self._failures.pop(source.name, None) is not None:
+            log.info("seed discovery recovered", source=source.name)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from spegel_gossip.membership.discovery.seeds import DiscoveryError, SeedName, resolve
+from spegel_gossip.membership.discovery.seeds import DiscoveryError, resolve
 from spegel_gossip.swim.address import Address
 
 if TYPE_CHECKING:
@@ -31,16 +31,12 @@ QUERY_TIMEOUT: Final = 5.0
 class SrvSeeds:
     """Finds seed addresses, through which a node joins the cluster, in the SRV records of a DNS name."""
 
-    def __init__(self, name: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
+    def __init__(self, domain: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
         """`servers` are the name servers to use. By default, /etc/resolv.conf is read for every query."""
-        self._name = name
+        self.name = f"--seed-dns {domain}"
+        self._domain = domain
         self._rng = rng
         self._servers = servers
-
-    @property
-    def name(self) -> str:
-        """The label of this seed source in logs: the command-line flag and value that configure it."""
-        return f"--seed-dns {self._name}"
 
     async def find(self) -> Sequence[Address]:
         """Query the SRV records, and return the addresses of their targets.
@@ -53,31 +49,33 @@ class SrvSeeds:
         found: dict[Address, None] = {}
         failures: list[str] = []
 
-        async def look_up(target: SeedName) -> None:
+        async def look_up(host: str, port: int) -> None:
             try:
-                found.update(dict.fromkeys(await resolve(target)))
+                found.update(dict.fromkeys(await resolve(host, port)))
             except DiscoveryError as exc:
                 failures.append(str(exc))
 
         async with trio.open_nursery() as nursery:
-            for target in chosen:
-                nursery.start_soon(look_up, target)
+            for host, port in chosen:
+                nursery.start_soon(look_up, host, port)
         if failures and not found:
             raise DiscoveryError(failures[0])
         return sorted(found)
 
-    async def _targets(self) -> Sequence[SeedName]:
+    async def _targets(self) -> Sequence[tuple[str, int]]:
         # Imported lazily, because most nodes use no SRV records.
         from dns.exception import DNSException
         from dns.resolver import NXDOMAIN, NoAnswer
 
         try:
-            answer = await self._resolver().resolve(self._name, "SRV", search=False, lifetime=QUERY_TIMEOUT)
+            answer = await self._resolver().resolve(self._domain, "SRV", search=False, lifetime=QUERY_TIMEOUT)
         except (NXDOMAIN, NoAnswer) as exc:
-            raise DiscoveryError(f"{self._name} has no SRV records") from exc
+            raise DiscoveryError(f"{self._domain} has no SRV records") from exc
         except (DNSException, OSError, EOFError) as exc:
-            raise DiscoveryError(f"the DNS query for the SRV records of {self._name} failed ({exc})") from exc
-        return [SeedName(record.target.to_text(omit_final_dot=True), record.port) for record in answer]
+            raise DiscoveryError(
+                f"the DNS query for the SRV records of {self._domain} failed ({exc})"
+            ) from exc
+        return [(record.target.to_text(omit_final_dot=True), record.port) for record in answer]
 
     def _resolver(self) -> Resolver:
         from dns.asyncresolver import Resolver
