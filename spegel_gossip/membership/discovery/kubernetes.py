@@ -56,6 +56,7 @@ WATCH_SLACK: Final = 10.0
 
 INITIAL_BACKOFF: Final = 1.0
 MAX_BACKOFF: Final = 60.0
+"""The seconds before a retry start at `INITIAL_BACKOFF`, and double after each failure up to this limit."""
 
 FIRST_LIST_TIMEOUT: Final = 1.5
 """Seconds for which a seed lookup waits for the API server's first list of EndpointSlices."""
@@ -99,28 +100,16 @@ class KubernetesSeeds:
         port: int,
         rng: random.Random,
         configure: Callable[[Configuration], None] = configure_in_cluster,
-        initial_backoff: float = INITIAL_BACKOFF,
-        watch_duration: float = WATCH_DURATION,
-        watch_slack: float = WATCH_SLACK,
     ) -> None:
         """Configure the watch, which starts at the first `find`.
 
-        Args:
-            service: `NAMESPACE/NAME`, or `NAME` in the pod's own namespace
-            port: the peer port of every member
-            rng: adds jitter to retries
-            configure: sets the API server's address and the credentials
-            initial_backoff: seconds before the first retry, doubled after each failure
-            watch_duration: seconds that one watch lasts
-            watch_slack: extra seconds before a silent watch is abandoned
+        `service` is `NAMESPACE/NAME`, or `NAME` in the pod's own namespace. `port` is the peer port of every
+        member. `configure` sets the API server's address and the credentials.
         """
         self.name = f"--kubernetes-service {service}"
         self._service = service
         self._rng = rng
         self._configure = configure
-        self._initial_backoff = initial_backoff
-        self._watch_duration = watch_duration
-        self._watch_slack = watch_slack
         self._slices = EndpointSlices(port=port)
         self._known: tuple[Address, ...] | None = None
         self._problem = "the Kubernetes API server has not responded yet"
@@ -149,18 +138,18 @@ class KubernetesSeeds:
         self._closing.set()
 
     def _run(self) -> None:
-        backoff = self._initial_backoff
+        backoff = INITIAL_BACKOFF
         was_failing = False
         while not self._closing.is_set():
             before = self._known
             try:
                 self._list_and_watch()
-                backoff, was_failing = self._initial_backoff, False
+                backoff, was_failing = INITIAL_BACKOFF, False
             except _FAILURES as exc:
                 self._problem = f"cannot query the API server: {_describe(exc)}"
                 if self._known is not before:
                     # The list request succeeded and only the watch broke, which is routine.
-                    backoff, was_failing = self._initial_backoff, False
+                    backoff, was_failing = INITIAL_BACKOFF, False
                 elif not was_failing and self._known is not None:
                     was_failing = True
                     log.warning(
@@ -203,11 +192,11 @@ class KubernetesSeeds:
     def _changes(self, api: DiscoveryV1Api, version: str) -> Iterator[bytes]:
         response = self._query(
             api,
-            self._watch_duration + self._watch_slack,
+            WATCH_DURATION + WATCH_SLACK,
             watch=True,
             allow_watch_bookmarks=True,
             resource_version=version,
-            timeout_seconds=max(1, round(self._watch_duration)),
+            timeout_seconds=max(1, round(WATCH_DURATION)),
         )
         rest = b""
         try:

@@ -92,7 +92,8 @@ async def srv(world: World) -> AsyncIterator[SeedSource]:
 
 @asynccontextmanager
 async def kubernetes(world: World) -> AsyncIterator[SeedSource]:
-    with api.running(api.ApiServer()) as server:
+    with api.running(api.ApiServer()) as server, pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr("spegel_gossip.membership.discovery.kubernetes.INITIAL_BACKOFF", 0.01)
         good = api.listing(api.slice_of("peers-x", SEED.host))
         bad = api.body({"kind": "Status"}, 503)
         server.lists = [lambda handler: (good if world.is_up else bad)(handler)]
@@ -100,9 +101,7 @@ async def kubernetes(world: World) -> AsyncIterator[SeedSource]:
         def configure(configuration: Configuration) -> None:
             configuration.host = server.url
 
-        seeds = KubernetesSeeds(
-            "mirror/peers", port=PORT, rng=random.Random(1), configure=configure, initial_backoff=0.01
-        )
+        seeds = KubernetesSeeds("mirror/peers", port=PORT, rng=random.Random(1), configure=configure)
         yield seeds
         seeds.close()
 

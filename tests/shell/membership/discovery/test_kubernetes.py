@@ -12,6 +12,7 @@ import trio
 from kubernetes.client import Configuration
 
 from shell.membership.discovery import api_server as api
+from spegel_gossip.membership.discovery import kubernetes
 from spegel_gossip.membership.discovery.kubernetes import KubernetesSeeds
 from spegel_gossip.membership.discovery.seeds import DiscoveryError
 from spegel_gossip.swim.address import Address
@@ -29,7 +30,7 @@ def server() -> Iterator[api.ApiServer]:
 
 
 @pytest.fixture
-def watch(server: api.ApiServer) -> Iterator[Callable[..., KubernetesSeeds]]:
+def watch(server: api.ApiServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., KubernetesSeeds]]:
     made: list[KubernetesSeeds] = []
 
     def make(
@@ -38,15 +39,10 @@ def watch(server: api.ApiServer) -> Iterator[Callable[..., KubernetesSeeds]]:
         def configure(configuration: Configuration) -> None:
             configuration.host = url or server.url
 
-        seeds = KubernetesSeeds(
-            service,
-            port=PORT,
-            rng=random.Random(1),
-            configure=configure,
-            initial_backoff=SOON,
-            watch_duration=length,
-            watch_slack=slack,
-        )
+        monkeypatch.setattr(kubernetes, "INITIAL_BACKOFF", SOON)
+        monkeypatch.setattr(kubernetes, "WATCH_DURATION", length)
+        monkeypatch.setattr(kubernetes, "WATCH_SLACK", slack)
+        seeds = KubernetesSeeds(service, port=PORT, rng=random.Random(1), configure=configure)
         made.append(seeds)
         return seeds
 
