@@ -16,6 +16,7 @@ import json
 import random
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -88,6 +89,14 @@ def use_proxy_from_environment(configuration: Configuration) -> None:
     """
     configuration.proxy = Proxies().proxy_of(configuration.host)
     configuration.no_proxy = ""
+
+
+def client_configuration(configure: Callable[[Configuration], None]) -> Configuration:
+    configuration = Configuration()
+    # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
+    configuration.retries = False
+    configure(configuration)
+    return configuration
 
 
 class KubernetesSeeds:
@@ -163,11 +172,7 @@ class KubernetesSeeds:
 
     def _list_and_watch(self) -> None:
         """List the EndpointSlices, then apply watch events until the watch ends."""
-        configuration = Configuration()
-        # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
-        configuration.retries = False
-        self._configure(configuration)
-        with ApiClient(configuration) as client:
+        with ApiClient(client_configuration(self._configure)) as client:
             api = DiscoveryV1Api(client)
             version = self._list(api)
             self._attempted.set()
@@ -267,11 +272,9 @@ class EndpointSlices:
         items, metadata = document.get("items"), document.get("metadata")
         if document.get("kind") != "EndpointSliceList" or not isinstance(items, list | None):
             raise DiscoveryError("the API server's response is not an EndpointSliceList")
-        slices = {}
-        for item in (items or [])[:MAX_SLICES]:
-            if (name := _name_of(item)) is not None:
-                slices[name] = self._addresses_of(item)
-        self._slices = slices
+        self._slices = {
+            name: self._addresses_of(item) for item in (items or [])[:MAX_SLICES] if (name := _name_of(item))
+        }
         return _text(metadata, "resourceVersion")
 
     def read_change_untrusted(self, line: bytes) -> None:
@@ -285,10 +288,10 @@ class EndpointSlices:
         name = _name_of(item)
         match document.get("type"):
             case "ADDED" | "MODIFIED":
-                if name is not None and (name in self._slices or len(self._slices) < MAX_SLICES):
+                if name and (name in self._slices or len(self._slices) < MAX_SLICES):
                     self._slices[name] = self._addresses_of(item)
             case "DELETED":
-                self._slices.pop(name or "", None)
+                self._slices.pop(name, None)
             case "BOOKMARK":
                 pass
             case _:
@@ -301,17 +304,9 @@ class EndpointSlices:
         for endpoint in endpoints if isinstance(endpoints, list) else ():
             texts = endpoint.get("addresses") if isinstance(endpoint, dict) else None
             for text in texts if isinstance(texts, list) else ():
-                address = self._address(text)
-                if address is not None:
-                    found.append(address)
+                with suppress(ConfigError):  # a slice of the address type FQDN, or a malformed address
+                    found.append(Address.make(str(text), self._port))
         return tuple(found[:MAX_ADDRESSES])
-
-    def _address(self, text: object) -> Address | None:
-        try:
-            return Address.make(str(text), self._port)
-        except ConfigError:
-            # A slice of the address type FQDN, or a malformed address.
-            return None
 
 
 def _object(body: bytes) -> dict[str, Any]:
@@ -324,10 +319,8 @@ def _object(body: bytes) -> dict[str, Any]:
     return document
 
 
-def _name_of(item: object) -> str | None:
-    if not isinstance(item, dict):
-        return None
-    return _text(item.get("metadata"), "name") or None
+def _name_of(item: object) -> str:
+    return _text(item.get("metadata"), "name") if isinstance(item, dict) else ""
 
 
 def _text(mapping: object, key: str) -> str:
@@ -347,11 +340,8 @@ async def read_node_zone(
 
 
 def _read_zone(node: str, configure: Callable[[Configuration], None]) -> str:
-    configuration = Configuration()
-    configuration.retries = False
     try:
-        configure(configuration)
-        with ApiClient(configuration) as client:
+        with ApiClient(client_configuration(configure)) as client:
             call: Any = CoreV1Api(client).read_node  # returns a urllib3 response without preloading
             response = call(node, _preload_content=False, _request_timeout=(ZONE_TIMEOUT, ZONE_TIMEOUT))
             document = json.loads(response.read(MAX_NODE_BYTES))

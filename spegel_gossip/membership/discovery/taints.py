@@ -11,7 +11,11 @@ from kubernetes.client import ApiClient, ApiException, Configuration, CoreV1Api
 from kubernetes.config import ConfigException
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.membership.discovery.kubernetes import MAX_NODE_BYTES, configure_in_cluster
+from spegel_gossip.membership.discovery.kubernetes import (
+    MAX_NODE_BYTES,
+    client_configuration,
+    configure_in_cluster,
+)
 
 REQUEST_TIMEOUT: Final = 5.0
 
@@ -32,10 +36,8 @@ class NodeTaints:
             ConfigError: no credentials were found.
         """
         self._node = node
-        self._configuration = Configuration()
-        self._configuration.retries = False
         try:
-            configure(self._configuration)
+            self._configuration = client_configuration(configure)
         except ConfigException as exc:
             raise ConfigError(
                 f"no Kubernetes credentials ({exc}): run this in a pod with a ServiceAccount token"
