@@ -112,7 +112,7 @@ class Gossip:
         self._sleeps_until = inf
         self._wake = trio.Event()
         self._left = trio.Event()
-        self._streams = Streams(self._engine, client, self._event_log, self._flush)
+        self._streams = Streams(self._engine, client, self._flush)
         self._tcp_watch = TcpWatch(
             self._probe,
             rng=rng,

@@ -11,7 +11,6 @@ import trio
 from spegel_gossip.membership.gossip.findings import CLOCK_TOLERANCE
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
-from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import (
     BootRaised,
     ClockDiffers,
@@ -168,18 +167,6 @@ class EventLog:
                 remedy=failures[0].remedy,
             )
         self._unreached = reasons
-
-    def push_pull_failed(self, peer: str, addresses: Sequence[Address], reason: str) -> None:
-        """Log a failed exchange of membership tables with a peer.
-
-        The debug level is used because this failure repeats often while a seed node is down.
-        """
-        log.debug(
-            "membership table exchange with a peer failed",
-            peer=peer,
-            addresses=[str(address) for address in addresses],
-            reason=reason,
-        )
 
     async def run(self) -> None:
         """Write the batched log lines periodically, until cancelled."""

@@ -93,24 +93,21 @@ class GossipCollector(Collector):
             "member",
             {detail.member.name: detail.state_age for detail in dead[:MAX_DEAD_NAMED]},
         )
-        for name, help_text, value in (
-            (
-                "spegel_gossip_swim_local_health",
-                "Lifeguard local health score: 0 is healthy, 7 is overloaded.",
-                status.local_health,
-            ),
-            (
-                "spegel_gossip_swim_queue_length",
-                "Membership changes waiting to be gossiped to other members.",
-                status.queue_length,
-            ),
-            (
-                "spegel_gossip_swim_streams",
-                "Outgoing membership table exchanges (push-pulls) and TCP pings in progress.",
-                status.streams_open,
-            ),
-        ):
-            yield GaugeMetricFamily(name, help_text, value=value)
+        yield GaugeMetricFamily(
+            "spegel_gossip_swim_local_health",
+            "Lifeguard local health score: 0 is healthy, 7 is overloaded.",
+            value=status.local_health,
+        )
+        yield GaugeMetricFamily(
+            "spegel_gossip_swim_queue_length",
+            "Membership changes waiting to be gossiped to other members.",
+            value=status.queue_length,
+        )
+        yield GaugeMetricFamily(
+            "spegel_gossip_swim_streams",
+            "Outgoing membership table exchanges (push-pulls) and TCP pings in progress.",
+            value=status.streams_open,
+        )
         for field in fields(status.counters):
             yield CounterMetricFamily(
                 f"spegel_gossip_swim_{field.name}",

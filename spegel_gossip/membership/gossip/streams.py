@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
+import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
-from spegel_gossip.membership.gossip.event_log import EventLog
 from spegel_gossip.membership.gossip.joining import SeedFailure, seed_failure
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, PING_PATH
 from spegel_gossip.net.wire.client import PeerClient
@@ -24,6 +24,8 @@ from spegel_gossip.swim.engine import Swim
 from spegel_gossip.swim.exchanges import Turns
 from spegel_gossip.swim.outbox import PushPull, Stream, TcpPing
 from spegel_gossip.util.bounded import BoundedTable
+
+log = structlog.get_logger(__name__)
 
 PUSH_PULL_PATH = "/gossip/push-pull"
 
@@ -44,14 +46,9 @@ T = TypeVar("T")
 
 
 class Streams:
-    """Sends and serves the membership protocol's TCP requests: table exchanges and fallback pings."""
-
-    def __init__(
-        self, engine: Swim, client: PeerClient, event_log: EventLog, flush: Callable[[], None]
-    ) -> None:
+    def __init__(self, engine: Swim, client: PeerClient, flush: Callable[[], None]) -> None:
         self._engine = engine
         self._client = client
-        self._event_log = event_log
         self._flush = flush
         self._serving = trio.CapacityLimiter(MAX_SERVED_PUSH_PULLS)
         self._log_failed = RateLimitedLog("unhandled exception in a membership table exchange")
@@ -105,7 +102,13 @@ class Streams:
                 self._log_failed.failed(exc, peer=exchange.peer)
             elif not exchange.peer:
                 self.seed_failures[exchange.addresses[0]] = seed_failure(exchange.addresses[0], exc)
-            self._event_log.push_pull_failed(exchange.peer, exchange.addresses, str(exc))
+            # Only at debug level, because this failure repeats often while a seed node is down.
+            log.debug(
+                "membership table exchange with a peer failed",
+                peer=exchange.peer,
+                addresses=[str(address) for address in exchange.addresses],
+                reason=str(exc),
+            )
             engine.push_pull_failed(exchange, trio.current_time())
         else:
             self.seed_failures.pop(exchange.addresses[0], None)
