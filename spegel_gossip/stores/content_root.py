@@ -125,9 +125,9 @@ class ContentRoot:
         """Return the names of the directories under `ingest/`, up to `MAX_INGESTS`."""
         return sorted(_names(self.ingests))[:MAX_INGESTS]
 
-    def ingest_ref(self, ingest_id: str) -> str | None:
-        """Return a download's name, such as `layer-sha256:…`, or None if its `ref` file is missing."""
-        return self._ingest_file(ingest_id, "ref") or None
+    def ingest_ref(self, ingest_id: str) -> str:
+        """Return a download's name, such as `layer-sha256:…`, or "" if its `ref` file is missing."""
+        return self._ingest_file(ingest_id, "ref")
 
     def ingest_total(self, ingest_id: str) -> int:
         """Return a download's expected size in bytes, or 0 if its `total` file is missing or invalid."""

@@ -12,12 +12,7 @@ import trio
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
-from spegel_gossip.stores.content_root import (
-    ALGORITHMS,
-    INGEST_DATA,
-    MAX_INGESTS,
-    ContentRoot,
-)
+from spegel_gossip.stores.content_root import ALGORITHMS, INGEST_DATA, MAX_INGESTS, ContentRoot
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.util.inotify import FileEvent, Inotify, Mask
 
@@ -69,19 +64,15 @@ class DiskWatch:
     def __init__(self, ingests: Ingests, callbacks: DiskCallbacks) -> None:
         self._ingests = ingests
         self._callbacks = callbacks
-        self._root: ContentRoot | None = None
+        self.root: ContentRoot | None = None
+        """The content directory that is being watched and that blobs are read from. Set by `follow`."""
         self._seen: set[Digest] | None = None
         self._watch_scope = trio.CancelScope()
 
-    @property
-    def root(self) -> ContentRoot | None:
-        """The content directory that is being watched and that blobs are read from, if any."""
-        return self._root
-
     def follow(self, root: ContentRoot | None) -> None:
         """Switch to watching `root`, or stop watching if `root` is None."""
-        if (root and root.path) != (self._root and self._root.path):
-            self._root = root
+        if (root and root.path) != (self.root and self.root.path):
+            self.root = root
             self._seen = None
             self._ingests.clear()
             self._watch_scope.cancel()
@@ -90,15 +81,15 @@ class DiskWatch:
         """Watch the content directory until cancelled, even if the directory is removed or replaced."""
         while True:
             with trio.CancelScope() as self._watch_scope:
-                if self._root is None:
+                if self.root is None:
                     await trio.sleep_forever()
                 else:
-                    await self._watch(self._root)
+                    await self._watch(self.root)
                     try:
-                        self._poll(self._root)
+                        self._poll(self.root)
                     except OSError as exc:
                         log.debug(
-                            "cannot list the content directory", root=str(self._root.path), reason=str(exc)
+                            "cannot list the content directory", root=str(self.root.path), reason=str(exc)
                         )
                     await trio.sleep(RESCAN_INTERVAL)
 

@@ -57,14 +57,9 @@ class Ingests:
         on_commit: Callable[[Digest], None],
         observer: IngestObserver | None = None,
     ) -> None:
-        """Create a tracker with no downloads.
+        """Track the downloads whose name (ingest ref) starts with `prefix`: `<namespace>/` for containerd.
 
-        Args:
-            prefix: a download is tracked only if its name (its ingest ref) starts with this prefix. For
-                containerd, the prefix is `<namespace>/`.
-            inventory: the store's list of blobs, which is updated with each download's progress.
-            on_commit: called with the digest when a finished download has been moved to `blobs/`.
-            observer: notified when a download's data file is created or removed.
+        `on_commit` is called with the digest when a finished download has been moved to `blobs/`.
         """
         self._prefix = prefix
         self._inventory = inventory
@@ -113,13 +108,10 @@ class Ingests:
     def _open_known(self, root: ContentRoot, digest: Digest) -> GrowingFile:
         ingest = self.find(digest)
         if ingest is not None:
-            return self._open_file(root, digest, root.ingest_data(ingest.id), total=ingest.total)
+            return GrowingFile(root, digest, root.ingest_data(ingest.id), total=ingest.total)
         if digest in self._inventory.partials:
-            return self._open_file(root, digest, root.blob_path(digest), total=0)
+            return GrowingFile(root, digest, root.blob_path(digest), total=0)
         raise ContentNotFoundError(digest)
-
-    def _open_file(self, root: ContentRoot, digest: Digest, path: str | Path, *, total: int) -> GrowingFile:
-        return GrowingFile(root, digest, path, total=total)
 
     def refresh(self, root: ContentRoot, ingest_id: str) -> None:
         """Reread one download's progress from disk, ignoring read errors."""
@@ -130,11 +122,9 @@ class Ingests:
             log.debug("cannot read the progress of a containerd download", ingest=ingest_id, reason=str(exc))
 
     def _read_from_disk(self, root: ContentRoot, ingest_id: str) -> None:
-        ingest = self._ingests.get(ingest_id)
+        ingest = self._ingests.get(ingest_id) or self._track(root, ingest_id)
         if ingest is None:
-            ingest = self._track(root, ingest_id)
-            if ingest is None:
-                return
+            return
         if ingest.total == 0:
             # The total is written after the ref, so the first scan may miss it.
             ingest.total = root.ingest_total(ingest_id)
@@ -212,12 +202,11 @@ class Ingests:
         if ingest_id in self._ignored:
             return None
         ref = root.ingest_ref(ingest_id)
-        digest = None if ref is None or not ref.startswith(self._prefix) else digest_of_ref(ref)
-        if digest is not None:
+        if ref.startswith(self._prefix) and (digest := digest_of_ref(ref)) is not None:
             ingest = self._ingests[ingest_id] = IngestDirectory(ingest_id, digest)
             self._by_digest.setdefault(digest, {})[ingest_id] = ingest
             return ingest
-        if ref is not None and root.ingest_data(ingest_id).exists():
+        if ref and root.ingest_data(ingest_id).exists():
             # The data file is created last, so the ref is final.
             self._ignored[ingest_id] = None
         return None
@@ -268,14 +257,7 @@ class GrowingFile(OpenFile):
     cases, so a link count of zero means that the ingest was aborted.
     """
 
-    def __init__(
-        self,
-        root: ContentRoot,
-        digest: Digest,
-        path: str | Path,
-        *,
-        total: int,
-    ) -> None:
+    def __init__(self, root: ContentRoot, digest: Digest, path: str | Path, *, total: int) -> None:
         """Open `path`, the file of a blob that is being downloaded or has just been completed.
 
         `total` is the blob's size in bytes, or 0 if unknown.
@@ -285,23 +267,19 @@ class GrowingFile(OpenFile):
         """
         super().__init__(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
         self._blob_path = Path(root.blob_path(digest))
-        self._total = total
+        self.total = total
         self._is_committed = False
-
-    @property
-    def total(self) -> int:
-        return self._total
 
     def poll(self) -> PartialStatus | None:
         status = os.fstat(self._descriptor)
         if not self._is_committed:
             if status.st_nlink == 0:
                 return None
-            if self._total == 0 or status.st_size >= self._total:
+            if self.total == 0 or status.st_size >= self.total:
                 self._is_committed = self._is_blob(status)
         if self._is_committed:
-            self._total = status.st_size
-        return PartialStatus(status.st_size, self._total)
+            self.total = status.st_size
+        return PartialStatus(status.st_size, self.total)
 
     def _is_blob(self, status: os.stat_result) -> bool:
         try:

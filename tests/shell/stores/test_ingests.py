@@ -27,7 +27,7 @@ class CountingRoot(ContentRoot):
         self.looked_at.append(ingest_id)
         return super().ingest_data(ingest_id)
 
-    def ingest_ref(self, ingest_id: str) -> str | None:
+    def ingest_ref(self, ingest_id: str) -> str:
         self.looked_at.append(ingest_id)
         return super().ingest_ref(ingest_id)
 
