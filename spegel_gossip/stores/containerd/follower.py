@@ -22,7 +22,6 @@ from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdCon
 from spegel_gossip.stores.containerd.listing import ContentReader, Listing, list_content
 from spegel_gossip.stores.containerd.service import (
     ContainerdService,
-    ImageEvent,
     Link,
     ServiceEvent,
     Subscription,
@@ -190,8 +189,8 @@ class ContainerdFollower:
         cancel_scope.cancel()
 
     def _handle_event(self, event: ServiceEvent) -> None:
-        if not isinstance(event, ImageEvent):
-            self.queue.add_blob(event.digest)
+        if isinstance(event, Digest):
+            self.queue.add_blob(event)
             return
         if reference_of(event.name) is not None:
             self.queue.add_image(event.name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 from spegel_gossip.interfaces.content import ContentNotFoundError
@@ -61,7 +62,7 @@ def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]
     """
     default = configured / CONTENT_PLUGIN
     roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [default]]
-    sample = [digest for digest, _ in zip(listed, range(ROOT_SAMPLE), strict=False)]
+    sample = list(islice(listed, ROOT_SAMPLE))
     for root in roots:
         if root.is_readable() and (
             not sample or any(root.blob_size(digest) is not None for digest in sample)

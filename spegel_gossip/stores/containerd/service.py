@@ -102,14 +102,8 @@ class ImageEvent:
     is_deleted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class BlobEvent:
-    """containerd's notification that a blob was stored. Only containerd 2.1 and later send it."""
-
-    digest: Digest
-
-
-ServiceEvent = ImageEvent | BlobEvent
+ServiceEvent = ImageEvent | Digest
+"""A changed image, or the digest of a new blob. Only containerd 2.1 and later report blobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,13 +291,9 @@ class ContainerdService:
     def writer(self, blob: Descriptor, *, lease: str) -> BlobWriter:
         """Open a stream that writes one blob into containerd under `lease`. The caller must close it."""
         requests: queue.SimpleQueue[object] = queue.SimpleQueue()
-        metadata = (*self._metadata, (_LEASE_HEADER, lease))
-        try:
-            stream = self._content.Write(
-                iter(requests.get, None), timeout=LEASE_LIFETIME.total_seconds(), metadata=metadata
-            )
-        except (grpc.RpcError, ValueError) as exc:
-            raise _translate_error(exc) from exc
+        stream = self._call(
+            self._content.Write, iter(requests.get, None), timeout=LEASE_LIFETIME.total_seconds(), lease=lease
+        )
         return BlobWriter(blob, requests, stream)
 
     def subscribe(self) -> Subscription:
@@ -468,8 +458,7 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
             name = str(images_pb2.ImageEvent.FromString(data).name)
             return ImageEvent(name, is_deleted=topic == "/images/delete")
         if topic == "/content/create":
-            digest = Digest.parse_or_none(events_pb2.ContentEvent.FromString(data).digest)
-            return None if digest is None else BlobEvent(digest)
+            return Digest.parse_or_none(events_pb2.ContentEvent.FromString(data).digest)
     except DecodeError:
         log.warning(
             "skipped a malformed containerd event; the next scan of the content store will find the change",
