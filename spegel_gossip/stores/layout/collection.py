@@ -8,7 +8,7 @@ pull can outlast the grace period.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,7 +60,7 @@ def collect(layout: LayoutDirectory, *, before: float) -> CollectionResult:
         downloading, ingests = _collect_ingests(layout, before)
         blobs = _stats(layout)
         recent = [digest for digest, status in blobs.items() if status.st_mtime >= before]
-        needed = _reachable(layout, blobs, [*roots, *recent, *downloading], wanted=[*recent, *downloading])
+        needed = _needed(layout, blobs, roots, wanted=[*recent, *downloading])
         unreferenced = sorted(digest for digest in blobs if digest not in needed)
         for digest in unreferenced:
             Path(layout.content.blob_path(digest)).unlink(missing_ok=True)
@@ -111,35 +111,29 @@ def _modified_at(path: Path) -> float:
     return max(times)
 
 
-def _reachable(
-    layout: LayoutDirectory,
-    blobs: dict[Digest, os.stat_result],
-    roots: Iterable[Digest],
-    wanted: Iterable[Digest],
-) -> dict[Digest, None]:
+def _needed(
+    layout: LayoutDirectory, blobs: dict[Digest, os.stat_result], roots: list[Digest], wanted: list[Digest]
+) -> set[Digest]:
     """Return the digests of the blobs that garbage collection must keep.
 
     These are `roots`, `wanted`, the manifests that contain a blob in `wanted`, and everything that any of
     them references.
     """
-    children_of = {digest: _children(layout, digest, status.st_size) for digest, status in blobs.items()}
-    ancestors = dict.fromkeys(wanted)
-    has_grown = True
-    while has_grown:
-        found = [
-            digest
-            for digest, children in children_of.items()
-            if digest not in ancestors and any(child in ancestors for child in children)
-        ]
-        ancestors |= dict.fromkeys(found)
-        has_grown = bool(found)
-    reached: dict[Digest, None] = {}
-    pending = [*roots, *ancestors]
+    children = {digest: _children(layout, digest, status.st_size) for digest, status in blobs.items()}
+    parents: dict[Digest, list[Digest]] = {}
+    for parent, parts in children.items():
+        for part in parts:
+            parents.setdefault(part, []).append(parent)
+    return _reachable([*roots, *_reachable(wanted, parents)], children)
+
+
+def _reachable(start: Iterable[Digest], edges: Mapping[Digest, Iterable[Digest]]) -> set[Digest]:
+    reached: set[Digest] = set()
+    pending = list(start)
     while pending:
-        digest = pending.pop()
-        if digest not in reached:
-            reached[digest] = None
-            pending.extend(children_of.get(digest, ()))
+        if (digest := pending.pop()) not in reached:
+            reached.add(digest)
+            pending.extend(edges.get(digest, ()))
     return reached
 
 
