@@ -29,7 +29,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.stores.inventory import tag_of
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory
-from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex
+from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex, descriptor_json
 
 MAX_FILES = 200_000
 
@@ -45,12 +45,9 @@ _LAYER = "application/vnd.oci.image.layer.v1.tar"
 
 
 def unpack(archive: Path, into: Path, *, check_cancelled: Callable[[], None] = lambda: None) -> None:
-    """Unpack an archive into a new layout. Blocks, so run it in a worker thread.
+    """Unpack a tar file, optionally compressed with gzip, bzip2, xz or zstd, into an empty directory.
 
-    Args:
-        archive: a tar file, optionally compressed with gzip, bzip2, xz or zstd
-        into: an empty directory
-        check_cancelled: called periodically, and raises to abort
+    This blocks, so run it in a worker thread. `check_cancelled` is called periodically, and raises to abort.
 
     Raises:
         ContentStoreUnavailableError: the archive is unreadable or invalid, or `into` cannot be written.
@@ -177,8 +174,8 @@ class _Extractor:
         manifest = {
             "schemaVersion": 2,
             "mediaType": types.OCI_MANIFEST,
-            "config": _descriptor_json(config, types.OCI_CONFIG),
-            "layers": [_descriptor_json(layer, layer.media_type) for layer in layers],
+            "config": descriptor_json(Descriptor(config.digest, config.size, types.OCI_CONFIG)),
+            "layers": [descriptor_json(layer) for layer in layers],
         }
         content = json.dumps(manifest).encode()
         if len(content) > MAX_MANIFEST_BYTES:
@@ -199,10 +196,6 @@ class _Extractor:
 
 def _normalize_path(name: str) -> str:
     return posixpath.normpath(f"/{name}").lstrip("/")
-
-
-def _descriptor_json(blob: Descriptor, media_type: str) -> dict[str, object]:
-    return {"mediaType": media_type, "digest": str(blob.digest), "size": blob.size}
 
 
 def _digest_of(name: str) -> Digest | None:

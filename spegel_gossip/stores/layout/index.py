@@ -112,22 +112,12 @@ class ImageIndex:
 
     def with_tag(self, name: TagName, target: Descriptor, updated_at: float) -> ImageIndex:
         """Return a copy in which the tag points to `target`."""
-        entry = {
-            "mediaType": target.media_type,
-            "digest": str(target.digest),
-            "size": target.size,
-            "annotations": {
-                REF_NAME: str(name),
-                CONTAINERD_NAME: str(name),
-                UPDATED_AT: f"{updated_at:.6f}",
-            },
-        }
-        return self._replaced([*self._without(name), entry])
+        annotations = {REF_NAME: str(name), CONTAINERD_NAME: str(name), UPDATED_AT: f"{updated_at:.6f}"}
+        return self._replaced([*self._without(name), descriptor_json(target) | {"annotations": annotations}])
 
     def with_unnamed(self, target: Descriptor) -> ImageIndex:
         """Return a copy with an unnamed image added."""
-        entry = {"mediaType": target.media_type, "digest": str(target.digest), "size": target.size}
-        return self._replaced([*self._document["manifests"], entry])
+        return self._replaced([*self._document["manifests"], descriptor_json(target)])
 
     def without_tag(self, name: TagName) -> ImageIndex:
         return self._replaced(self._without(name))
@@ -141,6 +131,10 @@ class ImageIndex:
             for raw in self._document["manifests"]
             if isinstance(entry := _entry(raw), str) or entry.tag != name
         ]
+
+
+def descriptor_json(blob: Descriptor) -> dict[str, object]:
+    return {"mediaType": blob.media_type, "digest": str(blob.digest), "size": blob.size}
 
 
 def _entry(raw: object) -> NamedEntry | str:
