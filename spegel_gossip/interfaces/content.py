@@ -173,7 +173,6 @@ ContentEvent = (
 )
 
 
-@runtime_checkable
 class BlobReader(Protocol):
     """A reader for a complete blob. An open file stays readable even if the blob is garbage-collected.
 
@@ -201,7 +200,7 @@ class BlobReader(Protocol):
 def is_committed(source: object) -> TypeIs[BlobReader]:
     """Return whether `source` is a `BlobReader`, which reads a complete blob.
 
-    This avoids `isinstance`, which takes 40 µs longer for a protocol on Python 3.11.
+    An `isinstance` check of a runtime protocol would take 40 µs longer on Python 3.11.
     """
     return hasattr(source, "read_at")
 
@@ -221,7 +220,6 @@ async def read_whole(reader: BlobReader) -> bytes:
     return bytes(content)
 
 
-@runtime_checkable
 class PartialBlob(Protocol):
     """A reader for a blob that is still being downloaded. Implemented by `GrowingFile`."""
 
@@ -361,13 +359,6 @@ class ContentWriter(Protocol):
 
         Raises:
             ContentNotFoundError: the store does not hold `target`.
-            ContentStoreUnavailableError: the store cannot be written.
-        """
-
-    async def untag(self, name: TagName) -> None:
-        """Remove a tag if it exists.
-
-        Raises:
             ContentStoreUnavailableError: the store cannot be written.
         """
 
