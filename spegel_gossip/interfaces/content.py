@@ -248,7 +248,8 @@ class ContentStore(Protocol):
 
     `run` maintains an inventory and emits every change to it. The synchronous methods read that inventory and
     never block. The asynchronous ones may also check the disk or the service, so they find content whose
-    event has not arrived yet.
+    event has not arrived yet. They raise `ContentNotFoundError` if the content is missing, and
+    `ContentStoreUnavailableError` if the store failed or is unreachable.
     """
 
     def availability(self) -> Availability:
@@ -264,35 +265,16 @@ class ContentStore(Protocol):
         """Return a live view of the progress of each blob that is being downloaded."""
 
     async def size(self, digest: Digest) -> int:
-        """Return the size of a stored blob in bytes.
-
-        Raises:
-            ContentNotFoundError: the blob is not in the store.
-            ContentStoreUnavailableError: the store failed or is unreachable.
-        """
+        """Return the size of a stored blob in bytes."""
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a stored blob for reading.
-
-        Raises:
-            ContentNotFoundError: the blob is not in the store.
-            ContentStoreUnavailableError: the store failed or is unreachable.
-        """
+        """Open a stored blob for reading."""
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        """Open a blob that is still being downloaded, for reading.
-
-        Raises:
-            ContentNotFoundError: the blob is not being downloaded, or its file is not accessible.
-        """
+        """Open a blob that is being downloaded. It counts as missing if its file is not accessible."""
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return the manifest descriptor that a tag points to, provided that the image is fully stored.
-
-        Raises:
-            ContentNotFoundError: the tag is unknown, or its image is incomplete.
-            ContentStoreUnavailableError: the store failed or is unreachable.
-        """
+        """Return the manifest descriptor that a tag points to. An incomplete image counts as missing."""
 
     async def run(self, emit: Emit) -> None:
         """Watch the store for changes and pass each one to `emit`, until cancelled."""
@@ -345,10 +327,8 @@ class ContentWriter(Protocol):
         Waits while any other task or process is writing the same blob. Call it for every blob of an image,
         since it also protects existing blobs from `gc` until the image is tagged.
 
-        Args:
-            ref: the ingest's name, ending with the digest: `layer-sha256:…`
-            digest: the blob's digest
-            total: its size in bytes, or 0 if unknown
+        `ref` names the ingest and ends with the digest, as in `layer-sha256:…`. `total` is the blob's size in
+        bytes, or 0 if unknown.
 
         Raises:
             ContentStoreUnavailableError: the store cannot be written.

@@ -164,11 +164,7 @@ class Ingests:
         self._publish(ingest.digest)
 
     def finish_commit(self, digest: Digest) -> None:
-        """Remove a fully downloaded blob from the list of downloads in progress.
-
-        The content store reports a new blob shortly after its download ends. Call this when the store has
-        reported the blob, or when giving up waiting for that.
-        """
+        """Stop reporting a finished download, once the store lists its blob or gives up waiting for it."""
         if self._committing.pop(digest, None) is not None:
             self._publish(digest)
 
@@ -195,10 +191,7 @@ class Ingests:
                 self.refresh(root, ingest_id)
 
     def _track(self, root: ContentRoot, ingest_id: str) -> IngestDirectory | None:
-        """Start tracking a new download.
-
-        Return None if it is in another namespace or its digest is unknown.
-        """
+        """Start tracking a new download, unless it is in another namespace or its digest is unknown."""
         if ingest_id in self._ignored:
             return None
         ref = root.ingest_ref(ingest_id)

@@ -175,7 +175,6 @@ class Inventory:
         metrics.PARTIALS.set(len(self.partials))
 
     def abandon_partial(self, digest: Digest) -> None:
-        """Emit an event to report that a blob's download was interrupted."""
         self._emit(PartialInterrupted(digest))
 
     def set_availability(self, availability: Availability) -> None:
@@ -226,9 +225,4 @@ class InventoriedStore(ABC):
 
     @abstractmethod
     async def _size_from_backend(self, digest: Digest) -> int:
-        """Ask the backend for the size of a blob that is not in the inventory yet.
-
-        Raises:
-            ContentNotFoundError: the store lacks the blob.
-            ContentStoreUnavailableError: the store is unreachable.
-        """
+        """Implement `size` for a blob that is not in the inventory yet."""

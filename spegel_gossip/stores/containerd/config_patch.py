@@ -45,15 +45,10 @@ def restart_advice(file: str) -> str:
 
 
 def render_diff(file: str, text: str, edits: Sequence[Edit], *, preamble: str = "") -> str:
-    """Return a unified diff that applies `edits` to a file, or "" if the result would be invalid TOML.
+    """Return a unified diff that applies `edits` to `text`, or "" if the result would be invalid TOML.
 
-    The diff has no context lines, because neighbouring lines may hold registry passwords.
-
-    Args:
-        file: the path on the node
-        text: its current content
-        edits: the keys to set
-        preamble: what the file must start with if it is empty
+    `file` is the path on the node, and `preamble` is what the file must start with if it is empty. The diff
+    has no context lines, because neighbouring lines may hold registry passwords.
     """
     before = text.splitlines(keepends=True)
     after = before.copy() or preamble.splitlines(keepends=True)

@@ -91,11 +91,7 @@ class RegistrySettings:
 
     @property
     def link_target(self) -> Path | None:
-        """The first directory in `config_path` if containerd needs a symlink to find it, or else None.
-
-        containerd 2.x can misread a colon-separated `config_path` as one path. The workaround is a symlink
-        from that path to the first directory.
-        """
+        """The first directory in `config_path` if containerd needs a symlink to find it (`is_linked`)."""
         first, colon, _ = self.config_path.partition(":")
         return Path(first) if colon and not self.accepts_path_list else None
 
@@ -167,11 +163,7 @@ def node_root(path: Path) -> Path:
 
 
 def with_link(registries: RegistrySettings) -> RegistrySettings:
-    """Return the settings with `is_linked` set to whether the `config_path` symlink exists on disk.
-
-    containerd 2.x can misread a colon-separated `config_path` as one path. The workaround is a symlink from
-    that path to the first directory in the list.
-    """
+    """Return the settings with `is_linked` set to whether the `config_path` symlink exists on disk."""
     if (first := registries.link_target) is not None and first.is_absolute():
         root = node_root(first)
         with suppress(OSError):

@@ -74,8 +74,6 @@ containerd creates the namespace on the first pull.
 
 
 class ContainerdFollower:
-    """Keeps the in-memory inventory of blobs and images in sync with containerd."""
-
     def __init__(
         self, config: ContainerdConfig, inventory: Inventory, *, on_wrong_blob: Callable[[Digest], None]
     ) -> None:

@@ -288,7 +288,6 @@ class ConfigurationFollower:
         self._logged = ""
 
     async def run(self) -> NoReturn:
-        """Reload the configuration periodically until cancelled."""
         while True:
             connection = self.link.connected
             delay = RELOAD_INTERVAL
@@ -319,7 +318,6 @@ class ConfigurationFollower:
         return configuration.has_cri and (configuration.known is None or configuration.known.discards_layers)
 
     def findings(self) -> Iterator[Finding]:
-        """Check that containerd reads hosts.toml, and that layers stay on disk after they are unpacked."""
         configuration = self._configuration and self._configuration.with_links()
         yield from check_configuration(configuration, self.hosts_dirs, keeps_layers=self.keeps_layers)
 
@@ -347,10 +345,7 @@ class ConfigurationFollower:
         return "search containerd's log for hosts.toml, and restart containerd if config_path has changed"
 
     def _log_bypass(self) -> None:
-        """Log a warning if containerd is bypassing the mirror.
-
-        The same warning is not logged twice in a row.
-        """
+        """Warn if containerd is bypassing the mirror, but not twice in a row for the same reason."""
         reason = ""
         for finding in self.findings():
             if finding.check is Check.HOSTS_READ and finding.level is Level.FAIL:

@@ -23,11 +23,7 @@ def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:
 
 
 def decode_spare(record_name: str, label: str) -> ImageRecord | None:
-    """Parse the label of a spare, an extra copy of an image that is kept for `--min-copies`.
-
-    The label holds the original image's name, descriptor and update time. Return None if the label is
-    invalid, or if `record_name` (the image's name in containerd) does not start with `SPARE_PREFIX`.
-    """
+    """Parse the label, or return None if it is invalid or the image is not named like a spare."""
     # `ctr images tag` copies labels, so the label alone is not enough.
     if not record_name.startswith(SPARE_PREFIX):
         return None

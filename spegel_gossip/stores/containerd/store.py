@@ -55,7 +55,6 @@ class ContainerdStore(InventoriedStore):
         self.puller = ContainerdPuller(config, self.link)
 
     async def run(self, emit: Emit) -> None:
-        """Keep the inventory in sync with containerd and pass each change to `emit`, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._follower.run()
@@ -66,7 +65,6 @@ class ContainerdStore(InventoriedStore):
         return None if root is None else measure(root.path)
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a stored blob, from disk if the content directory is readable and otherwise over gRPC."""
         size = await self.size(digest)
         root = self._follower.disk.root
         if root is not None:
@@ -86,7 +84,6 @@ class ContainerdStore(InventoriedStore):
         return ServiceReader(self.link, digest, size)
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        """Open a blob that is still being downloaded, for reading."""
         await trio.lowlevel.checkpoint()
         root = self._follower.disk.root
         if root is None:
@@ -97,7 +94,6 @@ class ContainerdStore(InventoriedStore):
         return self._follower.ingests.open(root, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return the manifest descriptor that a tag points to, provided that the image is fully stored."""
         if name not in self._inventory.tags:
             await self._follower.refresh_image(str(name))
         if name not in self._inventory.tags:

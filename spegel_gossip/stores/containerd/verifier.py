@@ -79,10 +79,7 @@ class IngestVerifier:
     """Verifies the digest of fully downloaded blobs that containerd has left uncommitted."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
-        """Create the verifier. `on_wrong_blob` is called with a corrupt download's expected digest.
-
-        The call is made before the download is aborted.
-        """
+        """`on_wrong_blob` is called with a corrupt download's expected digest, before it is aborted."""
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _WatchedDownload] = {}
@@ -97,10 +94,7 @@ class IngestVerifier:
             os.close(self._watched.pop(next(iter(self._watched))).file)
 
     def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Stop tracking a download that has ended.
-
-        If containerd received all bytes but discarded them, the data is queued for a digest check.
-        """
+        """Queue the data for a digest check if containerd received all bytes but discarded them."""
         watched = self._watched.pop(ingest.id, None)
         if watched is None:
             return
@@ -111,7 +105,6 @@ class IngestVerifier:
         os.close(watched.file)
 
     async def run(self) -> None:
-        """Check the digests of complete downloads that containerd has not committed, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._verify_deleted)

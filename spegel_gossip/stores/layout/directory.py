@@ -190,10 +190,7 @@ class LayoutDirectory:
         return 0.0
 
     def read_only_size(self, digest: Digest) -> int | None:
-        """Return a blob's size if its file is read-only, which marks it as verified.
-
-        Otherwise return None.
-        """
+        """Return a blob's size if its file is read-only, which marks it as verified, or else None."""
         try:
             status = Path(self.content.blob_path(digest)).stat()
         except (FileNotFoundError, NotADirectoryError):

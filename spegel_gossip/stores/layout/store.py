@@ -53,12 +53,10 @@ class LayoutStore(InventoriedStore):
             raise
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        """Open a blob that is still being downloaded, for reading."""
         await trio.lowlevel.checkpoint()
         return self._follower.ingests.open(self._layout.content, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return the manifest descriptor that a tag points to, provided that the image is fully stored."""
         await trio.lowlevel.checkpoint()
         known = self._inventory.tags.get(name)
         if known is not None:

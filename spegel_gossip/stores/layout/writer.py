@@ -45,34 +45,29 @@ _READ_ONLY = 0o444
 
 
 class LayoutIngest:
-    """An async wrapper around `IngestFile` that runs each file operation in a worker thread."""
+    """An `Ingest` that runs each operation of an `IngestFile` in a worker thread."""
 
     def __init__(self, file: IngestFile) -> None:
         self._file = file
 
     @property
     def offset(self) -> int:
-        """The number of bytes of the blob written so far."""
         return self._file.offset
 
     @property
     def total(self) -> int:
-        """The blob's full size in bytes, or 0 if unknown."""
         return self._file.total
 
     async def write(self, data: bytes | memoryview) -> None:
         await in_thread(partial(self._file.write, data))
 
     async def commit(self) -> None:
-        """Verify the blob's size and digest, flush it to disk and add it to the layout."""
         await in_thread(self._file.commit)
 
     async def abort(self) -> None:
-        """Abandon the unfinished blob, and delete the bytes written so far."""
         await in_thread(self._file.abort)
 
     async def keep(self) -> None:
-        """Stop writing the blob, but keep the partial file so that a later download can resume."""
         await in_thread(self._file.keep)
 
 
@@ -93,7 +88,6 @@ class LayoutWriter:
         await self._run(self._layout.create)
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> LayoutIngest | None:
-        """Start or resume writing a blob to the layout. Return None if the blob is already stored."""
         if digest_of_ref(ref) != digest:
             raise ValueError(f"the ingest name {ref!r} does not end with the blob's digest {digest}")
         file = await self._run(partial(open_ingest_file, self._layout, ref, digest, total))
@@ -109,7 +103,6 @@ class LayoutWriter:
         return LayoutIngest(file)
 
     async def tag(self, name: TagName, target: Descriptor) -> None:
-        """Point a tag at a stored manifest or index."""
         if not await self._run(partial(self._layout.touch_if_valid, target.digest)):
             raise ContentNotFoundError(target.digest)
         await self._update_index(lambda index: index.with_tag(name, target, self._clock()))
