@@ -75,8 +75,6 @@ MAX_OWN_RECORDS: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class OutgoingAdvertise:
-    """An `Advertise` message that is ready to be sent, with its recipient."""
-
     owner: str
     message: Advertise
     by_stream: bool
@@ -400,7 +398,6 @@ class OwnerDelivery:
         return not self.pending and not self.must_end_sync and self.in_flight is None
 
     def is_unacknowledged(self, key: PackedKey) -> bool:
-        """Return whether a key's latest record is unacknowledged."""
         return key in self.pending or (self.in_flight is not None and key in self.in_flight.keys)
 
     def add_record(self, record: Record, boot: int) -> None:

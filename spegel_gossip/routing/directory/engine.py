@@ -89,10 +89,7 @@ class Directory:
         self._ring_changed_at = now - RING_CHANGE_INTERVAL
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Handle an increase of this node's boot ID by advertising all local content again.
-
-        Peers take a higher boot ID to mean that the node restarted, and discard its earlier advertisements.
-        """
+        """Handle an increase of this node's boot ID by advertising all local content again."""
         self._roster.raise_boot(boot)
         self._shard.member_alive(self.name, boot, self.members[self.name], now)
         self._advertisement.boot_raised(boot, now)
@@ -172,7 +169,6 @@ class Directory:
         self._advertisement.put(key, now, size=size, digest=digest, observed_at_ms=observed_at_ms)
 
     def withdraw(self, key: PackedKey, now: float) -> None:
-        """Stop advertising a key."""
         self._advertisement.withdraw(key, now)
 
     def rechecked(self, key: PackedKey, *, is_present: bool, now: float) -> None:
@@ -234,19 +230,13 @@ class Directory:
         return [name for name in dict.fromkeys(own + names) if name in self.members]
 
     def is_young(self, key: PackedKey, now: float) -> bool:
-        """Return whether this node may not have all of a key's records yet."""
         return self._key_owner.is_young(key, now)
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
-        """Register the callbacks of the swarm, the component that coordinates blob downloads.
-
-        The directory calls `describe` to list the downloads of a blob that are in progress. It calls
-        `on_holder` when a node advertises a blob.
-        """
+        """Register the callbacks of the swarm, the component that coordinates blob downloads."""
         self._key_owner.describe_swarm, self._key_owner.on_holder = describe, on_holder
 
     def name_of(self, hashed: int) -> str | None:
-        """Return the live member whose name has this hash."""
         return self._roster.name_of(hashed)
 
     def report_miss(self, key: PackedKey, holder: str, now: float) -> None:
@@ -289,11 +279,7 @@ class Directory:
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
-        """Check whether this node has missed any content advertisements from `sender`.
-
-        `data` is a checksum of those advertisements, piggybacked on a SWIM ping. If the local checksum
-        differs, ask `sender` to resend them and return True.
-        """
+        """Request a resync and return True if a ping's note differs from the sender's stored records."""
         summary = decode_note_untrusted(data, self._ring.epoch)
         boot = self._roster.boot_of(sender)
         if summary is None or boot is None or summary == self._shard.summary_of(sender, boot):
@@ -304,7 +290,6 @@ class Directory:
         return True
 
     def failed(self, to: str, id_: int, now: float) -> None:
-        """Schedule a retry of message `id_`, which could not be delivered to the member `to`."""
         self._advertisement.failed(to, id_, now)
 
     def next_timer_at(self) -> float | None:
@@ -313,7 +298,6 @@ class Directory:
         return min((at for at in timers if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Run every timer that is due at `now`."""
         self._shard.handle_timer(now)
         for advert in self._advertisement.handle_timer(now):
             if advert.owner == self.name:
@@ -342,10 +326,7 @@ class Directory:
         return rechecks
 
     def notes_to_set(self) -> list[tuple[str, bytes]]:
-        """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs.
-
-        A payload is a checksum of the advertisements sent to that member, which lets it detect lost ones.
-        """
+        """Return the changed payloads to piggyback on SWIM pings. See `Advertisement.notes`."""
         return self._advertisement.notes()
 
     def _answer(self, request: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:

@@ -54,8 +54,6 @@ OnHolder = Callable[[PackedKey, str, float], None]
 
 
 class KeyOwner:
-    """Stores the records for the keys that the hash ring assigns to this node, and serves lookups."""
-
     def __init__(self, roster: Roster, rings: RingHistory, purge_of: PurgeOf, *, rng: random.Random) -> None:
         self._roster = roster
         self._purge_of = purge_of
@@ -74,7 +72,6 @@ class KeyOwner:
             self._awaited.member_joined(name, now)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Exclude a member that died or left from all lookup results."""
         self.shard.member_gone(name, now)
         self._awaited.member_gone(name)
 
@@ -186,7 +183,6 @@ class AwaitedHolders:
         self._epoch = 0
 
     def member_joined(self, name: str, now: float) -> None:
-        """Start waiting for a newly joined member to advertise its content."""
         self._unsynced.pop(name, None)
         self._unsynced[name] = _Awaited(now + YOUNG_INTERVAL)
 
@@ -202,7 +198,6 @@ class AwaitedHolders:
             self._drop_synced()
 
     def member_gone(self, name: str) -> None:
-        """Stop waiting for a member to advertise its content, because it died or left the cluster."""
         self._unsynced.pop(name, None)
 
     def ring_changed(self, epoch: int) -> None:

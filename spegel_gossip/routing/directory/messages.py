@@ -343,10 +343,7 @@ class LookupResponse:
 
 
 class Miss(WireStruct, frozen=True, tag=6):
-    """Reports that a node responded 404 for a blob or tag that it claims to have.
-
-    The recipient is a ring owner: a node that tracks which nodes have that blob or tag.
-    """
+    """Tells a key's ring owner that a node responded 404 for a blob or tag that it claims to have."""
 
     id: Unsigned
     key: WireKey

@@ -82,8 +82,6 @@ class Holder:
 
 
 class Shard:
-    """Stores which members hold each of the keys that the ring assigns to this node."""
-
     def __init__(self, name: str) -> None:
         self._name = name
         self._holders: dict[str, Holder] = {}
@@ -211,11 +209,7 @@ class Shard:
         return min(ends, default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Remove expired records.
-
-        Three kinds of records expire: withdrawn records, records whose key now belongs to other nodes, and
-        records from members that died or left.
-        """
+        """Remove the expired records of withdrawn keys, reassigned keys and members that died or left."""
         while self._tombstones and self._tombstones[0][0] <= now:
             _, name, key, sequence = heapq.heappop(self._tombstones)
             entry = self._by_key.get(key, {}).get(name)

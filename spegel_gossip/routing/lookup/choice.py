@@ -53,8 +53,6 @@ class _HolderStats:
 
 
 class HolderChoice:
-    """Ranks the peers that have a blob: same zone first, then by load."""
-
     def __init__(
         self, *, zone: str, rng: random.Random, fails_over_tcp: Callable[[str], bool] = lambda _name: False
     ) -> None:

@@ -43,14 +43,7 @@ class DirectoryDriver:
         has: Callable[[Digest], Awaitable[bool]],
         set_note: Callable[[str, bytes], None],
     ) -> None:
-        """Create the driver. Nothing is sent before `run` or the first request.
-
-        Args:
-            directory: the state machine that tracks which nodes have which content
-            transport: sends messages to peers
-            has: returns whether the local content store has a blob
-            set_note: sets the payload that is piggybacked on SWIM pings to a member
-        """
+        """Nothing is sent before `run` or the first request. `Lookup` documents the callbacks."""
         self._directory = directory
         self._transport = transport
         self._has = has

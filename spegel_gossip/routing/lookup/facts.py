@@ -26,7 +26,7 @@ MAX_DURABLE_FACTS: Final = 4_096
 
 
 class FactTable:
-    """A cluster-wide key-value store for image and registry metadata. Implements `Facts`."""
+    """Implements `Facts`."""
 
     def __init__(
         self,

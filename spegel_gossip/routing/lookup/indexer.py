@@ -15,10 +15,7 @@ from spegel_gossip.oci.walk import ReadManifest, walk
 
 
 class ImageIndexer:
-    """Records which digests each repository references, by reading the manifests of changed images.
-
-    Images are processed one at a time. Only the latest change to each image name is queued.
-    """
+    """Indexes one image at a time. Only the latest change to each image name is queued."""
 
     def __init__(
         self,
@@ -27,10 +24,7 @@ class ImageIndexer:
         *,
         allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
     ) -> None:
-        """Create an indexer that loads manifests with `read` and records the digests they list in `reach`.
-
-        An image is indexed only if `allows(registry, repository, tag)` returns True.
-        """
+        """An image is indexed only if `allows(registry, repository, tag)` returns True."""
         self.reach = reach
         self._read = read
         self._allows = allows
@@ -39,7 +33,6 @@ class ImageIndexer:
         self._woken = trio.Event()
 
     def enqueue(self, image: ImageChanged) -> None:
-        """Queue an image for indexing, unless the configured filters exclude it."""
         name = image.name
         if self._allows(name.registry, name.repository, name.tag):
             self._waiting[name] = image.digest

@@ -74,8 +74,6 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LookupConfig:
-    """Settings of the routing component."""
-
     spread_interval: float = SPREAD_INTERVAL
     """Maximum random delay, in seconds, before this node re-advertises content after a hash ring change."""
 
@@ -294,19 +292,16 @@ class Lookup:
     # Inspection.
 
     def peer(self, name: str) -> Peer | None:
-        """Return the live peer with this name, or None if there is none."""
         return self._transport.peer(name)
 
     @property
     def ring(self) -> Ring:
-        """The current consistent-hash ring. Callers must not modify it."""
         return self.directory.ring
 
     async def survey(self, key: Key) -> Survey:
         return await survey(key, self.directory, self._driver.directory_client)
 
     def counts(self) -> EngineCounts:
-        """Return directory statistics, such as the numbers of stored records and advertised keys."""
         return self.directory.counts()
 
     def set_own_addresses(self, own: tuple[Address, ...]) -> None:

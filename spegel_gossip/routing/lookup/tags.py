@@ -47,10 +47,7 @@ class TagAdvertiser:
         self._tags.answered(name, observed_at, unix_ms() / 1000)
 
     def observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return the Unix time at which the upstream registry last resolved the tag to `digest`.
-
-        Return 0 if the time is unknown, or None if an operator has purged the tag since then.
-        """
+        """See `Router.tag_observed_at`."""
         observed_at = self._tags.observed_at(name, digest, unix_ms() / 1000)
         return None if self._is_purged(name, observed_at) else observed_at
 

@@ -45,14 +45,7 @@ class Transport:
         *,
         is_udp_blocked: Callable[[str], bool],
     ) -> None:
-        """Create the transport.
-
-        Args:
-            own: this node's addresses, which determine the usable address families
-            datagrams: the UDP socket
-            client: sends HTTP requests
-            is_udp_blocked: whether a member is known to respond over TCP only
-        """
+        """`own` are this node's addresses, which determine the usable address families."""
         self._is_udp_blocked = is_udp_blocked
         self.set_own_addresses(own)
         self._datagrams = datagrams
