@@ -53,8 +53,6 @@ FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
 
 
 class MemberCache:
-    """Saves member addresses and the ID of this process run (the boot number) to disk for the next start."""
-
     def __init__(self, state_dir: Path) -> None:
         self._file = StateFile(
             state_dir / CACHE_FILE,
@@ -112,11 +110,7 @@ class MemberCache:
 
 
 def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
-    """Parse the cache file, and return the saved boot number and member addresses.
-
-    Raises:
-        ValueError: the file is malformed.
-    """
+    """Return the saved boot number and member addresses, or raise `ValueError`."""
     try:
         content = json.loads(data)
         boot = content["boot"]

@@ -289,13 +289,9 @@ class Exchange:
     async def respond(
         self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"", *, reason: str = ""
     ) -> None:
-        """Send a complete response whose body is in memory.
+        """Send a complete response. `body` is not sent for a HEAD request.
 
-        Args:
-            status: the HTTP status code.
-            headers: the response headers. Content-Length defaults to the length of `body`.
-            body: the response body, which is not sent for a HEAD request.
-            reason: replaces the standard reason phrase.
+        Content-Length defaults to the length of `body`, and `reason` replaces the standard reason phrase.
         """
         head = self._head(status, headers, len(body), reason)
         await self._connection.send(head if self.request.method == "HEAD" else head + body)

@@ -40,7 +40,6 @@ class BadRequestError(SpegelGossipError):
     """A request is malformed, and the connection cannot be used further."""
 
     def __init__(self, status: int, reason: str) -> None:
-        """Store the HTTP status and the error message to send to the client."""
         self.status = status
         super().__init__(reason)
 
@@ -140,20 +139,12 @@ def _has_overlong_length(headers: Mapping[str, str]) -> bool:
 
 
 def render_request(method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bytes:
-    """Serialise a request.
-
-    Raises:
-        ValueError: the target or a header contains a newline.
-    """
+    """Serialise a request, or raise `ValueError` if the target or a header contains a newline."""
     return _render(f"{method} {target} HTTP/1.1", headers) + body
 
 
 def render_head(status: int, headers: Mapping[str, str], reason: str = "") -> bytes:
-    """Serialise a response head, including its final blank line.
-
-    Raises:
-        ValueError: a header contains a newline.
-    """
+    """Serialise a response head with its blank line, or raise `ValueError` for a newline in a header."""
     return _render(f"HTTP/1.1 {status} {reason or _REASONS.get(status, '')}", headers)
 
 

@@ -131,7 +131,6 @@ class Signer:
         return "the peer's address now belongs to another node or cluster"
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
-        """Record by how many seconds a peer's clock is ahead of the local clock."""
         self._offsets[peer] = seconds
 
     def learn_clock(self, request: OutgoingRequest, response: PeerResponse) -> bool:
@@ -230,14 +229,9 @@ class PeerClient:
     async def open(
         self, to: Peer, method: str, path: str, *, headers: Mapping[str, str] = NO_HEADERS
     ) -> PeerResponse:
-        """Send a request and return once the response headers arrive.
+        """Send a request and return once the response headers arrive. The errors are those of `call`.
 
         The caller applies a timeout, reads the body and closes the response.
-
-        Raises:
-            PeerUnreachableError: the connection failed.
-            PeerRefusedError: the peer rejected our credentials.
-            PeerProtocolError: the response is malformed.
         """
         with self._reporting_failures(to):
             return await self._exchange(OutgoingRequest(to, method, path, headers, b"", is_sealed=False))

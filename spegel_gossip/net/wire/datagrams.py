@@ -86,11 +86,7 @@ class ReplayGuard:
         self._boots: BoundedTable[str, dict[int, ReplayWindow]] = BoundedTable(MAX_SENDERS)
 
     def accept(self, name: str, boot: int, counter: int) -> bool:
-        """Record a datagram's counter, and return whether to accept the datagram.
-
-        Replays are rejected. `boot` identifies one run of the sender's process, and only datagrams from the
-        two latest runs are accepted.
-        """
+        """Record a datagram's counter. Return False for a replay, or for a run that is too old."""
         # Reinsert the entry, so that the least recently heard sender is evicted first.
         windows = self._boots[name] = self._boots.get(name, {})
         window = windows.get(boot)
@@ -290,10 +286,7 @@ _RECEIVED = _counters("received")
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """The sender of a datagram.
-
-    With a cluster key, its name and process run ID (`boot`) are authenticated.
-    """
+    """The sender of a datagram. With a cluster key, its `name` and `boot` are authenticated."""
 
     name: str
     boot: int

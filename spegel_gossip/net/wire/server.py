@@ -52,10 +52,7 @@ class PeerRequest:
 
 
 class PeerExchange:
-    """Sends the response to one peer request.
-
-    Call `respond` for a whole response. To stream a body, call `start`, write the body, and call `finish`.
-    """
+    """Sends the response to one peer request. See `Exchange` for how to stream a body."""
 
     def __init__(self, exchange: Exchange, credentials: Credentials, sealer: BodySealer) -> None:
         headers = exchange.request.headers
@@ -96,12 +93,10 @@ class PeerExchange:
     async def start(
         self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
     ) -> trio.socket.SocketType:
-        """Send the response headers and return the socket for the body (see `Exchange.start`)."""
         _count(status)
         return await self._exchange.start(status, headers, content_length=content_length, first=first)
 
     def finish(self, *, sent: int) -> None:
-        """End a streamed response. If `sent` is less than the declared length, the connection is closed."""
         self._exchange.finish(sent=sent)
 
 
@@ -127,10 +122,7 @@ class PeerServer:
         tls: PeerTls | None = None,
         limits: Limits = LIMITS,
     ) -> None:
-        """Create a server, which closes `listener` when it stops.
-
-        `clock` returns the Unix time in seconds.
-        """
+        """The server closes `listener` when it stops. `clock` returns the Unix time in seconds."""
         self._credentials = credentials
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
@@ -226,8 +218,6 @@ def _address_of(name: object) -> Address | None:
 
 
 class _ConnectionMetrics(Observer):
-    """Records metrics for peer connections."""
-
     def __init__(self) -> None:
         self._log_refused = RateLimitedLog("rejected an incoming request or connection on the peer port")
 

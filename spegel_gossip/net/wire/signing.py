@@ -49,7 +49,6 @@ def encode_name(name: str) -> str:
 
 
 def decode_name(value: str) -> str:
-    """Decode a percent-encoded member name from a header."""
     return unquote(value)
 
 
@@ -167,8 +166,6 @@ A request's timestamp can be `SKEW_WINDOW` in the future, and stays valid for `S
 
 
 class NonceState(Enum):
-    """The result of a nonce check."""
-
     NEW = "new"
     SEEN = "seen"
     CACHE_FULL = "cache_full"
