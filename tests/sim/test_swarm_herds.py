@@ -160,6 +160,23 @@ def test_a_pull_in_an_outage_fails_in_time_without_its_holder(count, fault, seco
     assert all(swarm[number].containerd.failures for number in range(1, count))
 
 
+def test_a_stuck_blob_does_not_wait_for_the_end_of_other_downloads():
+    swarm = cold(cluster(2, rate=100), LAYER, head_start=0.1)
+    swarm.pull(swarm.nodes.values(), Image.of("endless", [10_000 * MB]))
+    swarm.may_bypass = False
+    swarm.run_for(2.0)
+    swarm[0].containerd.ingests[LAYER.layers[0].digest].flow.is_open = False
+    swarm.run_for(GIVE_UP_TIMEOUT + 30)
+    assert LAYER.layers[0] in swarm[1].containerd.stored
+
+
+def test_a_blob_waits_for_a_queued_lease_while_other_blobs_arrive():
+    swarm = cold(cluster(2, registry=20), image := Image.of("app", [60 * MB] * 4), head_start=0.1)
+    swarm[1].containerd.free_slots += 1
+    swarm.run()
+    assert swarm.copies(image) == 1
+
+
 def test_a_pull_that_is_far_ahead_does_not_wait_for_a_new_lease():
     swarm = cluster(2, registry=100)
     swarm[1].kept[LAYER.layers[0]] = 90 << 20

@@ -44,7 +44,7 @@ TICK_INTERVAL: Final = 0.1
 """Seconds between calls of `SwarmNode.tick`, unless the node is idle."""
 
 GIVE_UP_TIMEOUT: Final = 50.0
-"""Seconds without progress on this node after which it uses the registry. CRI cancels a pull after 60."""
+"""Seconds without progress after which a request goes to the registry. CRI cancels a pull after 60."""
 
 COMMIT_TIMEOUT: Final = 600.0
 """Seconds after which a node stops reporting a download that containerd has neither committed nor ended."""
@@ -434,14 +434,15 @@ class SwarmNode:
         if fetch.ending is not None or fetch.offset >= fetch.size:
             return
         self._move_window(fetch)
-        if fetch.is_blocked:
-            fetch.progress_at = now
-        idle = now - max(fetch.progress_at, self._received_at, self._ingested_at)
-        is_waiting_for_manifest = fetch.is_manifest and fetch.has_deal
-        if idle >= GIVE_UP_TIMEOUT or (is_waiting_for_manifest and self.slots.must_fetch_itself(fetch, now)):
+        # Other downloads may fill the links. That excuses a stall, and any wait for a queued lease.
+        active_at = now if fetch.is_blocked else max(fetch.progress_at, self._received_at, self._ingested_at)
+        if fetch.is_blocked or fetch.is_queued:
+            fetch.progress_at = active_at
+        must_fetch_itself = fetch.is_manifest and fetch.has_deal and self.slots.must_fetch_itself(fetch, now)
+        if must_fetch_itself or now >= fetch.progress_at + GIVE_UP_TIMEOUT:
             self._take_lease(fetch, now)
             return
-        wanted_lease, fetch.wants_lease = fetch.wants_lease, self._wants_lease(fetch, idle, now)
+        wanted_lease, fetch.wants_lease = fetch.wants_lease, self._wants_lease(fetch, now - active_at, now)
         if now >= fetch.owner.due_at or (fetch.wants_lease and not wanted_lease):
             self._ask(fetch, now)
         elif fetch.has_deal and not fetch.is_manifest and self.slots.must_step_aside(fetch, now):
