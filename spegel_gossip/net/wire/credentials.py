@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import count
 from pathlib import Path
 
 import structlog
@@ -159,6 +160,9 @@ class Credentials:
 
     rejected_peers: RejectedPeers = field(init=False, default_factory=RejectedPeers)
     """Nodes rejected for having a different key or cluster name."""
+
+    body_counters: Iterator[int] = field(init=False, default_factory=lambda: count(first_counter()))
+    """The nonces of HTTP bodies. Requests and responses share a cipher, so they must share the counter."""
 
     _ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = field(
         init=False, repr=False, default_factory=lambda: BoundedTable(MAX_CIPHERS)

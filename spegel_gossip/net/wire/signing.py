@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from spegel_gossip.errors import DecodeError, SpegelGossipError
-from spegel_gossip.net.wire.credentials import Credentials, Mismatch, first_counter
+from spegel_gossip.net.wire.credentials import Credentials, Mismatch
 from spegel_gossip.net.wire.keyring import KEY_BYTES, MAX_KEYS, Keyring
 from spegel_gossip.swim.names import MAX_NAME_BYTES
 
@@ -110,14 +110,13 @@ class BodySealer:
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
-        self._counter = first_counter()
 
     def seal(self, body: bytes, *, context: str) -> bytes:
         """Encrypt a body. The same `context` is required to decrypt it."""
-        self._counter += 1
-        header = _HEADER.pack(BODY_VERSION, self._credentials.boot, self._counter)
+        counter = next(self._credentials.body_counters)
+        header = _HEADER.pack(BODY_VERSION, self._credentials.boot, counter)
         return header + self._credentials.encrypt(
-            body, header + context.encode(), counter=self._counter, use=BODY_KEY_PURPOSE
+            body, header + context.encode(), counter=counter, use=BODY_KEY_PURPOSE
         )
 
     def open_untrusted(self, data: bytes, *, sender: str, context: str) -> bytes:

@@ -43,3 +43,11 @@ def test_a_body_is_bound_to_its_context(opener: BodySealer, sender: str, context
 def test_encryption_requires_a_key() -> None:
     with pytest.raises(RuntimeError):
         sealer("a").seal(b"body", context="c")
+
+
+def test_a_nodes_client_and_server_never_use_the_same_nonce(monkeypatch) -> None:
+    monkeypatch.setattr("secrets.randbits", lambda _bits: 7)
+    credentials = Credentials("a", 1, "test", Keyring((bytes(32),)))
+    client, server = BodySealer(credentials), BodySealer(credentials)
+
+    assert client.seal(b"body", context="same") != server.seal(b"body", context="same")
