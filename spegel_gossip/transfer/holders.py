@@ -43,6 +43,11 @@ class Holders:
         """Whether a holder must check its copy first, because the last download of the blob was corrupt."""
         return bool(self._suspects)
 
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether this node is known to be short of CPU. Only the swarm measures that."""
+        return False
+
     async def first(self, request: Callable[[Peer, float], Awaitable[T]]) -> tuple[Peer, T]:
         """Call `request` with a holder and a timeout until it raises no `HolderFailedError`.
 
@@ -99,7 +104,7 @@ class Holders:
     def failed(self, peer: Peer, failure: HolderFailedError) -> bool:
         """Record a peer's failure, and return whether the peer will be tried again."""
         self.attempts[peer.name] = str(failure)
-        if may_retry := self._peers.failed(self.digest, peer.name, failure):
+        if may_retry := self._peers.failed(self.digest, peer.name, failure, is_overloaded=self.is_overloaded):
             self._busy[peer.name] = peer
         return may_retry
 

@@ -69,14 +69,14 @@ class Peers:
         metrics.RECEIVED_BYTES.inc(count)
         metrics.ZONE_BYTES.labels(peer.zone if peer.zone in self._zones else "other", self._zone).inc(count)
 
-    def failed(self, digest: Digest, name: str, failure: HolderFailedError) -> bool:
+    def failed(self, digest: Digest, name: str, failure: HolderFailedError, *, is_overloaded: bool) -> bool:
         """Record why a peer stopped sending a blob, and return whether to try it again.
 
-        A peer that times out while it sends other blobs to this node is busy rather than down.
+        A timeout proves nothing if the peer is sending other blobs, or if this node is short of CPU.
         """
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
-        if reason.is_timeout and silence < self.config.first_byte_timeout / 2:
+        if reason.is_timeout and (is_overloaded or silence < self.config.first_byte_timeout / 2):
             reason = Reason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info

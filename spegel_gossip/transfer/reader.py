@@ -38,6 +38,10 @@ class Reader(Holders):
         self._wakeup = trio.lowlevel.ParkingLot()
         self._is_closed = False
 
+    @property
+    def is_overloaded(self) -> bool:
+        return self._engine.bypass.is_busy
+
     # The request's task.
 
     async def next_source(self, offset: int) -> Peer | bytes:
@@ -99,8 +103,6 @@ class Reader(Holders):
         return None
 
     def failed(self, peer: Peer, failure: HolderFailedError) -> bool:
-        if failure.reason.is_timeout and self._engine.bypass.is_busy:
-            failure = HolderFailedError(Reason.BUSY, f"{failure}, while this node was short of CPU")
         may_retry = super().failed(peer, failure)
         if failure.reason is Reason.REROUTED:
             del self.attempts[peer.name]

@@ -6,7 +6,6 @@ almost as well as global knowledge would, and different nodes tend to choose dif
 
 from __future__ import annotations
 
-import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -21,12 +20,6 @@ MIN_SKIP: Final = 10.0
 """Seconds for which a peer is skipped after a failed connection. Doubles per failure, up to `MAX_SKIP`."""
 
 MAX_SKIP: Final = 30.0
-
-BUSY_AFTER: Final = 1.0
-"""Seconds after a successful download from a peer during which failed connections to it are ignored.
-
-A peer that has just sent data is probably busy rather than down.
-"""
 
 ASSUMED_TRANSFER: Final = 10.0
 """Seconds after which a transfer without a reported end is assumed to be over."""
@@ -49,7 +42,6 @@ class _HolderStats:
     started_at: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_IN_FLIGHT))
     failures: int = 0
     skipped_until: float = 0.0
-    transferred_at: float = -math.inf
 
 
 class HolderChoice:
@@ -76,10 +68,10 @@ class HolderChoice:
         """Record the start of a download from the peer `name`."""
         self._touch(name).started_at.append(now)
 
-    def transferred(self, name: str, now: float, *, moved_bytes: int, seconds: float) -> None:
+    def transferred(self, name: str, *, moved_bytes: int, seconds: float) -> None:
         """Record a finished download from the peer `name`, and update the peer's average throughput."""
         stats = self._ended(name)
-        stats.failures, stats.skipped_until, stats.transferred_at = 0, 0.0, now
+        stats.failures, stats.skipped_until = 0, 0.0
         if seconds > 0 and moved_bytes > 0:
             rate = moved_bytes / seconds
             stats.rate = rate if stats.rate is None else stats.rate + _RATE_WEIGHT * (rate - stats.rate)
@@ -89,9 +81,9 @@ class HolderChoice:
         self._ended(name)
 
     def failed(self, name: str, now: float) -> None:
-        """Skip a peer for a while after a failed connection, unless the peer just completed a transfer."""
+        """Skip a peer for a while after a failed connection. Failures during that time count as one."""
         stats = self._ended(name)
-        if now < max(stats.skipped_until, stats.transferred_at + BUSY_AFTER):
+        if now < stats.skipped_until:
             return
         stats.skipped_until = now + backoff(stats.failures, first=MIN_SKIP, longest=MAX_SKIP)
         stats.failures += 1

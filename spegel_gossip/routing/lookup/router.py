@@ -202,7 +202,7 @@ class Lookup:
         self._choice.failed(holder, trio.current_time())
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        self._choice.transferred(holder, trio.current_time(), moved_bytes=moved_bytes, seconds=seconds)
+        self._choice.transferred(holder, moved_bytes=moved_bytes, seconds=seconds)
 
     # For the swarm.
 

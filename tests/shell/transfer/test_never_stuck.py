@@ -14,6 +14,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.holder import HolderFailedError, Reason
 from spegel_gossip.transfer.peers import Peers
 
 SIZE = (1 << 20) + 5
@@ -34,7 +35,7 @@ class ChoosingRouter(TableRouter):
         self._choice.failed(holder, trio.current_time())
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        self._choice.transferred(holder, trio.current_time(), moved_bytes=moved_bytes, seconds=seconds)
+        self._choice.transferred(holder, moved_bytes=moved_bytes, seconds=seconds)
 
 
 @pytest.fixture
@@ -142,3 +143,20 @@ async def test_the_search_for_a_source_times_out(
         with trio.fail_after(10), pytest.raises(AllHoldersFailedError) as caught:
             await attempt(digest)
         assert caught.value.attempts[-1] == "no peer started sending within 0.5 s"
+
+
+@pytest.mark.parametrize(
+    ("silence", "is_overloaded", "is_retried"), [(0.1, False, True), (5, True, True), (5, False, False)]
+)
+async def test_a_timeout_counts_only_if_the_peer_is_silent_and_this_node_has_cpu(
+    client, config, script_holder, mock_clock, silence, is_overloaded, is_retried
+):
+    router, digest, peer = TableRouter(), Digest.of(b"blob"), script_holder("a", lambda _head: None).peer
+    peers = Peers(router, client, config)
+    peers.received(digest, peer, 1)
+    mock_clock.jump(silence)
+
+    timeout = HolderFailedError(Reason.STALLED, "no data")
+
+    assert peers.failed(digest, "a", timeout, is_overloaded=is_overloaded) == is_retried
+    assert router.unreachable == ([] if is_retried else ["a"])

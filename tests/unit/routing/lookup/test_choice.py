@@ -44,8 +44,8 @@ def test_of_two_the_less_busy_goes_first(choice: HolderChoice) -> None:
 
 
 def test_of_two_as_busy_the_faster_goes_first(choice: HolderChoice) -> None:
-    choice.transferred("a", 0.0, moved_bytes=1_000, seconds=1.0)
-    choice.transferred("b", 0.0, moved_bytes=9_000, seconds=1.0)
+    choice.transferred("a", moved_bytes=1_000, seconds=1.0)
+    choice.transferred("b", moved_bytes=9_000, seconds=1.0)
     assert first(choice, A, B) == "b"
 
 
@@ -55,7 +55,7 @@ def test_a_transfer_ends_when_it_is_reported_or_nobody_reports_it(choice: Holder
     choice.started("b", 0.0)
     choice.missed("a")
     assert first(choice, A, B) == "a"
-    choice.transferred("a", 0.0, moved_bytes=1, seconds=1.0)
+    choice.transferred("a", moved_bytes=1, seconds=1.0)
     # All are over by now; b's rate is unknown, which counts as fast.
     assert first(choice, A, B, now=ASSUMED_TRANSFER) == "b"
 
@@ -72,16 +72,10 @@ def test_an_unreachable_holder_is_skipped_longer_each_time(choice: HolderChoice)
 
 def test_a_transfer_or_a_new_boot_ends_the_skipping(choice: HolderChoice) -> None:
     choice.failed("a", 0.0)
-    choice.transferred("a", 0.0, moved_bytes=1, seconds=1.0)
+    choice.transferred("a", moved_bytes=1, seconds=1.0)
     choice.failed("b", 0.0)
     choice.forget("b")
     assert len(choice.order([A, B], 0.1)) == 2
-
-
-def test_who_answers_some_of_many_requests_at_once_is_busy_and_not_skipped(choice: HolderChoice) -> None:
-    choice.transferred("a", 9.5, moved_bytes=1, seconds=1.0)
-    choice.failed("a", 10.0)
-    assert choice.order([A], 10.0) == [A]
 
 
 def test_requests_that_fail_together_count_as_one_failure(choice: HolderChoice) -> None:
