@@ -17,7 +17,7 @@ import msgpack
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import INCARNATION_LIMIT, Claim
-from spegel_gossip.swim.fields import binary, integer, listed, text
+from spegel_gossip.swim.fields import U8, U16, binary, integer, listed, text
 from spegel_gossip.swim.member import MemberRecord, MemberState
 from spegel_gossip.swim.names import MAX_NAME_BYTES
 
@@ -46,8 +46,6 @@ CACHED_ADDRESSES: Final = 4096
 
 _PORT = struct.Struct("!H")
 _ADDRESS_SIZES = {6, 18}
-_WIRE_LIMIT = 1 << 16
-_STATE_LIMIT = 1 << 8
 _SHORT_ARRAY = 0x90
 _SHORT_ARRAY_LIMIT = 16
 
@@ -60,7 +58,7 @@ def check_record(record: MemberRecord) -> None:
     """
     try:
         packed = pack_claim(Claim(record, record.boot, MemberState.ALIVE))
-        claim_untrusted(b"".join((array_header(packed.count), packed.head, pack(0), packed.tail)))
+        claim_untrusted(array_header(packed.count) + packed.fields(age=0))
     except DecodeError as exc:
         raise ConfigError(
             f"the name, zone, version or addresses of member {record.name!r} are invalid: {exc}"
@@ -133,10 +131,8 @@ def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
         raise DecodeError(
             f"the membership update has only {len(fields)} fields, expected at least {CLAIM_FIELDS}"
         )
-    (name, incarnation, state, boot, addresses, zone, version, wire_min, wire_max, accuser, age) = fields[
-        :CLAIM_FIELDS
-    ]
-    if integer(state, _STATE_LIMIT) >= len(MemberState):
+    name, incarnation, state, boot, addresses, zone, version, wire_min, wire_max, accuser, age, *rest = fields
+    if (state := integer(state, U8)) >= len(MemberState):
         return None
     record = MemberRecord(
         name=text(name, MAX_NAME_BYTES, least=1),
@@ -144,14 +140,14 @@ def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
         addresses=addresses_untrusted(addresses),
         zone=text(zone, MAX_TEXT_BYTES),
         version=text(version, MAX_TEXT_BYTES),
-        wire_min=integer(wire_min, _WIRE_LIMIT),
-        wire_max=integer(wire_max, _WIRE_LIMIT),
-        appended=_appended(fields[CLAIM_FIELDS:]),
+        wire_min=integer(wire_min, U16),
+        wire_max=integer(wire_max, U16),
+        appended=_appended(rest),
     )
     return Claim(
         record,
         integer(incarnation, INCARNATION_LIMIT),
-        MemberState(integer(state, len(MemberState))),
+        MemberState(state),
         text(accuser, MAX_NAME_BYTES),
         float(integer(age, MAX_AGE)),
     )
