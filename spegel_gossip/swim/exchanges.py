@@ -9,7 +9,6 @@ import math
 import random
 from collections.abc import Container, Generator, Mapping, Sequence
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import TypeVar
 
 from spegel_gossip.errors import DecodeError
@@ -186,7 +185,7 @@ class Exchanges:
         entries = self._shared_entries(now)
         ours = _hashes_of(entries, count)
         differing = [at for at, theirs in enumerate(message.hashes) if theirs != ours[at]]
-        claims = yield from self._encode_updates(entries, dict.fromkeys(differing), count)
+        claims = yield from self._encode_updates(entries, set(differing), count, theirs={})
         return encode_bucket_claims(self._view.name, count, differing, claims)
 
     def claims(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
@@ -210,14 +209,13 @@ class Exchanges:
         if self._view.table.n > known:
             self._follow_up(now)
         count = max(1, message.bucket_count)
-        differing = dict.fromkeys(message.buckets)
+        differing = set(message.buckets)
         updates = yield from self._encode_updates(self._shared_entries(now), differing, count, theirs)
         return encode_bucket_claims(self._view.name, 0, (), updates) if updates else None
 
     def _encode_updates(
-        self, entries: Sequence[Entry], buckets: Container[int], count: int,
-        theirs: Mapping[str, Claim] = MappingProxyType({}),
-    ) -> Turns[list[bytes]]:  # fmt: skip
+        self, entries: Sequence[Entry], buckets: Container[int], count: int, theirs: Mapping[str, Claim]
+    ) -> Turns[list[bytes]]:
         """Encode the local table entries that are missing or outdated in the peer's entries, `theirs`.
 
         The table is split into `count` hash buckets, and only those in `buckets` are examined.
@@ -226,8 +224,10 @@ class Exchanges:
         mask = count - 1
         now = yield
         for processed, entry in enumerate(entries, start=1):
-            if entry.name_hash & mask in buckets and _is_newer(entry, theirs.get(entry.name)):
-                rows.append(array_header(entry.packed.count) + entry.packed.fields(entry.age(now)))
+            if entry.name_hash & mask in buckets:
+                known = theirs.get(entry.name)
+                if known is None or supersedes(entry.member, known):
+                    rows.append(array_header(entry.packed.count) + entry.packed.fields(entry.age(now)))
             if processed % ENTRIES_A_TURN == 0:
                 now = yield
         return rows
@@ -297,9 +297,8 @@ class Exchanges:
         self._seeds.pop(address, None)
         if len(self._seed_names) < self._config.max_seeds:
             self._seed_names[address] = name
-        if name == self._view.name:
-            return  # the seed's DNS name resolved to this node, so no peer was reached
-        self.seeds_reached += 1
+        if name != self._view.name:  # a seed's DNS name can resolve to this node
+            self.seeds_reached += 1
 
     def _follow_up(self, now: float) -> None:
         """Schedule the next membership table exchange early, because the last one found new members.
@@ -328,12 +327,3 @@ class Exchanges:
 
 def _hashes_of(entries: Sequence[Entry], count: int) -> tuple[int, ...]:
     return bucket_hashes([(entry.name_hash, entry.claim_hash) for entry in entries], count)
-
-
-def _is_newer(ours: Entry, theirs: Claim | None) -> bool:
-    if theirs is None:
-        return True
-    member = ours.member
-    # Fast path: both sides usually hold the same claim.
-    is_same = member.record is theirs.record and member.incarnation == theirs.incarnation
-    return not (is_same and member.state is theirs.state) and supersedes(member, theirs)
