@@ -84,7 +84,10 @@ class View:
 
         A joining member learns the whole table this way, and need not gossip it back to the cluster.
         """
-        self._merge(self._downgrade_death(claim, peer), now, spread=spread)
+        if claim.state is MemberState.DEAD and self.table.is_live_other(claim.name):
+            # If the death counted, both sides of a healed partition would remove each other's live members.
+            claim = replace(claim, state=MemberState.SUSPECT, accuser=peer, age=0.0)
+        self._merge(claim, now, spread=spread)
 
     def suspect(self, name: str, now: float) -> None:
         """Suspect a member after a failed probe."""
@@ -130,15 +133,6 @@ class View:
                     self.table.remove(entry.name)
             self._reap_at = now + REAP_INTERVAL if self.table.has_ex_members else None
 
-    def _downgrade_death(self, claim: Claim, peer: str) -> Claim:
-        """Treat a member that is dead in `peer`'s table as only suspect, if it is live in the local table.
-
-        Otherwise the two sides of a healed partition would remove each other's live members.
-        """
-        if claim.state is MemberState.DEAD and self.table.is_live_other(claim.name):
-            return replace(claim, state=MemberState.SUSPECT, accuser=peer, age=0.0)
-        return claim
-
     def _merge(self, claim: Claim, now: float, *, spread: bool) -> None:
         if claim.name == self.name:
             self._handle_claim_about_self(claim, now)
@@ -153,23 +147,16 @@ class View:
                 accepted = spread = self.suspicions.confirm(claim.name, claim.accuser)
                 self._counters.confirmations += accepted
         if accepted:
-            accepted_entry = self._accept(claim, entry, now)
-            if accepted_entry is not None and spread:
-                self._disseminate(accepted_entry, now)
+            self._accept(claim, None if entry is None else entry.member, now, spread=spread)
 
     def _disseminate(self, entry: Entry, now: float) -> None:
         self.queue.add(entry.name, codec.encode_packed_claim(entry.packed, entry.age(now)))
 
-    def _accept(self, claim: Claim, entry: Entry | None, now: float) -> Entry | None:
-        """Apply a membership update and emit its events.
-
-        Return the member's entry, or None if the table is full.
-        """
-        old = None if entry is None else entry.member
+    def _accept(self, claim: Claim, old: Member | None, now: float, *, spread: bool) -> None:
         was_alone = self.table.n == 1
-        if entry is None and not self._make_room():
+        if old is None and not self._make_room():
             self._counters.members_refused += 1
-            return None
+            return
         entry = self.table.put(claim, now)
         self._counters.claims_accepted += 1
         self._update_suspicion_timer(claim, old, now)
@@ -182,7 +169,8 @@ class View:
                 self.introduce(now)
         elif self._reap_at is None:
             self._reap_at = now + REAP_INTERVAL
-        return entry
+        if spread:
+            self._disseminate(entry, now)
 
     def _make_room(self) -> bool:
         """Return whether a member can be added, evicting the oldest dead or departed member if needed."""
@@ -205,10 +193,7 @@ class View:
     def _handle_claim_about_self(self, claim: Claim, now: float) -> None:
         if not supersedes(claim, self.own.member):
             return
-        local = self.own.claim(now)
-        is_other_boot = claim.record.boot != local.record.boot
-        has_other_addresses = not set(claim.record.addresses) & set(local.record.addresses)
-        if is_other_boot and has_other_addresses and claim.state in {MemberState.ALIVE, MemberState.SUSPECT}:
+        if self._is_namesake(claim.record) and claim.state in {MemberState.ALIVE, MemberState.SUSPECT}:
             # Report the conflict without refuting the claim. We reclaim the name once the other process is
             # gone. See deviation 2 in the package docstring.
             self._report_conflict(claim.record, now)
@@ -216,6 +201,8 @@ class View:
             self._outbox.send(Datagram(codec.encode_packed_claim(self.own.packed, 0.0), address, self.name))
             return
         self._conflicts.ended(claim.record.addresses[0])
+        local = self.own.claim(now)
+        is_other_boot = claim.record.boot != local.record.boot
         incarnation = max(claim.incarnation, local.incarnation) + 1
         boot = max(local.record.boot, claim.record.boot + 1) if is_other_boot else local.record.boot
         if incarnation >= INCARNATION_LIMIT or boot >= INCARNATION_LIMIT:
@@ -233,17 +220,19 @@ class View:
         When two processes share a name, peers gossip only the newer one's updates, so only the older one
         notices the conflict. It sends `claim` directly to the newer process, which handles it here.
         """
-        local = self.own.member.record
-        has_other_addresses = not set(claim.record.addresses) & set(local.addresses)
-        if claim.name == local.name and claim.record.boot != local.boot and has_other_addresses:
+        if claim.name == self.name and self._is_namesake(claim.record):
             self._report_conflict(claim.record, now)
+
+    def _is_namesake(self, record: MemberRecord) -> bool:
+        """Return whether a record with the local member's name describes another process."""
+        local = self.own.member.record
+        return record.boot != local.boot and set(record.addresses).isdisjoint(local.addresses)
 
     def _report_conflict(self, record: MemberRecord, now: float) -> None:
         conflict = NameConflict(record.addresses[0], record.boot)
-        if not self._conflicts.hear(conflict, now):
-            return
-        self._counters.name_conflicts += 1
-        self._outbox.tell(NameConflicted(self.name, conflict.address, conflict.boot))
+        if self._conflicts.hear(conflict, now):
+            self._counters.name_conflicts += 1
+            self._outbox.tell(NameConflicted(self.name, conflict.address, conflict.boot))
 
     def _announce(self, claim: Claim, now: float) -> None:
         self._disseminate(self.table.put(claim, now), now)
@@ -264,13 +253,13 @@ def _events(old: Member | None, new: Member, accuser: str) -> Iterator[Membershi
         if old is not None and old.is_live:
             yield MemberLeft(new) if new.state is MemberState.LEFT else MemberDied(new)
         return
-    continues = old is not None and old.is_live and old.record.boot == new.record.boot
-    if old is None or not continues:
+    if old is None or not old.is_live or old.record.boot != new.record.boot:
+        old = None  # a member that joins has no earlier state
         yield MemberJoined(new)
     elif old.record != new.record:
         yield MemberUpdated(new)
     if new.state is MemberState.SUSPECT:
-        if old is None or not continues or (old.state, old.incarnation) != (new.state, new.incarnation):
+        if old is None or (old.state, old.incarnation) != (new.state, new.incarnation):
             yield MemberSuspected(new, accuser)
-    elif continues and old is not None and old.state is MemberState.SUSPECT:
+    elif old is not None and old.state is MemberState.SUSPECT:
         yield MemberRefuted(new)
