@@ -93,13 +93,13 @@ def choose(entries: Sequence[IndexEntry], wanted: Platform) -> IndexEntry | None
     to the first entry.
     """
     usable = [
-        (rank, -position, entry)
-        for position, entry in enumerate(entries)
+        (rank, entry)
+        for entry in entries
         if not entry.is_attestation
         and entry.platform is not None
         and (rank := _rank(entry.platform, wanted)) is not None
     ]
-    return max(usable, key=lambda candidate: candidate[:2])[2] if usable else None
+    return max(usable, key=lambda candidate: candidate[0])[1] if usable else None
 
 
 def runs(offered: Platform, wanted: Platform) -> bool:

@@ -76,9 +76,9 @@ def parse_range_header(header: str | None) -> RequestedRange | None:
     """Parse a single byte range, or return None if the header should be ignored."""
     if header is None:
         return None
-    unit, equals, range_set = header.strip(_OPTIONAL_WHITESPACE).partition("=")
+    unit, _, range_set = header.strip(_OPTIONAL_WHITESPACE).partition("=")
     # Range units are compared without regard to case (section 14.1).
-    if not equals or unit.lower() != "bytes":
+    if unit.lower() != "bytes":
         return None
     # A list may have empty elements (section 5.6.1.2): `0-4,` is one range.
     ranges = [part for part in (p.strip(_OPTIONAL_WHITESPACE) for p in range_set.split(",")) if part]

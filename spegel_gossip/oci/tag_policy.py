@@ -106,8 +106,8 @@ class TagPolicies:
 
 def _parse_rule(rule: str) -> tuple[re.Pattern[str], TagPolicy]:
     # Split at the last equals sign, because the regular expression may contain one.
-    expression, equals, policy = rule.rpartition("=")
-    if not equals or not expression:
+    expression, _, policy = rule.rpartition("=")
+    if not expression:
         raise ConfigError(f"{rule!r} is not REGEX=POLICY: write for example ':latest$=fresh:5m'")
     return compile_pattern(expression), _parse_policy(policy)
 
