@@ -88,12 +88,12 @@ class SlowLookupError(Exception):
 class Dialer(httpcore.AsyncNetworkBackend):
     """Opens the TCP connections of one probe, and records how that went."""
 
-    def __init__(self, root: Path, lookup_timeout: float) -> None:
+    def __init__(self, root: Path, lookup_timeout: float, on_connected: Callable[[], None]) -> None:
         self._root = root
         self._lookup_timeout = lookup_timeout
+        self._on_connected = on_connected
         self.lookup_seconds = 0.0
         self.round_trip = 0.0
-        self.on_connected: Callable[[], None] = lambda: None
 
     async def connect_tcp(
         self,
@@ -112,7 +112,7 @@ class Dialer(httpcore.AsyncNetworkBackend):
         with trio.move_on_after(CONNECT_TIMEOUT):
             stream = await _connect(addresses[:MAX_ADDRESSES], port)
             self.round_trip = _round_trip(stream)
-            self.on_connected()
+            self._on_connected()
             return stream
         raise httpcore.ConnectTimeout
 

@@ -11,7 +11,6 @@ import re
 import socket
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, auto
 from functools import partial
@@ -24,7 +23,7 @@ import trio
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
+from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.platforms import choose, platform_of_machine
@@ -249,16 +248,13 @@ class _Exchange:
     def __init__(
         self, view: RuntimeView, endpoint: RegistryEndpoint, name: Reference, depth: Depth, *, verify: bool
     ) -> None:
-        self._view, self._endpoint, self._name, self._depth, self._verify = (
-            view,
-            endpoint,
-            name,
-            depth,
-            verify,
-        )
+        self._view = view
+        self._endpoint = endpoint
+        self._name = name
+        self._depth = depth
+        self._verify = verify
         self._patience = CHECK_PATIENCE if depth.is_check else PATIENCE
-        self._dialer = Dialer(view.root, self._patience)
-        self._dialer.on_connected = self._connected
+        self._dialer = Dialer(view.root, self._patience, self._connected)
         self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
         self._url = endpoint.url
@@ -331,16 +327,14 @@ class _Exchange:
             # A firewall's block page is a 403 too.
             if status in {200, 401, 404} or (status == 403 and self._progress is Progress.RESPONDED):
                 self._progress = Progress.COMPLETED
-        return _BY_STATUS.get(
-            status, Outcome.FAILED if status >= 500 else Outcome.INCONCLUSIVE
-        ), f"HTTP {status}"
+        outcome = Outcome.FAILED if status >= 500 else _BY_STATUS.get(status, Outcome.INCONCLUSIVE)
+        return outcome, f"HTTP {status}"
 
     async def _pull(self) -> int:
         method = "GET" if self._depth is Depth.DOWNLOAD else "HEAD"
         response = await self._authorized(method, f"manifests/{self._name.digest or self._name.tag}")
         if response.status == 200:
-            with suppress(InvalidDigestError):
-                self._digest = Digest.parse(response.headers.get("docker-content-digest", ""))
+            self._digest = Digest.parse_or_none(response.headers.get("docker-content-digest", ""))
         for _ in range(MAX_DOWNLOADS - 1):
             if response.status != 200 or (path := _next_download(response.body)) is None:
                 break
@@ -384,9 +378,9 @@ class _Exchange:
         return response
 
     async def _request(self, method: str, url: str, token: str) -> _Response:
-        headers = {"Host": _host_of(url), **_HEADERS} | (
-            {"Authorization": f"Bearer {token}"} if token else {}
-        )
+        headers = {"Host": _host_of(url), **_HEADERS}
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
         if self._depth is Depth.BLOB and url != self._token_url:
             headers["Range"] = "bytes=0-0"
         pool, body = await self._pool(url), bytearray()
