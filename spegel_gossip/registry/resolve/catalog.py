@@ -98,6 +98,8 @@ class Catalog:
             self.confirm(name, candidate.digest, candidate.confirmed_at_ms)
         elif candidate.origin is not Origin.PULLED:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
+        if name.tag_name is not None:
+            self.router.tag_answered(name.tag_name, candidate.confirmed_at)
 
     async def expect_spare(self, name: Reference, digest: Digest) -> None:
         """Prepare to store an extra copy of an image on this node for `--min-copies`.
@@ -259,8 +261,6 @@ def _local_key(name: Reference, digest: Digest) -> FactKey:
 def _platform_key(platform: Platform) -> str:
     normal = normalize(platform)
     # Only on 32-bit ARM does the machine name tell which variants a node can run.
-    return (
-        str(normal if normal.architecture == "arm" else replace(normal, variant=""))
-        .encode("ascii", "replace")
-        .decode()
-    )
+    if normal.architecture != "arm":
+        normal = replace(normal, variant="")
+    return str(normal).encode("ascii", "replace").decode()

@@ -170,7 +170,7 @@ class Resolver:
             with suppress(RoutingError, NotAManifestError):
                 if name.tag is not None or await self.scope.allows(name, candidate.digest):
                     manifest = await manifests.get(candidate.digest, may_lease=False)
-                    self._adopt(name, candidate)
+                    self.catalog.adopt(name, candidate)
                     self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
                     return manifest, _REASONS[action]
             action = decide(registry.state, Origin.ABSENT)
@@ -339,11 +339,6 @@ class Resolver:
         )
         if name.tag_name is not None:
             self._router.tag_answered(name.tag_name, None)
-
-    def _adopt(self, name: Reference, candidate: Candidate) -> None:
-        self.catalog.adopt(name, candidate)
-        if name.tag_name is not None:
-            self._router.tag_answered(name.tag_name, candidate.confirmed_at_ms / 1000)
 
     # -- the store's images ---------------------------------------------------------------------
 

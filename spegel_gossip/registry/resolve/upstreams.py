@@ -284,11 +284,8 @@ class Upstreams:
 
     def _assessment(self, registry: str, step: Step, own: ProbeResult = _NO_RESULT) -> Assessment:
         """Combine the breaker's step with the trust in probes. `own` is the result of the pull's probe."""
-        result = (
-            self._registries.get(registry, _Registry()).result
-            if own is _NO_RESULT or own is _PENDING
-            else own
-        )
+        latest = self._registries.get(registry, _Registry()).result
+        result = latest if own is _NO_RESULT or own is _PENDING else own
         best, is_failure = self._progress(registry), result.outcome.is_failure
         cannot_connect = is_failure and result.progress is Progress.NONE
         if self._trust(registry) is Trust.NONE:
@@ -462,14 +459,12 @@ class Upstreams:
         That is whether probes can complete, whether the repository is public, and whether the registry behind
         a pull-through cache is reachable.
         """
-        is_known = self._unix_ms() - max(await self._visibility(name)) < SURVEY_INTERVAL_MS
-        if is_known:
+        if self._unix_ms() - max(await self._visibility(name)) < SURVEY_INTERVAL_MS:
             await self._copy_progress(name.registry)
-        if is_known and self._progress(name.registry) is Progress.COMPLETED:
-            return
+            if self._progress(name.registry) is Progress.COMPLETED:
+                return
         probe = self._start(name, Depth.RESOLVE)
         await probe.done.wait()
-        if probe.result.server is None and not self._facts.own(
-            FactKey(FactKind.SERVER_REACHED, name.registry)
-        ):
+        was_reached = self._facts.own(FactKey(FactKind.SERVER_REACHED, name.registry))
+        if probe.result.server is None and not was_reached:
             self._publish(name, Depth.PING, await self._probe(name, Depth.PING, skips_mirrors=True))
