@@ -27,10 +27,7 @@ def bucket_count(members: int) -> int:
 
 
 def bucket_of(name: str, count: int) -> int:
-    """Return the index of the hash bucket that holds a member.
-
-    `count` is the number of buckets, a power of two.
-    """
+    """Return the index of a member's bucket among `count` buckets, a power of two."""
     return name_hash(name) & (count - 1)
 
 

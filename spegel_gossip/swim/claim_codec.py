@@ -88,7 +88,6 @@ class PackedClaim:
 
 
 def pack_claim(claim: Claim) -> PackedClaim:
-    """Encode a membership update once, so that it can be sent many times."""
     record = claim.record
     head = (
         record.name, claim.incarnation, claim.state.value, record.boot,
@@ -123,10 +122,7 @@ _cached_claim = lru_cache(maxsize=CACHED_CLAIMS)(_parse_claim)
 
 
 def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
-    """Validate unpacked msgpack fields and build a membership update from them.
-
-    Return None if this release does not know the update's member state.
-    """
+    """Like `claim_untrusted`, for fields that are already unpacked."""
     if len(fields) < CLAIM_FIELDS:
         raise DecodeError(
             f"the membership update has only {len(fields)} fields, expected at least {CLAIM_FIELDS}"

@@ -45,8 +45,6 @@ def supersedes(new: Claim | Member, old: Claim | Member) -> bool:
 
     In the SWIM paper (section 4.2), a death is final. Here a higher incarnation overrides it, because a
     DaemonSet pod restarts under its old name and must be able to rejoin.
-
-    Either argument can be a gossiped `Claim` or a `Member` from the table, so no conversion is needed.
     """
     if new.incarnation != old.incarnation:
         return new.incarnation > old.incarnation

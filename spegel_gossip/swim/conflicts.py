@@ -18,10 +18,7 @@ enough for three such exchanges, even in a cluster of 5,000 members.
 
 
 class Conflicts:
-    """Tracks other processes that use the local member's name.
-
-    The processes are keyed by address, so one that restarts is not counted twice.
-    """
+    """The conflicts are keyed by address, so a process that restarts is not counted twice."""
 
     def __init__(self) -> None:
         self._by_address: dict[Address, tuple[int, float]] = {}
@@ -49,7 +46,6 @@ class Conflicts:
         return min((seen_at + CONFLICT_AGE for _, seen_at in self._by_address.values()), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Remove expired conflicts."""
         self._by_address = {
             address: (boot, seen_at)
             for address, (boot, seen_at) in self._by_address.items()

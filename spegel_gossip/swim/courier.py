@@ -79,7 +79,6 @@ class Courier:
         self._queue_datagram(parts, to=to, target=target)
 
     def _note_for(self, name: str) -> bytes:
-        """Return the application data to attach to pings and acks for the member `name`."""
         entry = self._view.table.get(name)
         return b"" if entry is None else entry.note
 

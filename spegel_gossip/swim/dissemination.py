@@ -46,7 +46,6 @@ class DisseminationQueue:
             self._put(name, data, 0)
 
     def discard(self, name: str) -> None:
-        """Remove the queued update about the member `name`, if there is one."""
         transmits = self._transmits.pop(name, None)
         if transmits is not None:
             del self._tiers[transmits][name]

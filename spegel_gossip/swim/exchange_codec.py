@@ -75,7 +75,6 @@ class ClaimReader:
 
 
 def encode_push_pull(body: PushPullBody) -> bytes:
-    """Encode a request or response body of a membership table exchange."""
     match body:
         case BucketHashes(hashes):
             return pack([PushPullKind.HASHES.value, b"".join(map(_HASH.pack, hashes))])
@@ -90,11 +89,7 @@ def encode_push_pull(body: PushPullBody) -> bytes:
 def encode_bucket_claims(
     name: str, bucket_count: int, buckets: Sequence[int], claims: Sequence[bytes]
 ) -> bytes:
-    """Build the body of a membership table exchange from `claims`, the already encoded table entries.
-
-    The table is split into `bucket_count` hash buckets, and `buckets` lists those being exchanged. `name` is
-    the sender's name.
-    """
+    """Encode a `BucketClaims` body whose `claims` are already encoded."""
     claims = claims[:MAX_PUSH_PULL_CLAIMS]
     head = (PushPullKind.CLAIMS.value, name, bucket_count, list(buckets))
     parts = [array_header(_CLAIMS_BODY_FIELDS), *map(pack, head), array_header(len(claims))]

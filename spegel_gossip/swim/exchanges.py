@@ -142,7 +142,6 @@ class Exchanges:
             self._open(PushPull(name, (address,)), now)
 
     def next_timer_at(self) -> float | None:
-        """Return the time of the next membership table exchange or join attempt, if any."""
         times = [] if self._push_pull_at is None else [self._push_pull_at]
         if self._joins_in_progress() < JOIN_FANOUT:
             times.extend(seed.try_at for seed in self._seeds.values())
@@ -165,7 +164,6 @@ class Exchanges:
         self._try_seeds(now)
 
     def hashes(self, now: float) -> bytes:
-        """Return the request body that starts a membership table exchange: hashes of the local table."""
         entries = self._shared_entries(now)
         return encode_push_pull(BucketHashes(_hashes_of(entries, bucket_count(len(entries)))))
 
@@ -189,11 +187,7 @@ class Exchanges:
         return encode_bucket_claims(self._view.name, count, differing, claims)
 
     def claims(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Merge the table entries in a peer's response into the local membership table.
-
-        Return the body of the follow-up request, which holds the entries that the peer lacks. Return None if
-        the peer is up to date.
-        """
+        """Merge a peer's response, and return a request with the entries that the peer lacks, if any."""
         message = read_push_pull_untrusted(answer)
         now = yield
         if not isinstance(message, ClaimReader):
@@ -312,7 +306,6 @@ class Exchanges:
             self._push_pull_at = min(self._push_pull_at, soon)
 
     def is_own(self, address: Address) -> bool:
-        """Return whether a seed address is known to lead to the local member."""
         own = self._view.own.member.record
         return address in own.addresses or self._seed_names.get(address) == own.name
 

@@ -28,14 +28,10 @@ class Gossiper:
         self._round_at: float | None = None
 
     def next_timer_at(self) -> float | None:
-        """Return the time of the next gossip round, or None if there is nothing to gossip."""
         return self._round_at
 
     def schedule(self, now: float) -> None:
-        """Schedule a gossip round if membership updates are queued.
-
-        Call this whenever the queue may have changed.
-        """
+        """Schedule a gossip round if claims are queued. Call this whenever the queue may have changed."""
         if len(self._view.queue) == 0:
             self._round_at = None
         elif self._view.table.n == 1:
@@ -62,11 +58,6 @@ class Gossiper:
         self.schedule(now)
 
     def _targets(self, now: float) -> list[Entry]:
-        """Choose the members to send gossip to.
-
-        Members that were recently declared dead are candidates too, so that they can object if they are
-        alive.
-        """
         fanout = self._config.gossip_fanout
         live = self._next_live(fanout)
         since = now - self._config.gossip_to_the_dead_timeout

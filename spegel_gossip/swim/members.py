@@ -47,10 +47,7 @@ class Entry:
     """The hash of the entry's state, which peers compare to find differences between their tables."""
 
     name_hash: int
-    """The hash of the member's name.
-
-    Peers compare their membership tables in groups of entries, and this hash selects the entry's group.
-    """
+    """Selects the entry's hash bucket."""
 
     accuser: str = ""
     note: bytes = b""
@@ -96,10 +93,7 @@ class Entry:
         )
 
     def spoke_from(self, address: Address) -> None:
-        """Send future messages to `address`, from which the member just sent a datagram.
-
-        The address is ignored unless it is one that the member advertises.
-        """
+        """Send future messages to the source address of a datagram, if the member advertises it."""
         if address != self.address and address in self.member.record.addresses:
             self.address = address
 
@@ -138,10 +132,7 @@ class MemberTable:
         return 1 + len(self._live)
 
     def told(self, now: float, *, silent_age: float) -> list[Entry]:
-        """Return the entries to share with peers.
-
-        Members that died or left at least `silent_age` seconds ago are omitted.
-        """
+        """Return the entries to share with peers: all but the tombstones of `silent_age` seconds or more."""
         entries = self._entries
         live = [self.own, *(entries[name] for name in self._live)]
         return live + [entry for entry in self.ex_members if now - entry.since_at < silent_age]
@@ -165,7 +156,6 @@ class MemberTable:
         return None if name is None else self._entries[name]
 
     def is_live_other(self, name: str) -> bool:
-        """Return whether `name` is a live member other than the local member."""
         return name in self._live_at
 
     @property
@@ -173,10 +163,7 @@ class MemberTable:
         return len(self._entries) >= self._max_members
 
     def put(self, claim: Claim, now: float) -> Entry:
-        """Create or overwrite a member's entry, and return it.
-
-        The caller must check that `claim` is not outdated.
-        """
+        """Create or overwrite a member's entry. The caller must check that `claim` is not outdated."""
         entry = self._entries.get(claim.name)
         member = Member(claim.record, claim.state, claim.incarnation)
         since_at = now if member.is_live else now - claim.age

@@ -79,21 +79,14 @@ class PushPullKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BucketHashes:
-    """The first message when two members synchronise their membership tables.
-
-    The sender splits its table into buckets and sends one hash per bucket, so that the recipient can find the
-    buckets that differ.
-    """
+    """The first message of a push-pull: one hash for each bucket of the sender's table."""
 
     hashes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class BucketClaims:
-    """A message with membership table entries, sent while two members synchronise their tables.
-
-    Each table is split into hash buckets. Only the buckets that differ between the two tables are sent.
-    """
+    """The sender's table entries in the buckets that differ between the two tables of a push-pull."""
 
     name: str
     """The sender's name. A joining member needs it, because it knows only the address that it contacted."""

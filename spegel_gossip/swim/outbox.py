@@ -53,8 +53,6 @@ Stream = PushPull | TcpPing
 
 @dataclass(slots=True)
 class Outbox:
-    """Queues the datagrams, TCP requests and events of the SWIM engine until the I/O layer takes them."""
-
     _datagrams: list[Datagram] = field(default_factory=list)
     _streams: list[Stream] = field(default_factory=list)
     _events: list[MembershipEvent] = field(default_factory=list)
@@ -68,7 +66,6 @@ class Outbox:
         self._streams.append(stream)
 
     def tell(self, event: MembershipEvent) -> None:
-        """Queue a membership event for the application."""
         self._events.append(event)
 
     def take_datagrams(self) -> list[Datagram]:

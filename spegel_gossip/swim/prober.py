@@ -85,14 +85,12 @@ class Prober:
         self._probe = None
 
     def next_timer_at(self) -> float | None:
-        """Return the time of the next probe or probe timeout, or None if probing is stopped."""
         times = [self._round_at, self._ex_member_at]
         if self._probe is not None:
             times.append(self._probe.indirect_at)
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Run the probe steps that are due: probe indirectly, suspect the target, or ping the next member."""
         if not self._probe_indirectly_when_due(now) and self._round_at is not None and self._round_at <= now:
             if self._probe is not None and not self._probe.is_answered:
                 self._suspect(self._probe, now)

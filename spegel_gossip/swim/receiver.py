@@ -17,8 +17,6 @@ from spegel_gossip.swim.view import View
 
 
 class Receiver:
-    """Dispatches each message in a datagram to its handler."""
-
     def __init__(
         self, view: View, courier: Courier, prober: Prober, relays: Relays, exchanges: Exchanges,
         outbox: Outbox,

@@ -12,10 +12,7 @@ from spegel_gossip.swim.messages import Nack, PingReq
 from spegel_gossip.swim.view import View
 
 NACK_FRACTION = 0.8
-"""Fraction of the probe timeout to wait for an ack when pinging a target on behalf of another member.
-
-After that time, the requesting member is sent a nack.
-"""
+"""Fraction of the probe timeout after which a relay sends a nack, unless the target has acked."""
 
 
 @dataclass(slots=True)
@@ -63,7 +60,6 @@ class Relays:
             self._courier.ack(relay.prober_seq, to=relay.prober_address, target=relay.prober, now=now)
 
     def next_timer_at(self) -> float | None:
-        """Return the next time at which a pending indirect probe needs a nack or expires."""
         return min(
             (relay.expires_at if relay.nack_at is None else relay.nack_at for relay in self._relays.values()),
             default=None,

@@ -69,7 +69,6 @@ class Suspicion:
         return True
 
     def postpone(self, seconds: float) -> None:
-        """Extend the suspicion timeout by `seconds`, the time for which this process was paused."""
         self.started_at += seconds
         self.ends_at += seconds
 
@@ -106,7 +105,6 @@ class Suspicions:
         self._ends.set(name, suspicion.ends_at)
 
     def confirm(self, name: str, accuser: str) -> bool:
-        """Record that `accuser` also suspects `name`, and return whether that shortened the timeout."""
         suspicion = self._running.get(name)
         if suspicion is None or not suspicion.confirm(accuser):
             return False
@@ -124,7 +122,6 @@ class Suspicions:
             self._ends.set(name, suspicion.ends_at)
 
     def next_end_at(self) -> float | None:
-        """Return the time at which the next suspicion times out, or None if no member is suspected."""
         return self._ends.next_at()
 
     def ended(self, now: float) -> list[str]:

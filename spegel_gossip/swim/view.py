@@ -62,7 +62,6 @@ class View:
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:
-        """Other processes known to use this member's name."""
         return self._conflicts.shown()
 
     def hear(self, claim: Claim, now: float) -> Claim | None:
@@ -98,7 +97,6 @@ class View:
         self._merge(accusation, now, spread=True)
 
     def leave(self, now: float) -> None:
-        """Announce that this member is leaving."""
         self._announce(replace(self.own.claim(now), state=MemberState.LEFT), now)
 
     def change_record(self, record: MemberRecord, now: float) -> None:
@@ -112,11 +110,9 @@ class View:
         self._disseminate(self.own, now)
 
     def postpone(self, seconds: float) -> None:
-        """Extend all suspicion timeouts, because no messages were read while this process was paused."""
         self.suspicions.postpone(seconds)
 
     def next_timer_at(self) -> float | None:
-        """Return the next time at which a suspicion or name conflict expires, or old entries are purged."""
         times = (self.suspicions.next_end_at(), self._reap_at, self._conflicts.next_timer_at())
         return min((at for at in times if at is not None), default=None)
 
@@ -248,7 +244,6 @@ def _same_suspicion(claim: Claim, member: Member) -> bool:
 
 
 def _events(old: Member | None, new: Member, accuser: str) -> Iterator[MembershipEvent]:
-    """Yield the membership events for a change to a table entry."""
     if not new.is_live:
         if old is not None and old.is_live:
             yield MemberLeft(new) if new.state is MemberState.LEFT else MemberDied(new)
