@@ -55,7 +55,6 @@ class ContentFilter:
         return None if found is None else f"--registry-filter {found} excludes this image"
 
     def allows_tag(self, name: TagName) -> bool:
-        """Return whether a tag may be served and advertised."""
         return self.allows(name.registry, name.repository, name.tag)
 
 

@@ -50,8 +50,6 @@ _UNKNOWN = "unknown"
 
 
 class ManifestKind(Enum):
-    """Whether a manifest is an index, a container image or another kind of artifact."""
-
     INDEX = "index"
     """A list of manifests, usually one per platform."""
 

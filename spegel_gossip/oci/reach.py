@@ -49,9 +49,7 @@ class Reach:
                 del known[next(iter(known))]
 
     def is_reached(self, digest: Digest) -> bool:
-        """Return whether any repository references the digest."""
         return digest in self._repositories
 
     def reaches(self, registry: str, repository: str, digest: Digest) -> bool:
-        """Return whether this repository references the digest."""
         return (registry, repository) in self._repositories.get(digest, {})

@@ -26,8 +26,6 @@ MAX_DEPTH = 4
 
 @dataclass(frozen=True, slots=True)
 class Wholeness:
-    """Whether all of an image's blobs are present, and which digests were checked."""
-
     is_whole: bool
 
     looked_at: tuple[Digest, ...]

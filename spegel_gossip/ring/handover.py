@@ -10,14 +10,11 @@ from spegel_gossip.ring.ring import Ring
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A change in the members that own one ring position (token)."""
+    """The members that gained and lost the ownership of one ring position (token)."""
 
     token: int
     gained: tuple[str, ...]
-    """The members that became responsible for this ring position."""
-
     lost: tuple[str, ...]
-    """The members that are no longer responsible for this ring position."""
 
 
 def handovers(before: Ring, after: Ring, tokens: Iterable[int]) -> Iterator[Handover]:

@@ -197,7 +197,6 @@ class Ring:
         return tuple([self._names[slot] for slot in found])
 
     def _members_across_zones(self, token: int, wanted: int, distinct: int) -> tuple[str, ...]:
-        """Return `wanted` members clockwise from the ring position `token`, preferring distinct zones."""
         slots, size, zone_of = self._slots, len(self._slots), self._zones_by_slot()
         walk = min(ZONE_WALK, len(self._zones))
         at = bisect_left(self._tokens, token)
