@@ -53,7 +53,7 @@ class Catalog:
     started_at_ms: int
 
     pull_sources: PullSources | None
-    """Looks up the repositories that a manifest was pulled from. None if the store does not record them."""
+    """None if the store does not record where manifests were pulled from."""
 
     # -- the cluster's images -------------------------------------------------------------------
 

@@ -82,10 +82,7 @@ _TABLE: Final = {
 
 
 def decide(state: RegistryState, origin: Origin) -> Action:
-    """Decide whether the mirror serves an image from the cluster, defers to the registry, or fails.
-
-    This implements the default `--resolve-policy`. `origin` says how the image entered the cluster.
-    """
+    """Apply the default `--resolve-policy`."""
     return _TABLE[state][list(Origin).index(origin)]
 
 

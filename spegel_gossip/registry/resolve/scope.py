@@ -32,11 +32,7 @@ A single lookup takes over a second if the nodes that store the answer are unrea
 """
 
 SETTLED_DELAY: Final = 0.1
-"""Threshold in seconds for giving up on a manifest that was requested from the wrong repository.
-
-The lookup of a manifest's repository is retried with growing delays. Once the delay exceeds this threshold,
-the retries stop if the manifest is known only under other repositories.
-"""
+"""Retry delay in seconds beyond which to give up on a manifest that is known only in other repositories."""
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
 """Seconds for asking the directory whether a blob is a manifest. After that, the blob's content decides."""
@@ -44,10 +40,7 @@ BLOB_LOOKUP_TIMEOUT: Final = 0.25
 
 class ManifestScope:
     def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
-        """Create the check that a manifest is served only under the repositories that it came from.
-
-        `is_legacy(node_name)` returns whether a node is too old to report the repositories of its manifests.
-        """
+        """`is_legacy(node_name)` returns whether a node is too old to report its manifests' repositories."""
         self._facts = facts
         self._router = router
         self._is_legacy = is_legacy
@@ -70,11 +63,7 @@ class ManifestScope:
         return not await self._is_published(digest) and await self._has_legacy_holder(digest)
 
     async def allows_with_retries(self, name: Reference, digest: Digest) -> bool:
-        """Return whether a manifest may be served for the repository of image `name`, retrying briefly.
-
-        Some node must have announced that the manifest belongs to that repository. The retries are needed
-        because a peer can send the manifest before its announcement is visible.
-        """
+        """Like `allows`, but retry briefly: a peer can send a manifest before its announcement is visible."""
         deadline = trio.current_time() + RETRY_TIMEOUT
         for delay in RETRY_DELAYS:
             if await self.allows(name, digest):
