@@ -61,9 +61,9 @@ def activity(offset: int) -> ActivityShape:
     }
 
 
-def drawn(frame: top.Frame, offset: int, now: float) -> str:
+def drawn(frame: top.Frame, offset: int, now: float, status: StatusShape = STATUS) -> str:
     console = Console(file=io.StringIO(), width=120)
-    console.print(frame.draw(STATUS, activity(offset), now))
+    console.print(frame.draw(status, activity(offset), now))
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
 
@@ -77,6 +77,12 @@ def test_problems_are_shown_above_transfers_and_their_rates() -> None:
     assert "21.0 MB of 41.9 MB" in second
     assert "5.2 MB/s" in second
     assert "the clocks agree" not in second
+
+
+def test_the_status_of_a_release_without_findings_is_shown() -> None:
+    status = cast("StatusShape", {key: value for key, value in STATUS.items() if key != "findings"})
+
+    assert drawn(top.Frame(), MIB, now=5.0, status=status).startswith("node-a ready")
 
 
 async def test_top_without_a_terminal_has_rates(tmp_path: Path, nursery, capsys, monkeypatch) -> None:
