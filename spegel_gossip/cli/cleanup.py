@@ -25,7 +25,7 @@ from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_rep
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
-from spegel_gossip.config.values import parse_listen_address
+from spegel_gossip.config.values import named, parse_listen_address
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts
@@ -77,7 +77,7 @@ def cleanup_node(
     remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, **flags: object
 ) -> None:
     """Clean up this node, then signal completion by listening on a port until terminated."""
-    address = parse_listen_address(answer)
+    address = named("--answer", parse_listen_address, answer)
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     values = load_settings(flags)

@@ -17,7 +17,7 @@ from itertools import compress
 import click
 
 from spegel_gossip.cli.output import Duration, print_line
-from spegel_gossip.config.values import SeedAddress
+from spegel_gossip.config.values import SeedAddress, named
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 
 QUIET_ROUNDS = 3
@@ -59,7 +59,7 @@ class NotCleanedError(SpegelGossipError):
 )
 def cleanup_wait(nodes: str, timeout: float, lenient: bool) -> None:
     """Wait until `cleanup node` has finished on every node that a DNS name resolves to."""
-    service = SeedAddress.parse(nodes)
+    service = named("--nodes", SeedAddress.parse, nodes)
     if service.port is None:
         raise ConfigError(f"--nodes: {nodes!r} has no port: write NAME:PORT")
     resolve, is_cleaned = partial(_resolve, service.host), partial(_accepts, port=service.port)

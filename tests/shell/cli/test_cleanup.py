@@ -152,3 +152,8 @@ def test_a_busy_answer_port_is_reported_with_its_flag(tmp_path: Path) -> None:
 
     assert f"--answer: cannot listen on {address} (Address already in use)" in result.stderr
     assert result.returncode == 1
+
+
+def test_a_malformed_answer_address_is_reported_with_its_flag(tmp_path, capsys):
+    assert run_cli(["cleanup", "node", "--keep-hosts", f"--state-dir={tmp_path}", "--answer=29503"]) == 2
+    assert "--answer: '29503' is not ADDRESS:PORT" in capsys.readouterr().err

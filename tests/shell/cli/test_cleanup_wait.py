@@ -45,8 +45,9 @@ def test_a_timeout_suggests_a_remedy(capsys, options, status):
     assert "hosts remove" in capsys.readouterr().err
 
 
-def test_a_name_without_a_port_is_a_config_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_cli(["cleanup", "wait", "--nodes", "nodes.svc"]) == 2
+@pytest.mark.parametrize("nodes", ["nodes.svc", "nodes.svc:"])
+def test_a_name_without_a_port_is_a_config_error(nodes: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_cli(["cleanup", "wait", "--nodes", nodes]) == 2
     assert "--nodes" in capsys.readouterr().err
 
 
