@@ -169,6 +169,11 @@ def lists_mirror(content: bytes, mirror: str) -> bool:
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
+def may_list_mirror(content: bytes, mirror: str) -> bool:
+    """Return whether a possibly invalid hosts.toml contains `mirror`, or a marker if `mirror` is empty."""
+    return any(text.encode() in content for text in ([mirror] if mirror else [_BEGIN, _END]))
+
+
 def is_written_by_spegel(content: bytes) -> bool:
     """Return whether a hosts.toml appears to be written by Spegel, another registry mirror.
 

@@ -98,7 +98,7 @@ def remove_hosts(config: HostsConfig, *, marked_only: bool = False) -> tuple[lis
     url = "" if marked_only else config.mirror_url
     with _locked(config.hosts_dir) as directories:
         changes = _apply_plan(directories, lambda seen: plan_remove(url, seen))
-        unremovable = unremovable_folders(config.mirror_url, read_folders(*directories))
+        unremovable = unremovable_folders(url, read_folders(*directories))
         return changes, {folder / HOSTS_FILE: reason for folder, reason in unremovable.items()}
 
 

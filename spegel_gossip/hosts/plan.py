@@ -21,6 +21,7 @@ from spegel_gossip.hosts.document import (
     is_created_by_mirror,
     is_written_by_spegel,
     lists_mirror,
+    may_list_mirror,
     remove_mirror,
 )
 from spegel_gossip.hosts.values import RegistryUrl
@@ -208,7 +209,7 @@ def unremovable_folders(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, 
     for path, folder in seen.items():
         if folder.skip_reason == TOO_LARGE:
             unremovable[path] = "hosts.toml is too large to edit: remove any spegel-gossip block by hand"
-        elif folder.content is not None and mirror.encode() in folder.content:
+        elif folder.content is not None and may_list_mirror(folder.content, mirror):
             try:
                 remove_mirror(folder.content, mirror)
             except UneditableFileError as exc:

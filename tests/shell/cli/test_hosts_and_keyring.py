@@ -68,6 +68,20 @@ def test_an_operators_own_entry_survives_the_removal_of_marked_entries(tmp_path)
     assert theirs.read_text() == copied
 
 
+@pytest.mark.parametrize(("is_marked", "status"), [(False, 0), (True, 1)])
+def test_an_unparsable_file_fails_the_removal_of_marked_entries_only_if_it_has_one(
+    tmp_path, capsys, is_marked, status
+):
+    where, file = f"--hosts-dir={tmp_path}", tmp_path / "_default" / "hosts.toml"
+    run_cli(["hosts", "write", where])
+    lines = file.read_text().replace('"200ms"', "200ms").splitlines(keepends=True)
+    file.write_text("".join(line for line in lines if is_marked or not line.startswith("#")))
+
+    assert run_cli(["hosts", "remove", "--marked-only", where]) == status
+    assert ("may still list the mirror" in capsys.readouterr().err) == is_marked
+    assert run_cli(["hosts", "remove", where]) == 1
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to a group that it is not in")
 def test_a_file_of_another_group_is_edited_and_restored_without_capabilities(tmp_path):
     """MicroK8s ships such a file, and the chart's containers drop all capabilities."""
