@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.net.wire.datagrams import Sender
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
@@ -26,6 +26,7 @@ from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
+from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.routing.swarm.messages import FIRST_TAG, tag_of
 
 log = structlog.get_logger(__name__)
@@ -204,8 +205,9 @@ class DirectoryDriver:
             nursery.start_soon(self._recheck, self._rechecks.popleft())
 
     async def _recheck(self, key: PackedKey) -> None:
-        digest = unpack_key_untrusted(key)  # one of our own keys
-        is_present = isinstance(digest, Digest) and await self._has(digest)
+        digest = digest_of(key)
+        # Only a blob can vanish unnoticed. A tag or a fact is advertised again, whatever a peer reports.
+        is_present = digest is None or await self._has(digest)
         metrics.MISSES.labels("false" if is_present else "true").inc()
         self._directory.rechecked(key, is_present=is_present, now=trio.current_time())
         self.wake()
