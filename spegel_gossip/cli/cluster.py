@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options, node_get
+from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import (
     INDENT,
     Cell,
@@ -18,6 +19,7 @@ from spegel_gossip.cli.output import (
     print_table,
     short_digest,
 )
+from spegel_gossip.diagnostics.admin.client import admin_get
 from spegel_gossip.diagnostics.cluster.shapes import (
     CatalogShape,
     CheckShape,
@@ -106,13 +108,13 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
     help="List only images that are stored on a single node, or on fewer nodes than --min-copies.",
 )
 @admin_options
-def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -> None:
+def images(pattern: str | None, at_risk: bool, as_json: bool, socket: Path) -> None:
     """List the images in the cluster with their size, platforms, copies and zones.
 
     PATTERN matches any part of the name, ignoring case. It may contain the wildcards * and ?, or a digest.
     """
     query = {"pattern": pattern or ""} | ({"at_risk": "1"} if at_risk else {})
-    catalog: CatalogShape = node_get(flags, "/cluster/images", query)
+    catalog: CatalogShape = admin_get(socket, "/cluster/images", query)
     if as_json:
         print_json(catalog)
     elif catalog["images"]:

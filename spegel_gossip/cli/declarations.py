@@ -2,32 +2,35 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from spegel_gossip.cli.inspect import admin_options, node_get, node_post
+from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table
 from spegel_gossip.config.values import named, parse_outage_duration, parse_outage_registry
+from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
 from spegel_gossip.util.findings import format_names
 
 
 @click.command("pause")
 @admin_options
-def pause(as_json: bool, **flags: object) -> None:
+def pause(as_json: bool, socket: Path) -> None:
     """Take the mirror out of every node's pulls, until `resume`.
 
     New pulls go to the registry, so images that exist only on nodes cannot be pulled. Pulls in flight finish,
     and background copying stops. The pause also holds for nodes that join or restart.
     """
-    response: DeclaredShape = node_post(flags, "/pause", {})
+    response: DeclaredShape = admin_post(socket, "/pause", {})
     _report(response, "the mirror is paused until `spegel-gossip resume`", as_json=as_json)
 
 
 @click.command("resume")
 @admin_options
-def resume(as_json: bool, **flags: object) -> None:
+def resume(as_json: bool, socket: Path) -> None:
     """Put the mirror back into every node's pulls after `pause`."""
-    response: DeclaredShape = node_post(flags, "/resume", {})
+    response: DeclaredShape = admin_post(socket, "/resume", {})
     outcome = "the mirror is resumed" if response["was_in_effect"] else "the mirror was not paused"
     _report(response, outcome, as_json=as_json)
 
@@ -47,11 +50,11 @@ def outage() -> None:
     "--for", "duration", metavar="DURATION", default="1h", show_default=True, help="Time until it expires."
 )
 @admin_options
-def start(registry: str, duration: str, as_json: bool, **flags: object) -> None:
+def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
     """Declare an outage of REGISTRY on every node, or change when it expires."""
     seconds = named("--for", parse_outage_duration, duration)
     arguments = {"registry": parse_outage_registry(registry), "for": duration}
-    response: DeclaredShape = node_post(flags, "/outages/start", arguments)
+    response: DeclaredShape = admin_post(socket, "/outages/start", arguments)
     outcome = f"an outage of {response['registry']} is declared for {human_seconds(seconds)}"
     _report(response, outcome, as_json=as_json)
     if response["paused"]:
@@ -63,9 +66,11 @@ def start(registry: str, duration: str, as_json: bool, **flags: object) -> None:
 @outage.command("stop")
 @click.argument("registry")
 @admin_options
-def stop(registry: str, as_json: bool, **flags: object) -> None:
+def stop(registry: str, as_json: bool, socket: Path) -> None:
     """End the declared outage of REGISTRY on every node."""
-    response: DeclaredShape = node_post(flags, "/outages/stop", {"registry": parse_outage_registry(registry)})
+    response: DeclaredShape = admin_post(
+        socket, "/outages/stop", {"registry": parse_outage_registry(registry)}
+    )
     name = response["registry"]
     outcome = (
         f"the outage of {name} is over" if response["was_in_effect"] else f"{name} had no declared outage"
@@ -75,9 +80,9 @@ def stop(registry: str, as_json: bool, **flags: object) -> None:
 
 @outage.command("list")
 @admin_options
-def list_outages(as_json: bool, **flags: object) -> None:
+def list_outages(as_json: bool, socket: Path) -> None:
     """List the declared outages."""
-    response: OutagesShape = node_get(flags, "/outages")
+    response: OutagesShape = admin_get(socket, "/outages")
     if as_json:
         print_json(response)
     elif response["outages"]:

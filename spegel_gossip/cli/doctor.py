@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
 import platform
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
 
 from spegel_gossip.cli.cluster import print_health
-from spegel_gossip.cli.inspect import key_argument, node_socket
+from spegel_gossip.cli.inspect import SOCKET_FLAGS, key_argument, node_socket
 from spegel_gossip.cli.output import json_option, print_finding, print_json, print_level, print_line
-from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.cli.settings import load_settings, read_settings_file, setting_options
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import FindingShape, FindingsShape, finding_shape
@@ -22,8 +24,7 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import Check, Finding, Level, format_count, in_order
 
-_LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
-"""The flags that determine the path of the running node's admin socket."""
+_LoadSettings = Callable[[], dict[str, Any]]
 
 FINDINGS_TIMEOUT = 15.0
 """Seconds to wait for the running node's `doctor` results.
@@ -47,7 +48,7 @@ _CHECKS = [check.value for check in Check]
     type=click.Path(path_type=Path, dir_okay=False),
     help="Also write a support bundle, without secrets, to a new .tar.gz file.",
 )
-@setting_options(*SETTINGS, in_help=_LOCATION_FLAGS)
+@setting_options(*SETTINGS, in_help=SOCKET_FLAGS)
 def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - unparsed flag values
     """Diagnose this node or the cluster, and suggest remedies.
 
@@ -61,11 +62,14 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     if image is not None:
         key_argument(image)
-    socket = node_socket({name: flags[name] for name in _LOCATION_FLAGS})
+    file = read_settings_file(flags, os.environ)
+    socket = node_socket({name: flags[name] for name in SOCKET_FLAGS}, file)
+    # The other settings are needed only if no node responds, and an invalid one is then a finding.
+    load = partial(load_settings, flags, file=file)
     if cluster:
         _check_cluster(socket, as_json=as_json)
         return
-    response = _examine(socket, image, flags)
+    response = _examine(socket, image, load)
     if as_json:
         print_json(response)
     elif image is not None and response["node"]:
@@ -73,7 +77,7 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
     else:
         _print(response["findings"])
     if bundle is not None:
-        _write_bundle(bundle, socket, response, flags)
+        _write_bundle(bundle, socket, response, load)
         print_line(f"wrote {bundle}; review its contents before you share it", err=True)
     if any(finding["level"] == Level.FAIL for finding in response["findings"]):
         raise click.exceptions.Exit(1)
@@ -89,7 +93,7 @@ def _check_cluster(socket: Path, *, as_json: bool) -> None:
         raise click.exceptions.Exit(1)
 
 
-def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> FindingsShape:
+def _examine(socket: Path, image: str | None, load: _LoadSettings) -> FindingsShape:
     try:
         response: FindingsShape = admin_get(socket, "/findings", timeout=FINDINGS_TIMEOUT)
         if image is not None:
@@ -102,7 +106,7 @@ def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> Findi
                 finding_shape(finding) for finding in _check_image(image, socket, known_remedies)
             ]
     except NodeNotRunningError as exc:
-        findings = in_order(_check_host(exc, flags))
+        findings = in_order(_check_host(exc, load))
     except AdminError as exc:
         findings = [_error_finding(Check.NODE, exc)]
     else:
@@ -144,7 +148,7 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
         yield full
 
 
-def _check_host(error: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Finding]:
+def _check_host(error: NodeNotRunningError, load: _LoadSettings) -> list[Finding]:
     from spegel_gossip.diagnostics.doctor.machine import examine
 
     not_running = Check.NODE.fail(
@@ -152,7 +156,7 @@ def _check_host(error: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Fi
         "start the mirror; if it exited, see the other failed checks and the end of its log",
     )
     try:
-        return [not_running, *examine(load_settings(flags))]
+        return [not_running, *examine(load())]
     except ConfigError as exc:
         return [not_running, _error_finding(Check.SETTINGS, exc)]
 
@@ -187,7 +191,7 @@ def _print_for_image(findings: Sequence[FindingShape]) -> None:
         print_level(Level.OK, f"{checks} passed; `spegel-gossip doctor` lists them")
 
 
-def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapping[str, Any]) -> None:
+def _write_bundle(path: Path, socket: Path, response: FindingsShape, load: _LoadSettings) -> None:
     from spegel_gossip.diagnostics.doctor.bundle import collect_host_files, write_bundle
     from spegel_gossip.version import __version__
 
@@ -204,7 +208,7 @@ def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapp
             files[f"{route}.json"] = json.dumps(value, indent=2)
     hosts_dirs: list[Path] = []
     try:
-        settings = _settings(socket, flags)
+        settings = _settings(socket, load)
         files["settings.txt"] = "\n".join(f"{name} = {value}" for name, value in settings.items())
         hosts_dirs = [Path(directory) for directory in settings["hosts_dir"].split(":")]
     except ConfigError as exc:
@@ -213,10 +217,10 @@ def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapp
     write_bundle(path, files)
 
 
-def _settings(socket: Path, flags: Mapping[str, Any]) -> dict[str, str]:
-    """Return the running node's settings. If no node responds, load the settings from `flags` instead."""
+def _settings(socket: Path, load: _LoadSettings) -> dict[str, str]:
+    """Return the running node's settings. If no node responds, load this command's own instead."""
     try:
         settings: dict[str, str] = admin_get(socket, "/settings")
     except AdminError:
-        return {name: str(value) for name, value in load_settings(flags).items()}
+        return {name: str(value) for name, value in load().items()}
     return settings

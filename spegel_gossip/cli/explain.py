@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options, key_argument, node_socket
+from spegel_gossip.cli.inspect import admin_options, key_argument
 from spegel_gossip.cli.output import (
     human_bytes,
     human_seconds,
@@ -37,10 +37,10 @@ _SHOWN_NAMES = 3
 @click.command("explain")
 @click.argument("image", metavar="IMAGE|DIGEST")
 @admin_options
-def explain(image: str, as_json: bool, **flags: object) -> None:
+def explain(image: str, as_json: bool, socket: Path) -> None:
     """Show where a pull of IMAGE on this node would resolve the tag and get each blob, and why."""
     key_argument(image)
-    response = explained_image(node_socket(flags), image)
+    response = explained_image(socket, image)
     if as_json:
         print_json(response)
         return

@@ -1,14 +1,14 @@
 """The commands `status`, `members`, `ring`, `holders`, `leases` and `purge`.
 
-This module also has the helpers that other commands use to call the running node's admin API.
+This module also has the options with which other commands find the running node's admin API.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
 
 import click
 
@@ -23,7 +23,7 @@ from spegel_gossip.cli.output import (
     print_line,
     print_table,
 )
-from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.cli.settings import SettingsFile, load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import (
@@ -41,7 +41,10 @@ from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import without_transport
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
+_Command = Callable[..., None]
+
+SOCKET_FLAGS = ("config", "admin_socket", "state_dir")
+"""The flags that determine the path of the running node's admin socket."""
 
 SHOWN_CLOCK_OFFSET = 5.0
 """`members` reports a peer's clock skew only if it is at least this many seconds."""
@@ -50,22 +53,26 @@ _SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
 
 
+def socket_options(command: _Command) -> _Command:
+    """Add the flags that select the running node's admin socket, and pass its path as `socket`."""
+
+    @setting_options("admin_socket", "state_dir")
+    @wraps(command)
+    def with_socket(**arguments: object) -> None:
+        flags = {name: arguments.pop(name) for name in SOCKET_FLAGS}
+        command(socket=node_socket(flags), **arguments)
+
+    return with_socket
+
+
 def admin_options(command: _Command) -> _Command:
-    """Decorate a command with `--json` and the flags that select the running node's admin socket."""
-    return setting_options("admin_socket", "state_dir")(json_option(command))
+    """Like `socket_options`, and add `--json`."""
+    return socket_options(json_option(command))
 
 
-def node_socket(flags: Mapping[str, object]) -> Path:
-    values = load_settings(flags)
+def node_socket(flags: Mapping[str, object], file: SettingsFile | None = None) -> Path:
+    values = load_settings(flags, file=file)
     return admin_socket_path(values["admin_socket"], values["state_dir"])
-
-
-def node_get(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
-    return admin_get(node_socket(flags), route, query)
-
-
-def node_post(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
-    return admin_post(node_socket(flags), route, arguments)
 
 
 def key_argument(text: str) -> str:
@@ -78,9 +85,9 @@ def key_argument(text: str) -> str:
 
 @click.command("status")
 @admin_options
-def status(as_json: bool, **flags: object) -> None:
+def status(as_json: bool, socket: Path) -> None:
     """Show this node's state and problems; the exit code is 1 while it is not ready."""
-    response: StatusShape = node_get(flags, "/status")
+    response: StatusShape = admin_get(socket, "/status")
     if as_json:
         print_json(response)
     else:
@@ -123,9 +130,9 @@ def _counts(counts: Mapping[str, int]) -> str:
 
 @click.command("members")
 @admin_options
-def members(as_json: bool, **flags: object) -> None:
+def members(as_json: bool, socket: Path) -> None:
     """List the cluster's members and their states, as this node sees them."""
-    response: MembersShape = node_get(flags, "/members")
+    response: MembersShape = admin_get(socket, "/members")
     if as_json:
         print_json(response)
         return
@@ -185,13 +192,13 @@ def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health:
     help="Show the ring owners of this digest or tag: the nodes that track where it is stored.",
 )
 @admin_options
-def ring(key: str | None, as_json: bool, **flags: object) -> None:
+def ring(key: str | None, as_json: bool, socket: Path) -> None:
     """Show each member's share of the hash ring, or the ring owners of a digest or tag.
 
     The ring owners of a digest or tag track which nodes hold the content. They need not hold the content
     themselves.
     """
-    response: RingShape = node_get(flags, "/ring", {"key": key_argument(key)} if key else None)
+    response: RingShape = admin_get(socket, "/ring", {"key": key_argument(key)} if key else None)
     if as_json:
         print_json(response)
     elif "key" in response:
@@ -216,10 +223,10 @@ def ring(key: str | None, as_json: bool, **flags: object) -> None:
 @click.command("holders")
 @click.argument("key", metavar="IMAGE|DIGEST")
 @admin_options
-def holders(key: str, as_json: bool, **flags: object) -> None:
+def holders(key: str, as_json: bool, socket: Path) -> None:
     """List the nodes that hold an image or a digest."""
-    response: HoldersShape = node_get(flags, "/holders", {"key": key_argument(key)})
-    if image_size := _image_size(response, flags):
+    response: HoldersShape = admin_get(socket, "/holders", {"key": key_argument(key)})
+    if image_size := _image_size(response, socket):
         response["image_size"] = image_size
     if as_json:
         print_json(response)
@@ -239,7 +246,7 @@ def holders(key: str, as_json: bool, **flags: object) -> None:
     )
 
 
-def _image_size(response: HoldersShape, flags: Mapping[str, object]) -> int | None:
+def _image_size(response: HoldersShape, socket: Path) -> int | None:
     """Ask the nodes that hold an image for its total size in bytes. Return None if none reports it.
 
     The extra request is needed because `response` contains only the size of the manifest.
@@ -247,8 +254,8 @@ def _image_size(response: HoldersShape, flags: Mapping[str, object]) -> int | No
     digest = response.get("digest", response["key"])
     with suppress(AdminError):  # The node may run an older release.
         for holder in response["holders"][:_SIZE_ATTEMPTS]:
-            catalog: CatalogShape = node_get(
-                flags, "/cluster/images", {"pattern": digest, "node": holder["name"]}
+            catalog: CatalogShape = admin_get(
+                socket, "/cluster/images", {"pattern": digest, "node": holder["name"]}
             )
             if catalog["images"]:
                 return catalog["images"][0]["size"]
@@ -257,14 +264,14 @@ def _image_size(response: HoldersShape, flags: Mapping[str, object]) -> int | No
 
 @click.command("leases")
 @admin_options
-def leases(as_json: bool, **flags: object) -> None:
+def leases(as_json: bool, socket: Path) -> None:
     """Show the fetch leases that this node has granted or holds.
 
     A lease lets one node fetch a blob from the registry for the whole cluster. Each blob's lease is granted
     by its primary owner on the hash ring, so one node shows only some of the cluster's leases. Totals are
     counted since this node started.
     """
-    response: LeasesShape = node_get(flags, "/leases")
+    response: LeasesShape = admin_get(socket, "/leases")
     if as_json:
         print_json(response)
         return
@@ -308,13 +315,13 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
 @click.command("purge")
 @click.argument("tag", metavar="TAG")
 @admin_options
-def purge(tag: str, as_json: bool, **flags: object) -> None:
+def purge(tag: str, as_json: bool, socket: Path) -> None:
     """Make the cluster forget which digest TAG points to, so that the next pull asks the registry.
 
     Unreachable nodes receive the purge if they return within 24 hours. Images are not deleted, and are still
     served by digest.
     """
-    response: PurgeShape = node_post(flags, "/purge", {"tag": key_argument(tag)})
+    response: PurgeShape = admin_post(socket, "/purge", {"tag": key_argument(tag)})
     if as_json:
         print_json(response)
         return

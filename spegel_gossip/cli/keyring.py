@@ -7,8 +7,9 @@ from typing import BinaryIO
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options, node_get, node_post
+from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import print_json, print_line, print_table
+from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import KeyringShape
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import new_key
@@ -49,38 +50,38 @@ def new(output: str | None) -> None:
 
 @keyring.command("list")
 @admin_options
-def show(as_json: bool, **flags: object) -> None:
+def show(as_json: bool, socket: Path) -> None:
     """List the fingerprints of the running node's keys."""
-    _print(node_get(flags, "/keyring"), as_json=as_json)
+    _print(admin_get(socket, "/keyring"), as_json=as_json)
 
 
 @keyring.command("add")
 @click.argument("file", type=click.File("rb"))
 @admin_options
-def add(file: BinaryIO, as_json: bool, **flags: object) -> None:
+def add(file: BinaryIO, as_json: bool, socket: Path) -> None:
     """Add the key in FILE to the running node, for decryption. Use `-` for standard input."""
     # The key is not an argument, because it would show in the process list and the shell history.
     try:
         key = decode_text(file.read(_MAX_KEY_TEXT), name=getattr(file, "name", "the input"))
     except TextFileError as exc:
         raise click.BadParameter(str(exc), param_hint="FILE") from exc
-    _print(node_post(flags, "/keyring/add", {"key": key}), as_json=as_json)
+    _print(admin_post(socket, "/keyring/add", {"key": key}), as_json=as_json)
 
 
 @keyring.command("use")
 @click.argument("fingerprint")
 @admin_options
-def use(fingerprint: str, as_json: bool, **flags: object) -> None:
+def use(fingerprint: str, as_json: bool, socket: Path) -> None:
     """Make the running node encrypt with the key FINGERPRINT."""
-    _print(node_post(flags, "/keyring/use", {"fingerprint": fingerprint}), as_json=as_json)
+    _print(admin_post(socket, "/keyring/use", {"fingerprint": fingerprint}), as_json=as_json)
 
 
 @keyring.command("remove")
 @click.argument("fingerprint")
 @admin_options
-def remove(fingerprint: str, as_json: bool, **flags: object) -> None:
+def remove(fingerprint: str, as_json: bool, socket: Path) -> None:
     """Remove the key FINGERPRINT from the running node. It must not be the encryption key."""
-    _print(node_post(flags, "/keyring/remove", {"fingerprint": fingerprint}), as_json=as_json)
+    _print(admin_post(socket, "/keyring/remove", {"fingerprint": fingerprint}), as_json=as_json)
 
 
 def _print(response: KeyringShape, *, as_json: bool) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from typing import Any, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options, node_get, node_post
+from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, view
 from spegel_gossip.cli.pull_push import reference_argument
+from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
 
 POLL_INTERVAL: Final = 0.5
@@ -39,7 +41,7 @@ _CREDENTIALS = (
     help="Maximum number of nodes that pull the image at the same time.",
 )
 @admin_options
-def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: object) -> None:
+def prefetch(image: str, nodes: str, at_once: int, as_json: bool, socket: Path) -> None:
     """Pull IMAGE onto all nodes, those in this node's zone, or N nodes spread over the zones.
 
     Each node pulls through its own mirror, so the registry sends each blob once. Only the credentials in
@@ -49,8 +51,8 @@ def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: objec
     Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.
     """
     arguments = {"image": str(reference_argument(image)), "nodes": nodes, "at_once": str(at_once)}
-    response: PrefetchShape = node_post(flags, "/prefetch", arguments)
-    response = _follow(flags, response, is_silent=as_json)
+    response: PrefetchShape = admin_post(socket, "/prefetch", arguments)
+    response = _follow(socket, response, is_silent=as_json)
     failed = [node for node in response["nodes"] if node["state"] == "failed"]
     if as_json:
         print_json(response)
@@ -60,7 +62,7 @@ def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: objec
         raise click.exceptions.Exit(1)
 
 
-def _follow(flags: dict[str, Any], response: PrefetchShape, *, is_silent: bool) -> PrefetchShape:
+def _follow(socket: Path, response: PrefetchShape, *, is_silent: bool) -> PrefetchShape:
     id_ = response["id"]
     with view(is_silent=is_silent) as display:
         try:
@@ -70,9 +72,9 @@ def _follow(flags: dict[str, Any], response: PrefetchShape, *, is_silent: bool) 
                 if response["ended"]:
                     return response
                 time.sleep(POLL_INTERVAL)  # noqa: TID251 - no event loop runs in this process
-                response = node_get(flags, "/prefetch", {"id": id_})
+                response = admin_get(socket, "/prefetch", {"id": id_})
         except KeyboardInterrupt:
-            node_post(flags, "/prefetch/stop", {"id": id_})
+            admin_post(socket, "/prefetch/stop", {"id": id_})
             raise
 
 

@@ -41,6 +41,12 @@ class _RawValue:
     """The setting's flag name and where the value was read from, for error messages."""
 
 
+@dataclass(frozen=True, slots=True)
+class SettingsFile:
+    path: str | None
+    table: Mapping[str, object]
+
+
 def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callable[[_Command], _Command]:
     """Return a decorator that adds `--config` and the named settings' flags to a command.
 
@@ -83,22 +89,33 @@ def format_default(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def load_settings(flags: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> dict[str, Any]:
+def read_settings_file(flags: Mapping[str, Any], environment: Mapping[str, str]) -> SettingsFile:
+    """Read the file that `--config` names. It may be a pipe, so a command must read it only once."""
+    path = flags.get("config") or environment.get(CONFIG_ENVVAR)
+    return SettingsFile(path, _read_file(Path(path)) if path else {})
+
+
+def load_settings(
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str] | None = None,
+    *,
+    file: SettingsFile | None = None,
+) -> dict[str, Any]:
     """Return the validated value of each setting that `flags` has a key for.
 
     `flags` holds click's values by field name, with None or () for flags that were not given. Such a setting
-    falls back to the environment, then to the TOML file, and then to its default.
+    falls back to the environment, then to the TOML file, and then to its default. Pass `file` if it has
+    been read already.
 
     Raises:
         ConfigError: a value is invalid. The message names its flag and source.
     """
     environment = os.environ if environment is None else environment
-    config_path = flags.get("config") or environment.get(CONFIG_ENVVAR)
-    file = _read_file(Path(config_path)) if config_path else {}
+    file = file or read_settings_file(flags, environment)
     values: dict[str, Any] = {}
     for name, setting in SETTINGS.items():
         # Check every key in the file, including those that this command does not use.
-        in_file = _from_file(setting, file, config_path)
+        in_file = _from_file(setting, file)
         if name not in flags:
             continue
         given = _from_flag(setting, flags[name]) or _from_environment(setting, environment) or in_file
@@ -137,11 +154,11 @@ def split_list(text: str) -> list[str]:
     return [part.strip() for part in parts if part.strip()]
 
 
-def _from_file(setting: Setting, file: Mapping[str, object], path: str | None) -> _RawValue | None:
-    if setting.flag not in file:
+def _from_file(setting: Setting, file: SettingsFile) -> _RawValue | None:
+    if setting.flag not in file.table:
         return None
-    raw = file[setting.flag]
-    where = f"--{setting.flag} (from {path})"
+    raw = file.table[setting.flag]
+    where = f"--{setting.flag} (from {file.path})"
     if setting.is_switch:
         return _RawValue(raw if isinstance(raw, bool) else _parse_bool(_text(raw, where), where), where)
     if setting.is_many:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from spegel_gossip.cli.inspect import node_get
+from spegel_gossip.cli.inspect import socket_options
 from spegel_gossip.cli.output import human_bytes, human_seconds, printable, short_digest
-from spegel_gossip.cli.settings import setting_options
-from spegel_gossip.diagnostics.admin.client import AdminError
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape, TransferShape
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ _PIPE_WIDTH = 400
 
 
 @click.command("top")
-@setting_options("admin_socket", "state_dir")
-def top(**flags: object) -> None:
+@socket_options
+def top(socket: Path) -> None:
     """Show this node's problems and active transfers, refreshed every second.
 
     Without a terminal, print one screen, with the rates over one second.
@@ -39,7 +39,7 @@ def top(**flags: object) -> None:
     frame = Frame()
 
     def render() -> RenderableType:
-        return frame.draw(node_get(flags, "/status"), node_get(flags, "/activity"), time.monotonic())
+        return frame.draw(admin_get(socket, "/status"), admin_get(socket, "/activity"), time.monotonic())
 
     # Fail if no node is running now. Later errors are displayed, so the view survives a restart.
     screen = render()
