@@ -18,6 +18,7 @@ from spegel_gossip.client.errors import ClientError, NotThereError, TransientErr
 from spegel_gossip.client.progress import ProgressListener
 from spegel_gossip.errors import one_failure
 from spegel_gossip.util.backoff import backoff
+from spegel_gossip.util.concurrency import map_concurrently
 
 _Result = TypeVar("_Result")
 
@@ -150,13 +151,10 @@ async def run_together(jobs: Sequence[Job], *, at_once: int) -> None:
 
     The first failure cancels the other jobs and is raised.
     """
-    waiting = iter(jobs)
 
-    async def work() -> None:
-        for function, *arguments in waiting:
-            await function(*arguments)
+    async def run(job: Job) -> None:
+        function, *arguments = job
+        await function(*arguments)
 
     with one_failure():
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(at_once, len(jobs))):
-                nursery.start_soon(work)
+        await map_concurrently(run, jobs, limit=at_once)

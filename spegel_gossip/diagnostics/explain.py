@@ -26,7 +26,7 @@ from spegel_gossip.diagnostics.doctor.image import summarize
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
-from spegel_gossip.diagnostics.snapshots import map_concurrently
+from spegel_gossip.diagnostics.snapshots import MAX_CONCURRENT_LOOKUPS
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
 from spegel_gossip.interfaces.routing import NoHolderError, Purpose, RoutingError, parse_key
@@ -42,6 +42,7 @@ from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import ExcludedError, check_name
+from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, format_names
 
 MAX_PARTS: Final = 256
@@ -266,7 +267,7 @@ class Explainer:
                 "decision": await self._blob_source(part.digest, report, reference, bypass),
             }
 
-        return await map_concurrently(parts, explain)
+        return await map_concurrently(explain, parts, limit=MAX_CONCURRENT_LOOKUPS)
 
     async def _blob_source(
         self, digest: Digest, report: KeyReport, reference: Reference | None, bypass: DecisionShape | None

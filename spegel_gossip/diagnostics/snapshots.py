@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -47,6 +47,7 @@ from spegel_gossip.ring.points import virtual_nodes
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberState
+from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.version import __version__
 
 MAX_SHOWN: Final = 50
@@ -57,8 +58,6 @@ IMAGES_INTERVAL: Final = 10.0
 
 MAX_CONCURRENT_LOOKUPS: Final = 16
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -305,7 +304,7 @@ class Snapshots:
                 "has_more": any(len(one.holders) >= MAX_HOLDERS_ANSWERED for one in survey.answers.values()),
             }
 
-        return await map_concurrently(tags, describe)
+        return await map_concurrently(describe, tags, limit=MAX_CONCURRENT_LOOKUPS)
 
     async def _size(self, root: Digest) -> int:
         """Return an image's size in bytes. For an index, sum the platforms stored on this node."""
@@ -361,20 +360,3 @@ def _transfer(
     return TransferShape(
         digest=digest, origin=origin, source=source, target=target, offset=offset, total=total
     )
-
-
-async def map_concurrently(
-    items: Sequence[_Item], work: Callable[[_Item], Awaitable[_Result]]
-) -> list[_Result]:
-    """Apply `work` to the items with bounded concurrency, and return the results in order."""
-    limiter = trio.CapacityLimiter(MAX_CONCURRENT_LOOKUPS)
-    results: dict[int, _Result] = {}
-
-    async def do(number: int, item: _Item) -> None:
-        async with limiter:
-            results[number] = await work(item)
-
-    async with trio.open_nursery() as nursery:
-        for number, item in enumerate(items):
-            nursery.start_soon(do, number, item)
-    return [results[number] for number in range(len(items))]

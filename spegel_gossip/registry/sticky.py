@@ -12,7 +12,6 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize
@@ -22,6 +21,7 @@ from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.responses import DeferredToRegistryError
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.concurrency import map_concurrently
 
 CHECK_TIMEOUT: Final = 3.0
 """Seconds allowed for checking that every blob of an image is available in the cluster."""
@@ -64,7 +64,9 @@ class StickyPulls:
             DeferredToRegistryError, RoutingError, NotAManifestError: part of the image is unavailable.
         """
         with trio.move_on_after(CHECK_TIMEOUT):
-            await self._require_blobs(await self._blobs_of(root, platform))
+            blobs = await self._blobs_of(root, platform)
+            # Contact the nodes directly, because the directory may still list a node that has just died.
+            await map_concurrently(self._blobs.head, blobs, limit=CONCURRENT_CHECKS)
             return
         raise DeferredToRegistryError(
             f"the nodes that hold the image did not respond within {CHECK_TIMEOUT:g} s"
@@ -91,27 +93,6 @@ class StickyPulls:
             if not visit.manifest.manifests:
                 blobs.update(part.digest for part in visit.manifest.children)
         return blobs
-
-    async def _require_blobs(self, pending: set[Digest]) -> None:
-        """Raise `RoutingError` unless every blob is available on some node.
-
-        The nodes are contacted directly, because the directory may still list a node that has just died.
-        """
-        failures: list[RoutingError] = []
-
-        async def check() -> None:
-            try:
-                while pending:
-                    await self._blobs.head(pending.pop())
-            except RoutingError as exc:
-                failures.append(exc)
-                nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(CONCURRENT_CHECKS):
-                nursery.start_soon(check)
-        if failures:
-            raise failures[0]
 
 
 def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final
 
 import trio
@@ -30,6 +31,7 @@ from spegel_gossip.oci.manifest import (
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.walk import all_entries, image_entries
+from spegel_gossip.util.concurrency import map_concurrently
 
 READ_TIMEOUT: Final = 1.0
 """Seconds that `ImageInventory.images` may spend reading manifests. The next call reads the rest."""
@@ -86,15 +88,12 @@ class ImageInventory:
         self._contents = dict(known)
         deadline = trio.current_time() + READ_TIMEOUT
 
-        async def read() -> None:
-            while unread and trio.current_time() < deadline:
-                digest = unread.pop()
-                known[digest] = self._contents[digest] = await self._read(digest)
+        async def read(digest: Digest) -> None:
+            known[digest] = self._contents[digest] = await self._read(digest)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(len(unread), CONCURRENT_READS)):
-                nursery.start_soon(read)
-        if unread:
+        in_time = takewhile(lambda _digest: trio.current_time() < deadline, unread)
+        await map_concurrently(read, in_time, limit=CONCURRENT_READS)
+        if any(digest not in known for digest in unread):
             return None
         warm = {(image.name, image.root.digest) for image in self.spares() if image.is_warm}
         return [

@@ -6,6 +6,7 @@ import os
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -26,6 +27,7 @@ from spegel_gossip.replication.prefetch.messages import (
     PullState,
     PullStatus,
 )
+from spegel_gossip.util.concurrency import map_concurrently
 
 ALL_NODES = "all"
 OWN_ZONE = "zone"
@@ -116,25 +118,23 @@ class Campaigns:
                 nursery.start_soon(self._run, campaign)
 
     async def _run(self, campaign: Campaign) -> None:
-        limiter = trio.CapacityLimiter(campaign.at_once)
         with campaign.scope:
-            async with trio.open_nursery() as nursery:
-                for name in campaign.nodes:
-                    nursery.start_soon(self._poll_until_done, campaign, name, limiter)
+            await map_concurrently(
+                partial(self._poll_until_done, campaign), campaign.nodes, limit=campaign.at_once
+            )
         for name, status in campaign.nodes.items():
             if not status.has_ended:
                 campaign.nodes[name] = PullStatus.failed(PullProblem.STOPPED, "the prefetch was stopped")
 
-    async def _poll_until_done(self, campaign: Campaign, name: str, limiter: trio.CapacityLimiter) -> None:
-        async with limiter:
-            responded_at = trio.current_time()
-            while True:
-                status, now = await self._poll(campaign.request, name), trio.current_time()
-                if status.problem is not PullProblem.UNREACHABLE or now >= responded_at + UNREACHABLE_TIMEOUT:
-                    responded_at, campaign.nodes[name] = now, status
-                    if status.has_ended:
-                        return
-                await trio.sleep(max(POLL_INTERVAL, len(campaign.nodes) / POLLS_PER_SECOND))
+    async def _poll_until_done(self, campaign: Campaign, name: str) -> None:
+        responded_at = trio.current_time()
+        while True:
+            status, now = await self._poll(campaign.request, name), trio.current_time()
+            if status.problem is not PullProblem.UNREACHABLE or now >= responded_at + UNREACHABLE_TIMEOUT:
+                responded_at, campaign.nodes[name] = now, status
+                if status.has_ended:
+                    return
+            await trio.sleep(max(POLL_INTERVAL, len(campaign.nodes) / POLLS_PER_SECOND))
 
     async def _poll(self, request: PrefetchRequest, name: str) -> PullStatus:
         if name == self.own_name:

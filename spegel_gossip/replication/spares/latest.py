@@ -30,6 +30,7 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.replication.spares.offer import WireImage
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.concurrency import map_concurrently
 
 LATEST_PATH: Final = "/spares/latest"
 
@@ -172,13 +173,11 @@ class LatestImages:
         body, peers = self._encode([image]), sorted(self.peers())
         self.rng.shuffle(peers)
 
-        async def send() -> None:
-            while peers and self._announced.get(image.repository) is image:
-                await self.call(peers.pop(), body)
+        async def send(peer: str) -> None:
+            if self._announced.get(image.repository) is image:
+                await self.call(peer, body)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(MAX_CALLS):
-                nursery.start_soon(send)
+        await map_concurrently(send, peers, limit=MAX_CALLS)
 
     def _encode(self, images: Iterable[Image]) -> bytes:
         brief = (WireImage.of(replace(image, parts=image.parts[:1])) for image in images)

@@ -19,6 +19,7 @@ from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Placement, Zones
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.room import Priority, Room
+from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 UNDER_REPLICATED = Gauge(
@@ -142,23 +143,18 @@ class Replicator:
 
     async def _review_due(self) -> None:
         now, live = trio.current_time(), self.zones().keys()
-        due = iter(
-            [
-                tracked
-                for tracked in self._tracked.values()
-                if tracked.local.image.key in self.store.images
-                and (now >= tracked.review_at or not live >= tracked.placement.copies.complete)
-            ]
-        )
+        due = [
+            tracked
+            for tracked in self._tracked.values()
+            if tracked.local.image.key in self.store.images
+            and (now >= tracked.review_at or not live >= tracked.placement.copies.complete)
+        ]
 
-        async def work() -> None:
-            for tracked in due:
-                with suppress(ContentStoreError):
-                    await self._review(tracked)
+        async def review(tracked: _Tracked) -> None:
+            with suppress(ContentStoreError):
+                await self._review(tracked)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(MAX_REVIEWS):
-                nursery.start_soon(work)
+        await map_concurrently(review, due, limit=MAX_REVIEWS)
 
     async def _review(self, tracked: _Tracked) -> None:
         image, placement = tracked.local.image, tracked.placement

@@ -41,6 +41,7 @@ from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdServ
 from spegel_gossip.stores.containerd.space import SpaceLimits, unpacked_size
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding
 
 log = structlog.get_logger(__name__)
@@ -392,16 +393,12 @@ class LayerRetention:
         if not layers or self._headroom(reserved) >= 0:
             return
         holders: dict[Digest, Collection[str]] = {}
-        pending = iter(layers)
 
-        async def look_up() -> None:
-            for layer in pending:
-                holders[layer.digest] = await self.find_holders(layer.digest)
+        async def look_up(layer: KeptLayer) -> None:
+            holders[layer.digest] = await self.find_holders(layer.digest)
 
         with trio.move_on_after(HOLDERS_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                for _ in range(MAX_LOOKUPS):
-                    nursery.start_soon(look_up)
+            await map_concurrently(look_up, layers, limit=MAX_LOOKUPS)
         chosen = choose_releases(layers, -self._headroom(reserved), node=self.node, holders=holders)
         sizes = {str(layer.digest): layer.size for layer in chosen}
         await self._release(lambda _manifest, layer: layer in sizes)
