@@ -160,19 +160,8 @@ PurgeOf = Callable[[str], Purge | None]
 """A callback that returns the purge in effect for a `registry/repository:tag`, if any."""
 
 
-class Router(Protocol):
-    """Finds the nodes that have a blob or tag, and receives reports about transfers from them.
-
-    Implemented by `lookup.router.Lookup`, and by `registry.standalone.NoPeers` without a cluster.
-    """
-
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        """Return the live peers that have a blob, best first.
-
-        Raises:
-            NoHolderError: no peer has the blob, or all that do are being skipped as unreachable.
-            OwnersUnreachableError: the blob's ring owners did not respond.
-        """
+class TagRouter(Protocol):
+    """Resolves tags in the cluster. Implemented by `Lookup`, and by `NoPeers` without a cluster."""
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         """Return the newest digest that the cluster knows for a tag, and the peers that have the image.
@@ -196,6 +185,18 @@ class Router(Protocol):
 
         Return 0 if the time is unknown. Return None if an operator has purged the tag since then, in which
         case the local image must not be used to resolve the tag.
+        """
+
+
+class Router(TagRouter, Protocol):
+    """Also finds the nodes that have a blob, and receives reports on transfers. Implemented by `Lookup`."""
+
+    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
+        """Return the live peers that have a blob, best first.
+
+        Raises:
+            NoHolderError: no peer has the blob, or all that do are being skipped as unreachable.
+            OwnersUnreachableError: the blob's ring owners did not respond.
         """
 
     def report_miss(self, digest: Digest, holder: str) -> None:

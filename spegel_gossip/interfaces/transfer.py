@@ -114,9 +114,6 @@ class BlobFetcher(Protocol):
             SlotYieldedError: the client should download a more urgent blob first, and then retry.
         """
 
-    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
-        """Read a range from a complete copy into memory, and return it with the blob's size. See `open`."""
-
     async def size(self, digest: Digest) -> int:
         """Return a blob's size in bytes, without downloading the blob from the peer that has it.
 
@@ -134,3 +131,10 @@ class BlobFetcher(Protocol):
         Raises:
             RoutingError: no peer was found, or none sent a manifest with the right digest.
         """
+
+
+class RangeFetcher(Protocol):
+    """Fetches parts of blobs for replication. Implemented by `PeerBlobFetcher`."""
+
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
+        """Return a range of a complete copy, and the blob's size. See `BlobFetcher.open` for the errors."""

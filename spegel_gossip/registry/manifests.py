@@ -22,7 +22,7 @@ from spegel_gossip.interfaces.content import (
     is_committed,
     read_whole,
 )
-from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, Router, RoutingError
+from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, RoutingError, TagRouter
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
@@ -163,7 +163,7 @@ class Manifests:
 class Tags:
     """Resolves tags to digests, using the local store and the cluster's directory."""
 
-    def __init__(self, *, store: ContentStore, router: Router) -> None:
+    def __init__(self, *, store: ContentStore, router: TagRouter) -> None:
         self._store = store
         self._router = router
 

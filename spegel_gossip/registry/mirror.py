@@ -11,7 +11,7 @@ from functools import partial
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import ContentStore
-from spegel_gossip.interfaces.routing import Router, RoutingError
+from spegel_gossip.interfaces.routing import RoutingError, TagRouter
 from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
@@ -58,7 +58,7 @@ class Mirror:
         self,
         *,
         store: ContentStore,
-        router: Router,
+        router: TagRouter,
         fetcher: BlobFetcher,
         filters: ContentFilter,
         config: RegistryConfig,

@@ -15,7 +15,7 @@ import trio
 from quart_trio import QuartTrio
 
 from spegel_gossip.interfaces.content import ContentStore
-from spegel_gossip.interfaces.routing import Router
+from spegel_gossip.interfaces.routing import TagRouter
 from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.ledger.downloads import Relay
 from spegel_gossip.ledger.pulls import Ledger
@@ -69,7 +69,7 @@ class RegistryServer:
         listener: socket.socket,
         *,
         store: ContentStore,
-        router: Router,
+        router: TagRouter,
         fetcher: BlobFetcher,
         health: HealthCheck,
         filters: ContentFilter,

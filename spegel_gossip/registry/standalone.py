@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from spegel_gossip.interfaces.routing import Holders, Purpose, TagHolders
+from spegel_gossip.interfaces.routing import TagHolders
 from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
@@ -10,10 +10,7 @@ from spegel_gossip.registry.responses import NotInRegistryError
 
 
 class NoPeers:
-    """A `Router` and `BlobFetcher` without peers: every lookup misses."""
-
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:  # noqa: ARG002
-        raise NotInRegistryError(digest)
+    """A `TagRouter` and `BlobFetcher` without peers: every lookup misses."""
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         raise NotInRegistryError(name)
@@ -24,15 +21,6 @@ class NoPeers:
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:  # noqa: ARG002
         return 0.0
 
-    def report_miss(self, digest: Digest, holder: str) -> None:
-        """Do nothing: a standalone registry has no peers."""
-
-    def report_unreachable(self, holder: str) -> None:
-        """Do nothing: a standalone registry has no peers."""
-
-    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Do nothing: a standalone registry has no peers."""
-
     async def open(
         self,
         digest: Digest,
@@ -40,9 +28,6 @@ class NoPeers:
         start: int = 0,  # noqa: ARG002
         stop: int | None = None,  # noqa: ARG002
     ) -> BlobStream:
-        raise NotInRegistryError(digest)
-
-    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:  # noqa: ARG002
         raise NotInRegistryError(digest)
 
     async def size(self, digest: Digest) -> int:

@@ -22,7 +22,7 @@ from spegel_gossip.interfaces.content import (
     PartialChanged,
 )
 from spegel_gossip.interfaces.spares import Image, SpareStore
-from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE, BlobFetcher
+from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE, RangeFetcher
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -63,7 +63,7 @@ _NO_ROOM: Final = "this node has no room for the image: raise --spare-budget, or
 class Receiver:
     store: SpareStore
     room: Room
-    fetcher: BlobFetcher
+    fetcher: RangeFetcher
     copies_wanted: Callable[[Reference], int]
 
     is_used: Callable[[Image], Awaitable[bool]]
