@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+
+from msgspec import structs
 
 from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedArrivalShape,
@@ -127,5 +128,7 @@ def _merge_downloads(reports: Iterable[DownloadProgress]) -> list[DownloadProgre
     for report in reports:
         known = merged.get(report.holder, report)
         # Several owners receive progress reports, but only the one that assigned the parent knows it.
-        merged[report.holder] = replace(min(known, report, key=order), parent=known.parent or report.parent)
+        merged[report.holder] = structs.replace(
+            min(known, report, key=order), parent=known.parent or report.parent
+        )
     return sorted(merged.values(), key=order)

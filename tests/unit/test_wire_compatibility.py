@@ -28,7 +28,7 @@ def test_a_0_1_0_answer_with_its_retired_swarm_field_is_decoded():
     data = bytes.fromhex("94050703919a02c400c40000c00090c40000949295010509460095020409c001020304")
     [answer] = decode_untrusted(data).answers
     assert answer.swarm == SwarmState(
-        (DownloadProgress(1, 5, 9, 70), DownloadProgress(2, 4, 9, None, 1)), 2, 3
+        (DownloadProgress(1, 5, 9, 70, 0), DownloadProgress(2, 4, 9, None, 1)), 2, 3
     )
 
 

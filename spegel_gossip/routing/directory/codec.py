@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import astuple, replace
+from dataclasses import replace
 from typing import Annotated, Final, cast
 
 from msgspec import Meta
-from msgspec.structs import astuple as fields_of
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces import messages as wire
@@ -71,16 +70,8 @@ class _Version(WireStruct, frozen=True):
     holders: _Hashes
 
 
-class _Download(WireStruct, frozen=True):
-    holder: Unsigned
-    offset: Unsigned
-    total: Unsigned
-    lease_age_ms: Unsigned | None
-    parent: Unsigned
-
-
 class _Swarm(WireStruct, frozen=True):
-    arrivals: Annotated[list[_Download], Meta(max_length=MAX_DOWNLOADS_LISTED)]
+    arrivals: Annotated[tuple[DownloadProgress, ...], Meta(max_length=MAX_DOWNLOADS_LISTED)]
     receivers: Unsigned
     waiting: Unsigned
     retired: Unsigned
@@ -186,7 +177,7 @@ def _result_fields(answer: KeyResult) -> list[object]:
     if (swarm := answer.swarm) is not None:
         advice = swarm.advice
         advised = [] if advice is None else [_pack_hashes(advice.sources), int(advice.must_wait), advice.why]
-        fields.append([list(map(astuple, swarm.arrivals)), swarm.receivers, swarm.waiting, 0, *advised])
+        fields.append([swarm.arrivals, swarm.receivers, swarm.waiting, 0, *advised])
     return fields
 
 
@@ -196,12 +187,7 @@ def _key_result(result: _Result) -> KeyResult:
         advice = (
             None if state.why is None else Advice(_hashes(state.sources), bool(state.must_wait), state.why)
         )
-        swarm = SwarmState(
-            tuple(DownloadProgress(*fields_of(one)) for one in state.arrivals),
-            state.receivers,
-            state.waiting,
-            advice,
-        )
+        swarm = SwarmState(state.arrivals, state.receivers, state.waiting, advice)
     return KeyResult(
         is_young=bool(result.flags & _FLAG_YOUNG),
         has_same_view=bool(result.flags & _FLAG_SAME_VIEW),

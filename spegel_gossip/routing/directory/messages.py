@@ -244,18 +244,17 @@ class TagVersion:
     """The name hashes of some of the nodes that advertise this digest."""
 
 
-@dataclass(frozen=True, slots=True)
-class DownloadProgress:
+class DownloadProgress(WireStruct, frozen=True):
     """The progress of one node's download of a blob."""
 
-    holder: int
+    holder: Unsigned
     """The hash of the downloading node's name."""
-    offset: int
-    total: int
+    offset: Unsigned
+    total: Unsigned
     """The blob's size in bytes, or 0 if unknown."""
-    lease_age_ms: int | None = None
+    lease_age_ms: Unsigned | None
     """Milliseconds since the node was chosen to fetch the blob from the registry; None if it was not."""
-    parent: int = 0
+    parent: Unsigned
     """The name hash of the peer that the node downloads from, or 0 if there is none."""
 
 

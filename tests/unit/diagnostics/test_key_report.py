@@ -47,8 +47,16 @@ def test_tag_versions_are_merged_without_unknown_members_and_malformed_digests()
 
 
 def test_each_download_is_listed_once_with_its_best_progress_and_its_parent() -> None:
-    first = DownloadProgress(2, 10, 100, parent=1), DownloadProgress(3, 0, 100), DownloadProgress(4, 90, 100)
-    second = DownloadProgress(2, 30, 100), DownloadProgress(1, 20, 100, 500), DownloadProgress(9, 50, 100)
+    first = (
+        DownloadProgress(2, 10, 100, None, 1),
+        DownloadProgress(3, 0, 100, None, 0),
+        DownloadProgress(4, 90, 100, None, 0),
+    )
+    second = (
+        DownloadProgress(2, 30, 100, None, 0),
+        DownloadProgress(1, 20, 100, 500, 0),
+        DownloadProgress(9, 50, 100, None, 0),
+    )
 
     report = report_of(answer(swarm=SwarmState(first)), answer(swarm=SwarmState(second)), holders=("d",))
 

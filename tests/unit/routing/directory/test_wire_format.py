@@ -117,7 +117,7 @@ GOLDEN: list[tuple[Message, str]] = [
                     is_young=False,
                     has_same_view=True,
                     swarm=SwarmState(
-                        (DownloadProgress(1, 5, 9, 70), DownloadProgress(2, 4, 9, None, 1)), 2, 3
+                        (DownloadProgress(1, 5, 9, 70, 0), DownloadProgress(2, 4, 9, None, 1)), 2, 3
                     ),
                 ),
             ),
