@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import heapq
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import reduce
+from operator import xor
 from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey
@@ -32,6 +34,9 @@ from spegel_gossip.routing.directory.messages import (
     LookupResponse,
     Message,
     Outgoing,
+    Record,
+    Summary,
+    record_hash,
 )
 from spegel_gossip.swim.names import name_hash
 
@@ -392,3 +397,9 @@ class SimDirectories:
         if self._is_running(sender):
             sender.engine.failed(message.to, message.id, self.now)
             self._drive(sender.engine.name)
+
+
+def summary_of(records: Iterable[Record], boot: int) -> Summary:
+    """Compute from scratch the checksum that the directory maintains one change at a time."""
+    hashes = [record_hash(record, boot) for record in records if not record.is_withdrawn]
+    return Summary(len(hashes), reduce(xor, hashes, 0))

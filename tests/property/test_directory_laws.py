@@ -8,11 +8,12 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fakes.directories import summary_of
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.membership import RingChange
-from spegel_gossip.routing.directory.messages import Advertise, Record, RecordKind, Summary, record_hash
+from spegel_gossip.routing.directory.messages import Advertise, Record, RecordKind, record_hash
 from spegel_gossip.routing.directory.shard import Shard
 
 KEYS = [pack_key(Digest.of(bytes([number]))) for number in range(3)]
@@ -76,7 +77,7 @@ def test_an_incremental_summary_equals_a_recomputed_one(spoken: list[tuple[int, 
     shard = owner(newest)
     told(shard, spoken)
     records = [record for one in said(shard).values() for record in one]
-    assert shard.summary_of("holder") == Summary.of(records, newest)
+    assert shard.summary_of("holder") == summary_of(records, newest)
 
 
 @given(st.lists(words, max_size=15), st.booleans())
@@ -104,7 +105,7 @@ def test_summaries_follow_the_ring(spoken: list[tuple[int, int]], changes: list[
     for before, after in itertools.pairwise(rings):
         shard.ring_changed(RingChange(before, after), now=1.0)
     owned = [record for key, records in said(shard).items() if shard.owns(key) for record in records]
-    assert shard.summary_of("holder") == Summary.of(owned, 3)
+    assert shard.summary_of("holder") == summary_of(owned, 3)
 
 
 def test_record_hashes_differ_in_every_part() -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, Final, Self
@@ -75,16 +74,6 @@ class Summary:
 
     count: int = 0
     xor: int = 0
-
-    @classmethod
-    def of(cls, records: Iterable[Record], boot: int) -> Self:
-        """Compute the checksum of one node's records, ignoring withdrawn ones."""
-        count, xor = 0, 0
-        for record in records:
-            if not record.is_withdrawn:
-                count += 1
-                xor ^= record_hash(record, boot)
-        return cls(count, xor)
 
     def with_change(self, *, old: Record | None, new: Record | None, boot: int) -> Summary:
         """Return the checksum after replacing the record `old` with `new`."""

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from fakes.directories import summary_of
 from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
@@ -191,7 +192,7 @@ def test_the_ping_note_is_empty_while_records_are_pending(in_sync: Advertisement
     assert telling is not None
     in_sync.acknowledged("owner", telling.message.id, ReceiptStatus.OK, 11.0)
     record = Record(KEYS[0], RecordKind.COMPLETE, telling.message.records[0].sequence, 1)
-    assert note_for(in_sync) == encode_note(BOTH.epoch, Summary.of([record], 7))
+    assert note_for(in_sync) == encode_note(BOTH.epoch, summary_of([record], 7))
     assert in_sync.notes() == []
 
 

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from fakes.directories import summary_of
 from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
@@ -129,7 +130,7 @@ def test_records_that_precede_the_ring_change_are_kept(shard: Shard) -> None:
 
 def test_a_checksum_mismatch_is_reported(shard: Shard) -> None:
     advertise(shard, record(KEYS[0], 1))
-    same = EndOfSync.of(ALONE.epoch, Summary.of([record(KEYS[0], 1)], 1), 1)
+    same = EndOfSync.of(ALONE.epoch, summary_of([record(KEYS[0], 1)], 1), 1)
     assert advertise(shard, end_of_sync=same) is ReceiptStatus.OK
     assert shard.has_synced("holder", 1)
     assert advertise(shard, end_of_sync=EndOfSync.of(ALONE.epoch, Summary(5, 5), 1)) is ReceiptStatus.DIFFERS
@@ -140,7 +141,7 @@ def test_a_checksum_mismatch_is_reported(shard: Shard) -> None:
 def test_a_resync_drops_records_that_were_not_resent(shard: Shard) -> None:
     advertise(shard, record(KEYS[0], 1), record(KEYS[1], 2))
     advertise(shard, record(KEYS[2], 4))  # advertised during the resync
-    summary = Summary.of([record(KEYS[1], 2), record(KEYS[2], 4)], 1)
+    summary = summary_of([record(KEYS[1], 2), record(KEYS[2], 4)], 1)
     status = advertise(shard, record(KEYS[1], 2), round_=1, end_of_sync=EndOfSync.of(ALONE.epoch, summary, 3))
     assert status is ReceiptStatus.OK
     assert [bool(named(shard, key)) for key in KEYS[:3]] == [False, True, True]
