@@ -77,6 +77,13 @@ def test_invalid_entries_are_hidden_but_preserved(document: dict[str, Any]) -> N
     assert same(json.loads(index.encode()), document)
 
 
+def without_tag(index: ImageIndex, name: TagName) -> dict[str, Any]:
+    """Return the JSON document of an index, without the entries of one tag."""
+    document: dict[str, Any] = json.loads(index.encode())
+    others = [raw for raw in document["manifests"] if name not in tagged(ImageIndex({"manifests": [raw]}))]
+    return document | {"manifests": others}
+
+
 @given(documents, tag_names, targets, times)
 def test_setting_a_tag_leaves_the_other_tags_unchanged(
     document: dict[str, Any], name: TagName, target: Descriptor, now: float
@@ -88,7 +95,7 @@ def test_setting_a_tag_leaves_the_other_tags_unchanged(
     assert tagged(after) == tagged(before) | {name: target}
     (entry,) = [entry for entry in after.entries if entry.tag == name]
     assert entry.updated_at == pytest.approx(now, abs=1e-6)
-    assert same(json.loads(after.without_tag(name).encode()), json.loads(before.without_tag(name).encode()))
+    assert same(without_tag(after, name), without_tag(before, name))
 
 
 @given(st.lists(st.tuples(tag_names, targets), max_size=6))
@@ -97,10 +104,6 @@ def test_tags_behave_like_a_dictionary(pairs: list[tuple[TagName, Descriptor]]) 
     for name, target in pairs:
         index = index.with_tag(name, target, 0)
     assert tagged(index) == dict(pairs)
-
-    for name, _ in pairs[::2]:
-        index = index.without_tag(name)
-    assert tagged(index) == {n: t for n, t in dict(pairs).items() if n not in dict(pairs[::2])}
 
 
 @given(tag_names, digests)

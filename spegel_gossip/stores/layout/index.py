@@ -119,9 +119,6 @@ class ImageIndex:
         """Return a copy with an unnamed image added."""
         return self._replaced([*self._document["manifests"], descriptor_json(target)])
 
-    def without_tag(self, name: TagName) -> ImageIndex:
-        return self._replaced(self._without(name))
-
     def _replaced(self, manifests: list[Any]) -> ImageIndex:
         return ImageIndex({**self._document, "manifests": manifests})
 

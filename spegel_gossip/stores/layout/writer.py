@@ -37,7 +37,6 @@ from spegel_gossip.stores.layout.directory import (
     remove_ingest,
     retry_while_locked,
 )
-from spegel_gossip.stores.layout.index import ImageIndex
 from spegel_gossip.util.durable import sync_directory
 
 _WRITABLE = 0o644
@@ -105,10 +104,12 @@ class LayoutWriter:
     async def tag(self, name: TagName, target: Descriptor) -> None:
         if not await self._run(partial(self._layout.touch_if_valid, target.digest)):
             raise ContentNotFoundError(target.digest)
-        await self._update_index(lambda index: index.with_tag(name, target, self._clock()))
 
-    async def untag(self, name: TagName) -> None:
-        await self._update_index(lambda index: index.without_tag(name))
+        def update_index() -> None:
+            with locked(self._layout.path):
+                self._layout.change_index(lambda index: index.with_tag(name, target, self._clock()))
+
+        await self._run(update_index)
 
     async def gc(self, *, grace: float = DEFAULT_GRACE) -> CollectionResult:
         """Delete unreferenced blobs and abandoned downloads that are older than `grace` seconds.
@@ -120,13 +121,6 @@ class LayoutWriter:
 
     async def _run(self, work: Callable[[], T]) -> T:
         return await retry_while_locked(work, self._layout.path)
-
-    async def _update_index(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
-        def work() -> None:
-            with locked(self._layout.path):
-                self._layout.change_index(change)
-
-        await self._run(work)
 
 
 class IngestFile:

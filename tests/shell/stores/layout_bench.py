@@ -1,5 +1,6 @@
 """A running layout store, with a writer that changes its content."""
 
+import json
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,7 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutIngest, LayoutWriter
+from spegel_gossip.util.durable import replace_file
 
 
 def ref_of(digest: Digest) -> str:
@@ -21,6 +23,15 @@ def ref_of(digest: Digest) -> str:
 
 def blob_path(root: Path, digest: Digest) -> Path:
     return root / "blobs" / digest.algorithm / digest.hex
+
+
+def untag(root: Path, name: TagName) -> None:
+    """Remove a tag from the index, as another program would."""
+    index = json.loads((root / "index.json").read_bytes())
+    index["manifests"] = [
+        entry for entry in index["manifests"] if str(name) not in entry.get("annotations", {}).values()
+    ]
+    replace_file(root / "index.json", json.dumps(index).encode())
 
 
 async def open_new(writer: LayoutWriter, digest: Digest, total: int) -> LayoutIngest:
@@ -60,7 +71,7 @@ class LayoutBench:
         await put_image(self.writer, artifact, name)
 
     async def remove_image(self, name: TagName) -> None:
-        await self.writer.untag(name)
+        untag(self.root, name)
 
     async def put_blob(self, data: bytes) -> None:
         await put(self.writer, data)

@@ -97,12 +97,10 @@ async def scribble(writer: LayoutWriter, rng: random.Random) -> None:
     while True:
         number = rng.randrange(IMAGES)
         name = TagName("registry.test", "scribble", f"v{rng.randrange(IMAGES)}")
-        match rng.randrange(6):
+        match rng.randrange(5):
             case 0:
                 await leave(writer, rng, blob_of(rng.randrange(BLOBS)))
             case 1:
-                await writer.untag(name)
-            case 2:
                 await writer.gc(grace=5)
             case _:
                 parts, manifest = image_of(number)

@@ -7,7 +7,7 @@ import pytest
 
 from lab import images
 from shell.stores.conformance import content_of, root_of
-from shell.stores.layout_bench import blob_path, open_new, put, put_image, ref_of
+from shell.stores.layout_bench import blob_path, open_new, put, put_image, ref_of, untag
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
@@ -79,7 +79,7 @@ async def test_only_unreachable_blobs_are_removed(
 
     assert held(root) == digests_of(artifact)
     assert (collected.blobs, collected.bytes) == ((stray,), len(b"nobody names this"))
-    await writer.untag(NAME)
+    untag(root, NAME)
     assert set((await writer.gc()).blobs) == digests_of(artifact)
     assert held(root) == set()
 

@@ -378,9 +378,6 @@ async def test_tags_set_at_the_same_time_are_all_kept(writer: LayoutWriter, root
     assert sorted(entry["annotations"]["io.containerd.image.name"] for entry in entries) == sorted(
         map(str, names)
     )
-    await writer.untag(names[0])
-    await writer.untag(names[0])
-    assert len(json.loads((root / "index.json").read_bytes())["manifests"]) == 19
 
 
 async def test_create_is_idempotent_and_rejects_unrelated_directories(tmp_path: Path) -> None:
