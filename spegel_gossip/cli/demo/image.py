@@ -18,6 +18,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.media_type import OCI_CONFIG, OCI_MANIFEST
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.stores.layout.index import descriptor_json
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 LAYER_PARTS = (8, 4, 5, 2, 1, 4)
@@ -76,8 +77,8 @@ async def make_image(root: Path, name: TagName, size: int, rng: random.Random) -
         {
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
-            "config": _descriptor_json(config),
-            "layers": [_descriptor_json(layer) for layer in layers],
+            "config": descriptor_json(config),
+            "layers": [descriptor_json(layer) for layer in layers],
         },
     )
     await writer.tag(name, manifest)
@@ -119,7 +120,3 @@ async def _put(writer: LayoutWriter, media_type: str, content: bytes) -> Descrip
         await ingest.write(content)
         await ingest.commit()
     return Descriptor(digest, len(content), media_type)
-
-
-def _descriptor_json(blob: Descriptor) -> dict[str, object]:
-    return {"mediaType": blob.media_type, "digest": str(blob.digest), "size": blob.size}
