@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.facts import Fact, FactKey
@@ -14,6 +14,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.swim.address import Address
+from spegel_gossip.swim.introspection import MemberDetail
 
 OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) on the unreachable nodes"
 
@@ -115,6 +116,12 @@ class Peer:
     zone: str
     addresses: tuple[Address, ...]
     """The addresses on which the node accepts peer traffic, in order of preference."""
+
+    @classmethod
+    def of(cls, detail: MemberDetail) -> Self:
+        """Return a member as a peer, preferring the address that gossip uses."""
+        record = detail.member.record
+        return cls(record.name, record.zone, tuple(dict.fromkeys((detail.address, *record.addresses))))
 
 
 @dataclass(frozen=True, slots=True)

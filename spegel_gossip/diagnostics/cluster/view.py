@@ -143,7 +143,7 @@ class ClusterView:
         return catalog
 
     def other_members(self) -> list[Peer]:
-        return [_peer(detail) for detail in self._live() if detail.member.name != self._config.node_name]
+        return [Peer.of(detail) for detail in self._live() if detail.member.name != self._config.node_name]
 
     def _live(self) -> list[MemberDetail]:
         return [detail for detail in self._members() if detail.member.is_live]
@@ -168,7 +168,7 @@ class ClusterView:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(compare_seeds)
-            gaps = await self._collector.collect(list(map(_peer, live)), path, accept)
+            gaps = await self._collector.collect(list(map(Peer.of, live)), path, accept)
         health = summary.finish(
             cluster=self._config.cluster_name,
             node=self._config.node_name,
@@ -209,7 +209,7 @@ class ClusterView:
         }
 
     async def _poll_images(self, node: str | None = None) -> CatalogShape:
-        peers = [_peer(detail) for detail in self._live() if node in {None, detail.member.name}]
+        peers = [Peer.of(detail) for detail in self._live() if node in {None, detail.member.name}]
         catalog = Catalog()
 
         def accept(peer: Peer, data: bytes) -> None:
@@ -263,8 +263,3 @@ class ClusterView:
             absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
             lists_all_nodes=bool(self._config.seed_dns or self._config.kubernetes_service),
         )
-
-
-def _peer(detail: MemberDetail) -> Peer:
-    record = detail.member.record
-    return Peer(record.name, record.zone, tuple(dict.fromkeys((detail.address, *record.addresses))))

@@ -212,7 +212,7 @@ class Declarations:
 
     def _peers(self) -> list[Peer]:
         return [
-            Peer(member.name, "", tuple(dict.fromkeys((detail.address, *member.record.addresses))))
+            Peer.of(detail)
             for detail in self._members()
             if (member := detail.member).is_live and member.name != self._node and not _is_too_old(member)
         ]

@@ -358,8 +358,7 @@ class Gossip:
         detail = self._engine.detail(name, trio.current_time())
         if detail is None or detail.member.state is not MemberState.ALIVE:
             return None
-        record = detail.member.record
-        return Peer(name, record.zone, tuple(dict.fromkeys((detail.address, *record.addresses))))
+        return Peer.of(detail)
 
 
 class GcFreezer:
