@@ -535,6 +535,11 @@ class NodeConfig:
         return Discovery.STATIC if self.seed_dns is None else Discovery.DNS
 
     @property
+    def discovers_all_nodes(self) -> bool:
+        """Whether DNS or Kubernetes discovery is configured, either of which lists every node."""
+        return bool(self.seed_dns or self.kubernetes_service)
+
+    @property
     def content_filter(self) -> ContentFilter:
         return ContentFilter(self.registry_filters, frozenset(url.host for url in self.mirror_registries))
 

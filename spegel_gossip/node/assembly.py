@@ -200,7 +200,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         needs_seed=partial(_needs_seed, config, gossip, selector),
         has_peers=lambda: gossip.has_reached_seed,
         former_peers=[]
-        if _discovers_all_nodes(config)
+        if config.discovers_all_nodes
         else [str(address) for address in member_cache.addresses],
         seed_failures=lambda: [*selector.seed_failures(), *gossip.seed_failures()],
         startup_warnings=_startup_warnings(config, record),
@@ -269,15 +269,10 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
     return sources
 
 
-def _discovers_all_nodes(config: NodeConfig) -> bool:
-    """Return whether DNS or Kubernetes discovery is configured, either of which lists every node."""
-    return bool(config.seed_dns or config.kubernetes_service)
-
-
 def _needs_seed(config: NodeConfig, gossip: Gossip, selector: AddressSelector) -> bool:
     if gossip.is_only_seed and not selector.seed_failures():
         return False
-    return _discovers_all_nodes(config) or bool(config.seeds)
+    return config.discovers_all_nodes or bool(config.seeds)
 
 
 async def _has(store: ContentStore, digest: Digest) -> bool:

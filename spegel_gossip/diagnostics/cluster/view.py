@@ -261,5 +261,5 @@ class ClusterView:
         )
         return SeedCheck(
             absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
-            lists_all_nodes=bool(self._config.seed_dns or self._config.kubernetes_service),
+            lists_all_nodes=self._config.discovers_all_nodes,
         )
