@@ -71,6 +71,9 @@ class HoldersSkippedError(NoHolderError):
 class FetchLeasedError(NoHolderError):
     """This node was chosen to fetch the blob from the registry on behalf of the cluster."""
 
+    def __str__(self) -> str:
+        return f"this node fetches {self.key} from the registry for the cluster"
+
 
 class OwnersUnreachableError(RoutingError):
     """None of the members that track the key's holders (its ring owners) could be reached."""
