@@ -67,8 +67,13 @@ async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
         with suppress(ContentStoreError):
             first = await blob.read_at(0, _SNIFFED_BYTES)
     elif blob.start == 0:
-        first = blob.head[:_SNIFFED_BYTES]
-    return first.lstrip()[:1] in b"{"
+        first = blob.head
+    if len(first) == blob.size:  # an image config is JSON too, and usually arrives at once
+        try:
+            parse_manifest_untrusted(first)
+        except InvalidManifestError:
+            return False
+    return first[:_SNIFFED_BYTES].lstrip()[:1] in b"{"
 
 
 class Manifests:

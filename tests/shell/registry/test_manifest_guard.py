@@ -1,14 +1,15 @@
-"""The guard of `Blobs.get` sees every manifest, and no layer that is known to be one."""
+"""The guard of `Blobs.get` sees every manifest, and no blob whose first bytes rule that out."""
 
 import pytest
 
 from fakes.memory_store import MemoryStore
+from lab import images
 from spegel_gossip.net.splice.pump import close_source
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.registry.blobs import Blobs
 
-MANIFEST = b' \n{"schemaVersion": 2}'
+MANIFEST = b" \n" + images.image(1).root.head
 
 
 class GuardedError(Exception):
@@ -25,7 +26,7 @@ def get(request, fetcher, monkeypatch):
 
     async def open_with_head(digest, **bounds):
         stream = await open_stream(digest, **bounds)
-        stream.head = stream.data[stream.start : stream.start + 8]
+        stream.head = stream.data[stream.start : stream.stop][:1_000]
         return stream
 
     async def get(data, header=None):
@@ -37,15 +38,19 @@ def get(request, fetcher, monkeypatch):
     return get
 
 
-@pytest.mark.parametrize("header", [None, "bytes=0-1", "bytes=4-", "bytes=-3", "bytes=900-"])
+@pytest.mark.parametrize("header", [None, "bytes=0-1", "bytes=4-", "bytes=-3", "bytes=9000-"])
 async def test_no_range_of_a_manifest_gets_past_the_guard(get, fetcher, header):
     with pytest.raises(GuardedError):
         await get(MANIFEST, header)
     assert all(stream.delivered == 0 for stream in fetcher.streams)
 
 
-@pytest.mark.parametrize("data", [b"\x1f\x8b gzip", b"{" * (MAX_MANIFEST_BYTES + 1)], ids=["binary", "large"])
-async def test_a_layer_does_not_wait_for_the_guard(get, data):
+@pytest.mark.parametrize(
+    "data",
+    [b"\x1f\x8b" * 1_000, b"{" * (MAX_MANIFEST_BYTES + 1), b'{"os": "linux"}'],
+    ids=["binary", "large", "config"],
+)
+async def test_other_blobs_do_not_wait_for_the_guard(get, data):
     response = await get(data)
     await close_source(response.body.source)
     assert response.status == 200
