@@ -19,6 +19,7 @@ from e2e.herds import Herd, Links
 from lab import images, kubelet
 from lab.cluster import Lab
 from lab.containerd import NEWEST
+from lab.node import Node
 from lab.process import WAIT_TIMEOUT
 from lab.sites import remote_site
 
@@ -48,8 +49,8 @@ class Case:
     head_start: float = 0.0
     """Seconds by which the first node starts before the others."""
 
-    is_warm: bool = False
-    """Whether the first node already has the image."""
+    holders: int = 0
+    """How many of the first nodes already have the image."""
 
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
@@ -122,13 +123,13 @@ def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> d
     seed = bench.seed * 1000 + next(_image_numbers)
     image = images.image(seed, case.layers)
     reference = lab.registry.push(image, f"bench/app{seed}")
-    first, *others = lab.nodes
-    timed = others if case.is_warm or case.slow_link else lab.nodes
-    if case.is_warm:
-        first.containerd.pull(reference)
-        contestants.wait_advertised(contestant, first, others, image)
+    first, holders, pulling = lab.nodes[0], lab.nodes[: case.holders], lab.nodes[case.holders :]
+    timed = [node for node in pulling if node is not first or not case.slow_link]
+    for holder in holders:
+        holder.containerd.pull(reference)
+        contestants.wait_advertised(contestant, holder, pulling, image)
     os.sync()  # keep the writeback of earlier images out of the measurement
-    sent_before, cpu_before = first.namespace.bytes_sent(), _mirror_cpu(lab)
+    sent_before, cpu_before = _bytes_sent(holders), _mirror_cpu(lab)
     with ExitStack() as stack:
         stack.callback(herds.lift, lab)
         herds.limit(lab, case.links)
@@ -149,8 +150,8 @@ def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> d
         "seconds": max(result.pulls[node.name].seconds for node in timed),
         "registry copies": result.egress,
     }
-    if case.is_warm:
-        figures["holder copies"] = (first.namespace.bytes_sent() - sent_before) / herd.size
+    if holders:
+        figures["holder copies"] = (_bytes_sent(holders) - sent_before) / herd.size
     if site_link:
         figures["copies between sites"] = site_link.bytes / herd.size
     if contestant not in BASELINES:
@@ -164,14 +165,18 @@ def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> d
 
 
 def _start_pulls(herd: Herd, case: Case, round_number: int) -> None:
-    first, *others = herd.lab.nodes
+    first, *others = herd.lab.nodes[case.holders :]
     if case.head_start:
         herd.begin(first)
         herd.let_pass(case.head_start)
-    elif not case.is_warm:
+    else:
         # Processes start milliseconds apart, so the first node goes first, in the middle and last in turn.
         others.insert(round_number * len(others) // 2, first)
     herd.begin(*others)
+
+
+def _bytes_sent(nodes: Sequence[Node]) -> int:
+    return sum(node.namespace.bytes_sent() for node in nodes)
 
 
 def _mirror_cpu(lab: Lab) -> float:

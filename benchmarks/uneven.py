@@ -27,7 +27,7 @@ SLOW_HOLDER = Case(
     nodes=2,
     links=Links(registry=400.0, node=400.0),
     slow_link=(400.0, 20.0),
-    is_warm=True,
+    holders=1,
     has_next_image=True,
     limits={"registry copies": 1.05},
 )
