@@ -16,7 +16,6 @@ from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.endpoint import Endpoint, endpoint_of_url
 from spegel_gossip.client.errors import ClientError, NotThereError, TransientError, WrongBytesError
 from spegel_gossip.client.progress import ProgressListener
-from spegel_gossip.errors import one_failure
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.concurrency import map_concurrently
 
@@ -156,5 +155,4 @@ async def run_together(jobs: Sequence[Job], *, at_once: int) -> None:
         function, *arguments = job
         await function(*arguments)
 
-    with one_failure():
-        await map_concurrently(run, jobs, limit=at_once)
+    await map_concurrently(run, jobs, limit=at_once)

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import trio
 
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.errors import one_failure
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -24,19 +24,13 @@ async def map_concurrently(
     """
     pending = enumerate(items)
     results: dict[int, _Result] = {}
-    failures: list[SpegelGossipError] = []
 
     async def worker(first: tuple[int, _Item]) -> None:
-        try:
-            for number, item in chain([first], pending):
-                results[number] = await work(item)
-        except SpegelGossipError as exc:
-            failures.append(exc)
-            nursery.cancel_scope.cancel()
+        for number, item in chain([first], pending):
+            results[number] = await work(item)
 
-    async with trio.open_nursery() as nursery:
-        for first in islice(pending, limit):
-            nursery.start_soon(worker, first)
-    if failures:
-        raise failures[0]
+    with one_failure():
+        async with trio.open_nursery() as nursery:
+            for first in islice(pending, limit):
+                nursery.start_soon(worker, first)
     return [results[number] for number in range(len(results))]
