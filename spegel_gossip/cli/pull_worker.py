@@ -10,12 +10,20 @@ from spegel_gossip.client.errors import DeniedError, NotThereError
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.stores.layout.puller import EXIT_UNAUTHORISED, EXIT_UNKNOWN_IMAGE
 
-_EXIT_STATUSES: dict[type, int] = {DeniedError: EXIT_UNAUTHORISED, NotThereError: EXIT_UNKNOWN_IMAGE}
-
 
 def main() -> None:
     try:
         pull.main()
     except (SpegelGossipError, OSError) as exc:
         print_line(" ".join(str(exc).split()), err=True)
-        sys.exit(_EXIT_STATUSES.get(type(exc), 1))
+        sys.exit(_exit_status(exc))
+
+
+def _exit_status(error: Exception) -> int:
+    match error:
+        case DeniedError():
+            return EXIT_UNAUTHORISED
+        case NotThereError():
+            return EXIT_UNKNOWN_IMAGE
+        case _:
+            return 1
