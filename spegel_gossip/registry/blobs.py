@@ -51,7 +51,7 @@ class Blobs:
         """Open a blob, or the requested range of it.
 
         If the blob may be a manifest, `guard_manifest` can refuse it by raising. It may ask other nodes, so
-        it runs last: a layer then never depends on their response.
+        it runs only if the blob's size and first bytes leave a doubt.
 
         Raises:
             RoutingError: no node can serve the blob.
