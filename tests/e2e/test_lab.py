@@ -42,6 +42,10 @@ def test_only_open_ports_answer_and_faults_last_until_healed() -> None:
         with pytest.raises(ConnectionRefusedError):
             a.connect(b.address, PEER_PORT)
         a.heal()
+        b.reset(port=PEER_PORT)
+        with pytest.raises(ConnectionRefusedError):
+            a.connect(b.address, PEER_PORT)
+        b.heal()
         a.black_hole(port=PEER_PORT)
         with pytest.raises(TimeoutError):
             a.connect(b.address, PEER_PORT, timeout=QUICKLY)

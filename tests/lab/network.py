@@ -178,6 +178,8 @@ class Namespace:
     def reset(self, *, address: str | None = None, port: int | None = None) -> None:
         """Reset TCP connections to and from an address, a port, or both, until `heal`."""
         self._fault("tcp", address, port, "REJECT", "--reject-with", "tcp-reset")
+        resets = ["-p", "tcp", "--tcp-flags", "RST", "RST", "-m", "comment", "--comment", _FAULT]
+        self.run("iptables", "-I", "OUTPUT", *resets, "-j", "ACCEPT")
 
     def close_port(self, port: int, protocol: str, *, above: int = 0) -> None:
         """Drop inbound packets to a port that are larger than `above` bytes, until `heal`.
