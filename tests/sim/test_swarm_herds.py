@@ -224,6 +224,20 @@ def test_a_herd_outlives_a_fault(start, fault, victim):
     assert swarm.copies(image) <= 2
 
 
+def test_a_reader_soon_leaves_an_owner_that_has_died_as_its_source():
+    swarm = cluster(2, rate=100)
+    holder = swarm.first_owner(LAYER.layers[0])
+    (reader,) = (node for node in swarm.nodes.values() if node is not holder)
+    swarm.hold(holder, LAYER)
+    swarm.pull([reader], LAYER)
+    swarm.run_for(3.0)
+
+    kill_mirror(swarm, holder)
+    swarm.run()
+
+    assert reader.seconds < 9.2, "the download itself takes 8 s"
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_lost_datagrams_fail_no_pull(seed):
     swarm = cold(cluster(seed=seed))

@@ -15,7 +15,7 @@ from spegel_gossip.routing.swarm.pieces import MIN_PIECE, Window, piece_size
 from spegel_gossip.util.backoff import backoff
 
 RESEND_INTERVAL: Final = 0.15
-"""Seconds before a report is resent, until the owner has responded once."""
+"""Seconds before a report is resent, until the owner has responded to the start or to a failure."""
 
 MAX_UNANSWERED: Final = 4
 """How many reports in a row an owner may leave unanswered.
@@ -76,6 +76,10 @@ class OwnerChoice:
     @property
     def is_silent(self) -> bool:
         return self._unanswered >= MAX_UNANSWERED
+
+    def hurry(self) -> None:
+        """Report as often as at the start. The owner may be the source that has just failed."""
+        self._deals = 0
 
     def sent(self, now: float) -> None:
         self._unanswered += 1

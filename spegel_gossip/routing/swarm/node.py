@@ -171,6 +171,7 @@ class SwarmNode:
         if source not in fetch.failed and fetch.ending is None:
             fetch.failed[source] = is_final
             self._set_sources(fetch, fetch.sources, fetch.origins, fetch.holders)
+            fetch.owner.hurry()
             self._ask(fetch, now)
 
     def streamed(self, fetch: Fetch, count: int, now: float, *, awaited: str | None) -> None:
