@@ -1,4 +1,4 @@
-"""The interfaces for finding the nodes that have a blob or tag, and for reporting how they performed."""
+"""The interfaces for finding the nodes that have a blob or tag."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ class TagRouter(Protocol):
 
 
 class Router(TagRouter, Protocol):
-    """Also finds the nodes that have a blob, and receives reports on transfers. Implemented by `Lookup`."""
+    """Also finds the nodes that have a blob. Implemented by `Lookup`."""
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
         """Return the live peers that have a blob, best first.
@@ -214,9 +214,6 @@ class Router(TagRouter, Protocol):
 
     def report_unreachable(self, holder: str) -> None:
         """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
-
-    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Record the throughput of a download from the peer `holder`, for ranking peers later."""
 
 
 class Facts(Protocol):

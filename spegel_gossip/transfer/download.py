@@ -104,7 +104,7 @@ class Download:
     def _end_stream(self, offset: int, failure: HolderFailedError | None = None) -> None:
         stream, self._stream = self._stream, None
         if stream is not None:
-            stream.close(offset, is_healthy=failure is None or failure.reason is not Reason.STALLED)
+            stream.close(offset)
             if failure is not None:
                 self._sources.failed(stream.peer, failure)
 
@@ -118,7 +118,6 @@ class Stream:
         self.length = opened.stop - opened.start
         self.stall_timeout = peers.config.stall_timeout
         self._sources, self._peers = sources, peers
-        self._started_at = trio.current_time()
         self._counted = 0
         self._since_piece = 0, 0.0
         """The bytes, and the seconds spent waiting for them, since a piece's worth last arrived."""
@@ -158,13 +157,10 @@ class Stream:
             return HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
         return HolderFailedError(Reason.STALLED, f"the peer sent no data for {self.stall_timeout:g} s")
 
-    def close(self, offset: int, *, is_healthy: bool) -> None:
+    def close(self, offset: int) -> None:
         self._sources.streaming(self.peer, None)
         self.opened.response.close(drained=offset == self.opened.stop and self.is_wanted)
         self._count(offset - self.opened.start - self._counted)
-        if is_healthy:
-            seconds = trio.current_time() - self._started_at
-            self._peers.router.report_transfer(self.peer.name, moved_bytes=self._counted, seconds=seconds)
 
     def _count(self, count: int) -> None:
         if count > 0:

@@ -52,9 +52,8 @@ class PeerLink:
         self._digest, self._peers = digest, peers
         self._sock: trio.socket.SocketType | None = None
         self._scope = trio.CancelScope()
-        self._heard_at = self._started_at = trio.current_time()
+        self._heard_at = trio.current_time()
         self._low_watermark = 1
-        self._moved = 0
         self._is_closing = False
 
     async def run(
@@ -94,8 +93,6 @@ class PeerLink:
                 response.close(drained=is_reusable)
         if not self._is_closing:
             raise HolderFailedError(Reason.STALLED, f"the peer sent no data for {SILENCE_TIMEOUT:g} s")
-        seconds = trio.current_time() - self._started_at
-        self._peers.router.report_transfer(self.peer.name, moved_bytes=self._moved, seconds=seconds)
 
     def send(self, want: Want) -> None:
         """Send a frame. It always fits, because a link has at most one unanswered."""
@@ -158,7 +155,7 @@ class PeerLink:
                     raise DecodeError("the peer sent a piece that this node did not take")
                 length = layout.length_of(offer.sent) if offer.sent >= 0 else 0
                 data = await self._read(length, self.arrived, on_bytes) if length else b""
-                self._moved, self.arrived = self._moved + length, []
+                self.arrived = []
                 if not self._is_closing:
                     on_offer(self, offer, data)
             self._expect(NONE if self._is_closing else self.state.taking)

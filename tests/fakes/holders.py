@@ -27,9 +27,6 @@ class TableRouter(MemoryRouter):
         self.lookups: list[tuple[Digest, Purpose]] = []
         self.misses: list[tuple[Digest, str]] = []
         self.unreachable: list[str] = []
-        self.transfers: list[tuple[str, int]] = []
-        """Holder and bytes of each `report_transfer`."""
-
         self._answers: list[Sequence[Peer]] = [()]
 
     def name_holders(self, *answers: Sequence[Peer]) -> None:
@@ -49,11 +46,6 @@ class TableRouter(MemoryRouter):
 
     def report_unreachable(self, holder: str) -> None:
         self.unreachable.append(holder)
-
-    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        if seconds < 0:
-            raise ValueError(f"{holder}: a transfer of {seconds} s")
-        self.transfers.append((holder, moved_bytes))
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,9 +65,6 @@ class MemoryRouter:
     def report_unreachable(self, holder: str) -> None:
         """Ignore the report."""
 
-    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Ignore the report."""
-
     def _failure(self, key: Key) -> NoHolderError | OwnersUnreachableError:
         return NoHolderError(key) if self.is_reachable else OwnersUnreachableError(key)
 

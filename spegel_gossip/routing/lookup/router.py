@@ -165,9 +165,7 @@ class Lookup:
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         if not peers:
             raise HoldersSkippedError(digest)
-        if purpose is Purpose.FETCH:
-            self._choice.started(peers[0].name, trio.current_time())
-        return Holders(digest, tuple(peers), answer.size)
+        return Holders(digest, peers, answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         answer = await self._finder.find(name, Purpose.READ)
@@ -181,7 +179,7 @@ class Lookup:
             # A tag's holders also have its manifest, which is looked up next. Cache that.
             manifest = replace(answer, digest=None, observed_at_ms=0)
             self._finder.cache.put(pack_key(digest), manifest, trio.current_time())
-        return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
+        return TagHolders(name, digest, answer.observed_at_ms / 1000, peers)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         self._tags.answered(name, observed_at)
@@ -193,16 +191,12 @@ class Lookup:
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
         self._finder.cache.drop(key)
-        self._choice.missed(holder)
         self.directory.report_miss(key, holder, trio.current_time())
         self._driver.wake()
 
     def report_unreachable(self, holder: str) -> None:
         self._on_unreachable(holder)
-        self._choice.failed(holder, trio.current_time())
-
-    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        self._choice.transferred(holder, moved_bytes=moved_bytes, seconds=seconds)
+        self._choice.failed_at[holder] = trio.current_time()
 
     # For the swarm.
 
@@ -215,8 +209,7 @@ class Lookup:
 
     def can_reach(self, name: str) -> bool:
         """Return whether the named peer is alive and has no recent connection failures."""
-        peer = self._transport.peer(name)
-        return peer is not None and bool(self._choice.order([peer], trio.current_time()))
+        return self.peer(name) is not None and self._choice.is_usable(name, trio.current_time())
 
     # Events from other components.
 
@@ -225,7 +218,7 @@ class Lookup:
         now = trio.current_time()
         match event:
             case MemberJoined(member):
-                self._choice.forget(member.name)
+                self._choice.failed_at.pop(member.name, None)
                 self._member_alive(member, now)
             case MemberUpdated(member) | MemberRefuted(member) | MemberSuspected(member, _):
                 self._member_alive(member, now)
@@ -323,7 +316,7 @@ class Lookup:
         found = [peer for peer in map(self._transport.peer, view.holders) if peer is not None]
         if not found:
             raise NoHolderError(digest)
-        return Holders(digest, tuple(self._choice.order(found, trio.current_time())), view.size)
+        return Holders(digest, self._choice.order(found, trio.current_time()), view.size)
 
     def _peers_of(self, answer: KeyResult) -> list[Peer]:
         names = (self.directory.name_of(hashed) for hashed in answer.holders)

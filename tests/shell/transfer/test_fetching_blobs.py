@@ -60,7 +60,6 @@ async def test_a_blob_arrives_whole_from_its_holder(
         assert delivery.is_complete
         assert received == blob(size)
 
-    assert router.transfers == [("a", size)] * 3
     assert router.lookups[0] == (digest, Purpose.FETCH)
 
 
@@ -279,10 +278,6 @@ async def test_a_source_that_dies_in_the_middle_is_replaced_within_the_same_body
     assert delivery == Delivery(SIZE, EndReason.COMPLETE)
     assert received == blob(SIZE)
     assert router.unreachable == (["dying"] if ending is Ending.STALL else [])
-    if ending is not Ending.RESET:
-        # Whose first byte never came was no transfer, and neither is one that ended in silence.
-        is_transfer = given and ending is not Ending.STALL
-        assert router.transfers == [*([("dying", given)] if is_transfer else []), ("a", SIZE - given)]
 
 
 async def test_when_the_list_is_used_up_the_owners_are_asked_again(

@@ -25,17 +25,14 @@ class ChoosingRouter(TableRouter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._choice = HolderChoice(zone="", rng=random.Random(1))
+        self._choice = HolderChoice(zone="", rng=random.Random(1), fails_over_tcp=lambda _name: False)
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
         found = await super().lookup(digest, purpose)
-        return replace(found, holders=tuple(self._choice.order(found.holders, trio.current_time())))
+        return replace(found, holders=self._choice.order(found.holders, trio.current_time()))
 
     def report_unreachable(self, holder: str) -> None:
-        self._choice.failed(holder, trio.current_time())
-
-    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        self._choice.transferred(holder, moved_bytes=moved_bytes, seconds=seconds)
+        self._choice.failed_at[holder] = trio.current_time()
 
 
 @pytest.fixture
@@ -81,7 +78,6 @@ async def test_a_slow_source_is_better_than_none(
     assert delivery.is_complete
     assert received == blob(SIZE)
     assert len(slow.requests) == 1
-    assert router.transfers[-1] == ("slow", SIZE)
 
 
 async def test_a_trickling_source_is_abandoned_even_without_an_alternative(
@@ -94,7 +90,7 @@ async def test_a_trickling_source_is_abandoned_even_without_an_alternative(
 
     assert delivery.ending is EndReason.SOURCE_FAILED
     assert blob(SIZE).startswith(received)
-    assert router.transfers[0][0] == "dripping"
+    assert len(dripping.requests) == 1
 
 
 async def test_a_holder_that_sends_only_headers_is_never_relayed(

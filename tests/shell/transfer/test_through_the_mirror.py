@@ -121,12 +121,11 @@ async def test_a_client_that_closes_early_lets_go_of_the_source(
         sock.sendall(f"GET /{digest} HTTP/1.1\r\nHost: mirror\r\n\r\n".encode())
         await trio.to_thread.run_sync(sock.recv, 4096)
 
-    while not router.transfers:
+    while not mirror.deliveries:
         await trio.lowlevel.checkpoint()
 
-    holder, moved = router.transfers[0]
-    assert holder == "a"
-    assert moved < len(large)
+    assert mirror.deliveries[0].ending is EndReason.CLIENT_GONE
+    assert mirror.deliveries[0].moved < len(large)
     assert router.unreachable == []  # the holder is not to blame
     assert await download(mirror.port, digest) == (large, False)
 
