@@ -29,7 +29,7 @@ from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import MAX_CONCURRENT_LOOKUPS
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
-from spegel_gossip.interfaces.routing import NoHolderError, Purpose, RoutingError, parse_key
+from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
 from spegel_gossip.ledger.pulls import Pull
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -284,7 +284,7 @@ class Explainer:
                 source = "peer" if sources else "wait" if advice.must_wait else "upstream"
                 return {"source": source, "members": sources, "why": advice.why}
         try:
-            holders = (await parts.lookup.lookup(digest, Purpose.READ)).holders
+            holders = (await parts.lookup.lookup(digest)).holders
         except RoutingError as exc:
             return self._not_found(exc, report)
         why = "these peers have the blob, and would be tried in the order listed"

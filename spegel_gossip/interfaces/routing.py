@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from enum import Enum
 from typing import Final, Protocol, Self
 
 from spegel_gossip.errors import SpegelGossipError
@@ -93,22 +92,6 @@ class AllHoldersFailedError(RoutingError):
         self.key = key
         self.attempts = tuple(attempts)
         super().__init__(f"cannot fetch {key} from any peer: {'; '.join(self.attempts) or 'none tried'}")
-
-
-class Purpose(Enum):
-    """The reason for looking up which peers have a blob or tag. It determines how results are cached."""
-
-    READ = "read"
-    """A lookup for a HEAD request or a tag. A successful result is cached for one second."""
-
-    FETCH = "fetch"
-    """A lookup for a GET request, which may use a cached result only once.
-
-    A second GET for the same blob suggests that the peers in the cached result could not serve the blob.
-    """
-
-    SEARCH = "search"
-    """An uncached lookup that queries all of the blob's ring owners, to find as many peers as possible."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +184,7 @@ class TagRouter(Protocol):
 class Router(TagRouter, Protocol):
     """Also finds the nodes that have a blob. Implemented by `Lookup`."""
 
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
+    async def lookup(self, digest: Digest) -> Holders:
         """Return the live peers that have a blob, best first.
 
         Raises:

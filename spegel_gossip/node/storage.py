@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.interfaces.routing import Purpose, Router, RoutingError
+from spegel_gossip.interfaces.routing import Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
@@ -29,6 +29,6 @@ def make_retention(
 
 async def _holders(router: Router, digest: Digest) -> list[str]:
     try:
-        return [peer.name for peer in (await router.lookup(digest, Purpose.READ)).holders]
+        return [peer.name for peer in (await router.lookup(digest)).holders]
     except RoutingError:
         return []

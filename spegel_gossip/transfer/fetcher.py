@@ -10,7 +10,7 @@ import structlog
 import trio
 
 from spegel_gossip.interfaces.keys import pack_key
-from spegel_gossip.interfaces.routing import Peer, Purpose, RoutingError
+from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.download import Download, Stream
@@ -36,7 +36,7 @@ class PeerBlobFetcher:
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> Download:
         started_at = trio.current_time()
         reader = None if stop is not None else await self._join_swarm(digest, start=start)
-        sources = reader or Holders(digest, Purpose.FETCH, self._peers)
+        sources = reader or Holders(digest, self._peers)
         size = None if reader is None else reader.size
         wanted = BlobRange(digest, start, stop, size, is_background=self._peers.config.is_background)
         download = Download(wanted, sources, self._peers)
@@ -69,7 +69,7 @@ class PeerBlobFetcher:
             await response.aclose(drained=True)
             return response.content_length
 
-        _, size = await Holders(digest, Purpose.READ, self._peers).first(ask)
+        _, size = await Holders(digest, self._peers).first(ask)
         return size
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
@@ -78,7 +78,7 @@ class PeerBlobFetcher:
     async def _fetch_manifest(self, digest: Digest, may_lease: bool) -> bytes:
         started_at, data = trio.current_time(), b""
         reader = await self._join_swarm(digest, start=0, is_manifest=True) if may_lease else None
-        sources = reader or Holders(digest, Purpose.FETCH if may_lease else Purpose.READ, self._peers)
+        sources = reader or Holders(digest, self._peers)
         try:
             with metrics.HELD.track_inprogress():
                 holder, data = await sources.first(partial(manifest_from, digest, self._peers.client))
@@ -96,7 +96,7 @@ class PeerBlobFetcher:
         if not swarm.engine.owners_of(pack_key(digest)):
             # Only the blob's owners know its holders, and they all run an older release.
             with suppress(RoutingError):
-                await self._peers.router.lookup(digest, Purpose.READ)
+                await self._peers.router.lookup(digest)
                 return None
         return await swarm.begin(digest, start=start, is_manifest=is_manifest)
 

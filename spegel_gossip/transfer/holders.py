@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from spegel_gossip.interfaces.routing import AllHoldersFailedError, Peer, Purpose, RoutingError
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, Peer, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer.holder import HolderFailedError
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL, Peers
@@ -21,7 +21,7 @@ T = TypeVar("T")
 class Holders:
     """Chooses the next holder for one request. `Reader` chooses among the swarm's sources instead."""
 
-    def __init__(self, digest: Digest, purpose: Purpose, peers: Peers) -> None:
+    def __init__(self, digest: Digest, peers: Peers) -> None:
         self.digest = digest
         self.size = 0
         """The blob's size according to the directory or containerd, or 0 if unknown."""
@@ -31,8 +31,6 @@ class Holders:
 
         self._peers = peers
         self._suspects = peers.suspects.of(digest)
-        # One owner returns only a sample of the holders, which might all be suspects.
-        self._purpose = Purpose.SEARCH if self._suspects else purpose
         self._untried: list[Peer] = []
         self._busy: dict[str, Peer] = {}
         self._lost = 0.0
@@ -125,7 +123,7 @@ class Holders:
     async def _look_up(self) -> list[Peer]:
         """Return the holders that have not been tried. A blob spreads, so a second lookup may find more."""
         try:
-            found = await self._peers.router.lookup(self.digest, self._purpose)
+            found = await self._peers.router.lookup(self.digest)
         except RoutingError:
             if not self.attempts:
                 raise

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from spegel_gossip.interfaces.routing import FetchLeasedError, Peer, Purpose
+from spegel_gossip.interfaces.routing import FetchLeasedError, Peer
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.routing.swarm.fetch import Ending, Fetch
 from spegel_gossip.routing.swarm.pieces import Offer
@@ -27,7 +27,7 @@ class Reader(Holders):
     """
 
     def __init__(self, fetch: Fetch, swarm: Swarm) -> None:
-        super().__init__(fetch.digest, Purpose.FETCH, swarm.peers)
+        super().__init__(fetch.digest, swarm.peers)
         self.size = fetch.size
         self._fetch = fetch
         self._swarm = swarm

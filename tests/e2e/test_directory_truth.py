@@ -84,7 +84,6 @@ def test_an_image_with_a_collected_layer_does_not_resolve_by_tag(running_lab: La
     wait_unnamed(b, reference)
     wait_unnamed(b, layer_of(image))
     for node in (a, b):
-        # Lookup results are cached for a second.
         wait_until(
             lambda node=node: status_of_tag(node, "team/collected", "v1") == 404,  # type: ignore[misc]
             what=f"the tag not to resolve at node {node.name}",

@@ -11,7 +11,7 @@ import trio
 
 from fakes.blob_sources import Ending
 from fakes.memory_peers import MemoryRouter
-from spegel_gossip.interfaces.routing import Holders, NoHolderError, Peer, Purpose
+from spegel_gossip.interfaces.routing import Holders, NoHolderError, Peer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swim.address import Address
 
@@ -24,7 +24,7 @@ class TableRouter(MemoryRouter):
         self.size = 0
         """The size reported for every blob."""
 
-        self.lookups: list[tuple[Digest, Purpose]] = []
+        self.lookups: list[Digest] = []
         self.misses: list[tuple[Digest, str]] = []
         self.unreachable: list[str] = []
         self._answers: list[Sequence[Peer]] = [()]
@@ -33,9 +33,9 @@ class TableRouter(MemoryRouter):
         """Set the results of successive lookups. The last result repeats."""
         self._answers = list(answers)
 
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
+    async def lookup(self, digest: Digest) -> Holders:
         await trio.lowlevel.checkpoint()
-        self.lookups.append((digest, purpose))
+        self.lookups.append(digest)
         holders = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
         if not holders or not self.is_reachable:
             raise self._failure(digest) if not self.is_reachable else NoHolderError(digest)

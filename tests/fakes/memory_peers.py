@@ -12,7 +12,6 @@ from spegel_gossip.interfaces.routing import (
     Holders,
     NoHolderError,
     OwnersUnreachableError,
-    Purpose,
     TagHolders,
 )
 from spegel_gossip.oci.digest import Digest
@@ -42,7 +41,7 @@ class MemoryRouter:
         """Add a tag to the simulated cluster."""
         self.tags[name] = TagHolders(name, digest, observed_at, ())
 
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
+    async def lookup(self, digest: Digest) -> Holders:
         """Return no holders. `MemoryFetcher` does not use this lookup."""
         await trio.lowlevel.checkpoint()
         raise self._failure(digest)

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
-from spegel_gossip.interfaces.routing import Facts, Purpose, Router, RoutingError
+from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.registry.manifests import Manifests
@@ -98,7 +98,7 @@ class ManifestScope:
 
     async def _has_legacy_holder(self, digest: Digest) -> bool:
         try:
-            found = await self._router.lookup(digest, Purpose.READ)
+            found = await self._router.lookup(digest)
         except RoutingError:
             return False
         return any(self._is_legacy(peer.name) for peer in found.holders)

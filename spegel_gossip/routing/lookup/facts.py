@@ -33,7 +33,7 @@ class FactTable:
         directory: Directory,
         state_dir: Path | None,
         *,
-        query: Callable[[PackedKey], Awaitable[KeyResult]],
+        query: Callable[[PackedKey], Awaitable[tuple[KeyResult, object]]],
         purge_of: PurgeOf,
         wake_driver: Callable[[], None],
     ) -> None:
@@ -79,7 +79,7 @@ class FactTable:
             self._note_change(key)
 
     async def lookup(self, key: FactKey) -> Fact | None:
-        answer = await self._query(key.packed())
+        answer, _ = await self._query(key.packed())
         digest = digest_of(answer.digest)
         shared = None if digest is None else Fact(answer.observed_at_ms, digest)
         # The owners may not have received this node's latest fact yet.
@@ -90,7 +90,8 @@ class FactTable:
 
     async def advertisers(self, key: PackedKey) -> frozenset[str]:
         """Return the names of all live nodes that advertise `key`, including the local node."""
-        names = [self._directory.name_of(hashed) for hashed in (await self._query(key)).holders]
+        answer, _ = await self._query(key)
+        names = [self._directory.name_of(hashed) for hashed in answer.holders]
         if self._directory.has_advertised(key):
             names.append(self._directory.name)
         return frozenset(filter(None, names))

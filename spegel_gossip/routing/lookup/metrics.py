@@ -11,7 +11,7 @@ LOOKUPS = Counter(
 )
 LOOKUP_SECONDS = Histogram(
     "spegel_gossip_lookup_seconds",
-    "Seconds taken to look up which nodes have a digest or tag, excluding cache hits.",
+    "Seconds taken to look up which nodes have a digest or tag.",
     ["outcome"],
     # Buckets start at 0.25 ms, because an owner in the same rack responds in 0.5 ms.
     buckets=(0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0),

@@ -1,6 +1,6 @@
 """Looks up which nodes have a blob or tag.
 
-`HolderFinder` tries its cache, then the key's ring owners, and as a last resort random other members.
+`HolderFinder` asks the key's ring owners, and as a last resort random other members.
 `DirectoryClient` sends the requests and matches the responses to them.
 """
 
@@ -16,14 +16,13 @@ from typing import Final
 import trio
 
 from spegel_gossip.interfaces.keys import Key, PackedKey, is_tag, pack_key
-from spegel_gossip.interfaces.routing import NoHolderError, OwnersUnreachableError, Purpose
+from spegel_gossip.interfaces.routing import NoHolderError, OwnersUnreachableError
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, query_order
 from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, Outgoing, ReceivedResponse
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.transport import Transport
-from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PENDING_LOOKUPS: Final = 4_096
 """Maximum number of lookup requests that await a response. Further requests are not sent."""
@@ -33,12 +32,6 @@ FALLBACK_TIMEOUT: Final = 0.25
 
 _Receive = Callable[[str, KeyResult | None], None]
 """A callback that takes a member's name and lookup result. The result is None if delivery failed."""
-
-CACHE_INTERVAL: Final = 1.0
-"""Seconds for which a successful lookup result is cached."""
-
-MAX_CACHED: Final = 4_096
-"""Maximum number of cached lookup results. The oldest is evicted first."""
 
 MAX_FALLBACK_MEMBERS: Final = 16
 """Maximum number of random members to query directly when none of a key's ring owners responds."""
@@ -53,18 +46,15 @@ _LOOKUP_SECONDS = {outcome: metrics.LOOKUP_SECONDS.labels(outcome.value) for out
 
 
 class HolderFinder:
-    """Looks up which nodes have a blob or tag, and caches the results briefly."""
-
     def __init__(
         self, directory: Directory, directory_client: DirectoryClient, *, rng: random.Random
     ) -> None:
         self._directory = directory
         self._directory_client = directory_client
         self._rng = rng
-        self.cache = LookupCache()
 
-    async def find(self, key: Key, purpose: Purpose) -> KeyResult:
-        """Look up which nodes have a blob or tag, using the cache if possible.
+    async def find(self, key: Key) -> KeyResult:
+        """Look up which nodes have a blob or tag.
 
         The lookup is read-only, so any of the key's ring owners may respond.
 
@@ -72,24 +62,9 @@ class HolderFinder:
             NoHolderError: no node has the blob or tag.
             OwnersUnreachableError: no ring owner responded.
         """
-        packed = pack_key(key)
+        packed, started_at = pack_key(key), trio.current_time()
         kind = "tag" if is_tag(packed) else "digest"
-        started_at = trio.current_time()
-        cached = self.cache.get(packed, started_at)
-        if purpose is Purpose.FETCH:
-            # A cached response serves one GET. Another GET within a second means that its holders failed.
-            self.cache.drop(packed)
-        if cached is not None:
-            metrics.LOOKUPS.labels(kind, "cached").inc()
-            return cached
-        order = query_order(self._directory.live_owners(packed), self._directory.name)
-        answer, outcome = await self._directory_client.query_owners(packed, order)
-        if purpose is Purpose.READ and outcome is LookupOutcome.FOUND:
-            self.cache.put(packed, answer, trio.current_time())
-        if outcome is LookupOutcome.UNREACHABLE:
-            fallback = await self._directory_client.query_members(packed, self._fallback_members(packed))
-            if fallback is not None:
-                answer, outcome = fallback, LookupOutcome.FOUND
+        answer, outcome = await self.query(packed)
         _LOOKUPS[kind, outcome].inc()
         _LOOKUP_SECONDS[outcome].observe(trio.current_time() - started_at)
         match outcome:
@@ -100,13 +75,15 @@ class HolderFinder:
             case LookupOutcome.UNREACHABLE:
                 raise OwnersUnreachableError(key)
 
-    async def query(self, key: PackedKey) -> KeyResult:
-        """Look up a key without using the cache. The response is empty if no member knows the key."""
+    async def query(self, key: PackedKey) -> tuple[KeyResult, LookupOutcome]:
+        """Look up any key. The result is empty unless the key was found."""
         order = query_order(self._directory.live_owners(key), self._directory.name)
         answer, outcome = await self._directory_client.query_owners(key, order)
         if outcome is LookupOutcome.UNREACHABLE:
-            return await self._directory_client.query_members(key, self._fallback_members(key)) or answer
-        return answer
+            found = await self._directory_client.query_members(key, self._fallback_members(key))
+            if found is not None:
+                return found, LookupOutcome.FOUND
+        return answer, outcome
 
     def _fallback_members(self, key: PackedKey) -> list[str]:
         """Pick random members to query directly when a key's ring owners do not respond.
@@ -117,29 +94,6 @@ class HolderFinder:
         known = {self._directory.name, *self._directory.owners(key)}
         others = sorted(name for name in self._directory.members if name not in known)
         return self._rng.sample(others, min(MAX_FALLBACK_MEMBERS, len(others)))
-
-
-class LookupCache:
-    """Caches successful lookups briefly, because a pull looks up the same key several times in a row.
-
-    A manifest request follows the request for its tag, and a GET follows its HEAD. Negative results are not
-    cached, because a node may get the content at any moment.
-    """
-
-    def __init__(self) -> None:
-        self._results: BoundedTable[PackedKey, tuple[float, KeyResult]] = BoundedTable(MAX_CACHED)
-
-    def get(self, key: PackedKey, now: float) -> KeyResult | None:
-        until, answer = self._results.get(key, (now, None))
-        return answer if until > now else None
-
-    def put(self, key: PackedKey, answer: KeyResult, now: float) -> None:
-        self._results[key] = (now + CACHE_INTERVAL, answer)
-        while next(iter(self._results.values()))[0] <= now:
-            self._results.popitem(last=False)
-
-    def drop(self, key: PackedKey) -> None:
-        self._results.pop(key, None)
 
 
 class DirectoryClient:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import structlog
@@ -30,7 +30,6 @@ from spegel_gossip.interfaces.routing import (
     NoHolderError,
     Peer,
     PurgeOf,
-    Purpose,
     TagHolders,
 )
 from spegel_gossip.net.wire.client import PeerClient
@@ -158,27 +157,21 @@ class Lookup:
 
     # The `Router` interface, which documents these methods.
 
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        if purpose is Purpose.SEARCH:
-            return await self._search(digest)
-        answer = await self._finder.find(digest, purpose)
+    async def lookup(self, digest: Digest) -> Holders:
+        answer = await self._finder.find(digest)
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         if not peers:
             raise HoldersSkippedError(digest)
         return Holders(digest, peers, answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        answer = await self._finder.find(name, Purpose.READ)
+        answer = await self._finder.find(name)
         if (purge := self._purge_of(str(name))) is not None and answer.observed_at_ms <= purge.at_ms:
             raise NoHolderError(name)  # the owner has not heard of the purge
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         digest = digest_of(answer.digest)
         if digest is None or (not peers and not self.directory.has_advertised(pack_key(digest))):
             raise NoHolderError(name)
-        if peers:
-            # A tag's holders also have its manifest, which is looked up next. Cache that.
-            manifest = replace(answer, digest=None, observed_at_ms=0)
-            self._finder.cache.put(pack_key(digest), manifest, trio.current_time())
         return TagHolders(name, digest, answer.observed_at_ms / 1000, peers)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
@@ -190,7 +183,6 @@ class Lookup:
     def report_miss(self, digest: Digest, holder: str) -> None:
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
-        self._finder.cache.drop(key)
         self.directory.report_miss(key, holder, trio.current_time())
         self._driver.wake()
 
@@ -271,7 +263,6 @@ class Lookup:
         except InvalidReferenceError:
             return
         if (purge := self._purge_of(tag)) is not None:
-            self._finder.cache.drop(pack_key(name))
             self._tags.purged(name, purge.local_ms, trio.current_time())
             self.facts.withdraw_purged(tag)
             self._driver.wake()
@@ -310,13 +301,6 @@ class Lookup:
             await self._driver.run(task_status=task_status)
 
     # Helpers.
-
-    async def _search(self, digest: Digest) -> Holders:
-        view = await self.survey(digest)
-        found = [peer for peer in map(self._transport.peer, view.holders) if peer is not None]
-        if not found:
-            raise NoHolderError(digest)
-        return Holders(digest, self._choice.order(found, trio.current_time()), view.size)
 
     def _peers_of(self, answer: KeyResult) -> list[Peer]:
         names = (self.directory.name_of(hashed) for hashed in answer.holders)

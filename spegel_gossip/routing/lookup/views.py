@@ -1,4 +1,4 @@
-"""Surveys all owners of a key, for diagnostic commands and searches."""
+"""Surveys all owners of a key, for diagnostic commands."""
 
 from __future__ import annotations
 

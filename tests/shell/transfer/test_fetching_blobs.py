@@ -12,7 +12,6 @@ from spegel_gossip.interfaces.routing import (
     NoHolderError,
     OwnersUnreachableError,
     Peer,
-    Purpose,
 )
 from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
@@ -60,7 +59,7 @@ async def test_a_blob_arrives_whole_from_its_holder(
         assert delivery.is_complete
         assert received == blob(size)
 
-    assert router.lookups[0] == (digest, Purpose.FETCH)
+    assert router.lookups[0] == digest
 
 
 @pytest.mark.parametrize(
@@ -348,4 +347,4 @@ async def test_the_size_is_asked_of_the_next_holder_where_the_first_lacks_it(
 
     assert await fetcher.size(digest) == SIZE
     assert router.misses == [(digest, "empty")]
-    assert router.lookups == [(digest, Purpose.READ)]
+    assert router.lookups == [digest]

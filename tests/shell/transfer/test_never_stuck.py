@@ -7,7 +7,7 @@ import trio.testing
 
 from fakes.holders import TableRouter
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, answer, holding, is_paced
-from spegel_gossip.interfaces.routing import AllHoldersFailedError, Holders, Purpose
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, Holders
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
@@ -27,8 +27,8 @@ class ChoosingRouter(TableRouter):
         super().__init__()
         self._choice = HolderChoice(zone="", rng=random.Random(1), fails_over_tcp=lambda _name: False)
 
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        found = await super().lookup(digest, purpose)
+    async def lookup(self, digest: Digest) -> Holders:
+        found = await super().lookup(digest)
         return replace(found, holders=self._choice.order(found.holders, trio.current_time()))
 
     def report_unreachable(self, holder: str) -> None:

@@ -8,7 +8,7 @@ import trio
 
 from shell.routing.lookup.nodes import Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, TagChanged
-from spegel_gossip.interfaces.routing import NoHolderError, Purpose
+from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -83,7 +83,7 @@ async def test_with_a_filter_only_what_an_allowed_image_or_request_reaches_is_ad
     # The config and the layer of the image that is shown, its manifest, and its tag.
     await until_true(lambda: a.lookup.counts().advertised == 4)
     with pytest.raises(NoHolderError):
-        await b.lookup.lookup(Digest.of(SECRET), Purpose.READ)
+        await b.lookup.lookup(Digest.of(SECRET))
     indexer.reach.add("docker.io", "library/nginx", [Digest.of(SECRET)])
     await until_true(lambda: a.lookup.counts().advertised == 5)
 

@@ -15,7 +15,6 @@ from spegel_gossip.interfaces.routing import (
     Holders,
     NoHolderError,
     OwnersUnreachableError,
-    Purpose,
     Router,
     TagHolders,
 )
@@ -34,19 +33,12 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 BLOBS = [Digest.of(str(number).encode()) for number in range(100)]
 BLOB = BLOBS[0]
 TAG = TagName("docker.io", "library/nginx", "1.27")
-PURPOSES = (Purpose.READ, Purpose.FETCH)
 
 WAIT_TIMEOUT = 10.0
 """Seconds for what takes up to two, on a machine that does other things too."""
 
 
 T = TypeVar("T")
-
-
-@pytest.fixture
-def answers_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use an answer for longer than any test takes: the second of a node may pass between two lines."""
-    monkeypatch.setattr("spegel_gossip.routing.lookup.queries.CACHE_INTERVAL", 60.0)
 
 
 async def until(ask: Callable[[], Awaitable[T]]) -> T:
@@ -90,8 +82,8 @@ async def until_advertised(node: Node, owners: tuple[Node, ...], key: Digest | T
             await trio.sleep(0.02)
 
 
-def finding(node: Node, digest: Digest, purpose: Purpose = Purpose.READ) -> Callable[[], Awaitable[Holders]]:
-    return lambda: node.lookup.lookup(digest, purpose)
+def finding(node: Node, digest: Digest) -> Callable[[], Awaitable[Holders]]:
+    return lambda: node.lookup.lookup(digest)
 
 
 def finding_tag(node: Node) -> Callable[[], Awaitable[TagHolders]]:
@@ -113,24 +105,22 @@ async def tag(node: Node, digest: Digest) -> None:
     await node.lookup.on_content(TagChanged(TAG, target, updated_at=0.0))
 
 
-@pytest.mark.parametrize("purpose", PURPOSES)
-async def test_a_single_node_reports_a_miss_without_sending_a_packet(nodes: Nodes, purpose: Purpose) -> None:
+async def test_a_single_node_reports_a_miss_without_sending_a_packet(nodes: Nodes) -> None:
     alone = await nodes.make("alone")
     router: Router = alone.lookup
     await add(alone, BLOBS[1])
     with pytest.raises(NoHolderError):
-        await router.lookup(BLOB, purpose)
+        await router.lookup(BLOB)
     with pytest.raises(NoHolderError):  # it holds this one, and needs nobody to tell it
-        await router.lookup(BLOBS[1], purpose)
+        await router.lookup(BLOBS[1])
     assert alone.datagrams.sent == 0
 
 
-@pytest.mark.parametrize("purpose", PURPOSES)
-async def test_peers_find_an_advertised_blob(nodes: Nodes, purpose: Purpose) -> None:
+async def test_peers_find_an_advertised_blob(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB, size=1234)
     for asker in (b, c):
-        found = await until(finding(asker, BLOB, purpose))
+        found = await until(finding(asker, BLOB))
         assert (names(found), found.size) == (["a"], 1234)
         assert found.holders[0].addresses == a.record.addresses
 
@@ -161,7 +151,7 @@ async def test_a_dead_holder_is_dropped_immediately(nodes: Nodes) -> None:
     c.buries(a)
     for node in (b, c):
         with pytest.raises(NoHolderError):
-            await node.lookup.lookup(BLOB, Purpose.FETCH)
+            await node.lookup.lookup(BLOB)
 
 
 async def test_a_restarted_holder_is_not_listed_until_it_advertises_again(nodes: Nodes) -> None:
@@ -252,7 +242,7 @@ async def test_unreachable_owners_are_not_reported_as_a_miss(nodes: Nodes) -> No
     for node in everybody[1:]:
         node.scope.cancel()
     with pytest.raises(OwnersUnreachableError):
-        await asker.lookup.lookup(digest, Purpose.READ)
+        await asker.lookup.lookup(digest)
 
 
 async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> None:
@@ -267,9 +257,8 @@ async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> 
     await add(holder, digest)
     await until(finding(asker, digest))
     next(node for node in everybody if node.name == first).scope.cancel()
-    await trio.sleep(1.1)  # the cache's second
     with trio.fail_after(WAIT_TIMEOUT):
-        assert names(await asker.lookup.lookup(digest, Purpose.FETCH)) == [holder.name]
+        assert names(await asker.lookup.lookup(digest)) == [holder.name]
 
 
 async def test_a_true_miss_makes_the_holder_withdraw(nodes: Nodes) -> None:
@@ -318,22 +307,10 @@ async def test_a_holder_that_could_not_be_connected_is_skipped(nodes: Nodes) -> 
     for node in (a, b):
         await until_advertised(node, (c,), BLOB)
     c.lookup.report_unreachable("a")
-    assert names(await c.lookup.lookup(BLOB, Purpose.FETCH)) == ["b"]
+    assert names(await c.lookup.lookup(BLOB)) == ["b"]
     c.lookup.report_unreachable("b")
     with pytest.raises(NoHolderError):
-        await c.lookup.lookup(BLOB, Purpose.FETCH)
-
-
-@pytest.mark.usefixtures("answers_are_kept")
-async def test_after_one_get_the_owners_are_asked_again(nodes: Nodes) -> None:
-    a, b, c = await nodes.three()
-    await add(a, BLOB)
-    await until_advertised(a, (c,), BLOB)
-    assert names(await until(finding(c, BLOB))) == ["a"]  # kept
-    await add(b, BLOB)
-    await until_advertised(b, (c,), BLOB)
-    assert names(await c.lookup.lookup(BLOB, Purpose.FETCH)) == ["a"]
-    assert names(await c.lookup.lookup(BLOB, Purpose.FETCH)) == ["a", "b"]
+        await c.lookup.lookup(BLOB)
 
 
 async def test_holders_of_the_same_zone_come_first(nodes: Nodes) -> None:
@@ -358,24 +335,6 @@ async def test_a_tag_resolves_to_its_most_recently_confirmed_digest(nodes: Nodes
     found = await until(finding_tag(c))
     assert (found.digest, names(found)) == (BLOBS[2], ["b"])
     assert found.observed_at > 0
-
-
-@pytest.mark.usefixtures("answers_are_kept")
-async def test_a_tag_lookup_caches_the_holders_of_its_manifest(nodes: Nodes) -> None:
-    everybody = [await nodes.make(f"node-{number}") for number in range(6)]
-    for at, node in enumerate(everybody):
-        node.meets(*everybody[at + 1 :])
-    await until_told(*everybody)
-    asker, *others = everybody
-    digest = next(digest for digest in BLOBS if asker.name not in asker.owners(digest))
-    holder = others[0]
-    await add(holder, digest)
-    await tag(holder, digest)
-    await until(finding_tag(asker))
-    await asker.lookup.lookup_tag(TAG)
-    sent = asker.datagrams.sent
-    assert names(await asker.lookup.lookup(digest, Purpose.FETCH)) == [holder.name]
-    assert asker.datagrams.sent == sent
 
 
 async def test_a_pull_resolved_by_the_mirror_inherits_the_observation_time(nodes: Nodes) -> None:
@@ -452,17 +411,6 @@ async def test_a_survey_shows_what_each_owner_says(nodes: Nodes) -> None:
     assert (survey.holders, survey.size) == (["a"], 9)
 
 
-async def test_a_search_finds_what_any_owner_knows(nodes: Nodes) -> None:
-    a, b, c = await nodes.three()
-    for owner, holder in ((a, b), (b, a)):
-        await add(holder, BLOB)
-        await until_advertised(holder, (owner,), BLOB)
-
-    assert sorted(names(await c.lookup.lookup(BLOB, Purpose.SEARCH))) == ["a", "b"]
-    with pytest.raises(NoHolderError):
-        await c.lookup.lookup(Digest.of(b"nobody's"), Purpose.SEARCH)
-
-
 async def test_a_holder_is_found_just_after_all_owners_died(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -480,4 +428,4 @@ async def test_a_holder_is_found_just_after_all_owners_died(
     for node in everybody:
         if node.name in owners:
             node.scope.cancel()
-    assert names(await asker.lookup.lookup(digest, Purpose.FETCH)) == [holder.name]
+    assert names(await asker.lookup.lookup(digest)) == [holder.name]
