@@ -29,7 +29,6 @@ from spegel_gossip.routing.directory.messages import (
     Miss,
     Outgoing,
     Receipt,
-    ReceivedResponse,
     Recheck,
     RecordKind,
     Resync,
@@ -77,7 +76,7 @@ class Directory:
         self._ring_changed_at = -RING_CHANGE_INTERVAL
         self._outbox: list[Outgoing] = []
         self._rechecks: list[PackedKey] = []
-        self._responses: list[ReceivedResponse] = []
+        self._responses: list[tuple[str, int, KeyResult]] = []
         self._next_id = rng.getrandbits(32)
         self._resyncs_requested = 0
 
@@ -271,7 +270,7 @@ class Directory:
             case LookupRequest():
                 return self._answer(message, sender, now, unix_ms)
             case LookupResponse(id_, _, answers):
-                self._responses.append(ReceivedResponse(sender, id_, answers))
+                self._responses += [(sender, id_, answer) for answer in answers[:1]]
             case Miss():
                 self._miss(message, now)
             case Recheck(_, key):
@@ -312,8 +311,8 @@ class Directory:
         outbox, self._outbox = self._outbox, []
         return outbox
 
-    def responses_received(self) -> list[ReceivedResponse]:
-        """Return and clear the responses received for this node's lookups."""
+    def responses_received(self) -> list[tuple[str, int, KeyResult]]:
+        """Return and clear the responses to this node's lookups: the responder, request ID and result."""
         responses, self._responses = self._responses, []
         return responses
 

@@ -361,15 +361,6 @@ class Outgoing:
 
 
 @dataclass(frozen=True, slots=True)
-class ReceivedResponse:
-    """A response to one of this node's lookups, with the name of the responder."""
-
-    owner: str
-    id: int
-    answers: tuple[KeyResult, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class EngineCounts:
     records: dict[str, int]
     """Number of directory records stored on this node, by kind."""

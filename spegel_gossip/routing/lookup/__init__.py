@@ -3,7 +3,6 @@
 router     the entry point: implements `Router`, and applies membership and content events
 queries    looks up which nodes have a blob or tag
 choice     orders holders, and skips the unreachable ones
-pending    tracks the requests that are waiting for a response
 driver     runs the timers and dispatches incoming messages
 transport  sends messages over UDP or HTTP
 facts      a cluster-wide key-value store for image and registry metadata

@@ -23,7 +23,6 @@ from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
-from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
 from spegel_gossip.routing.lookup.views import digest_of
@@ -49,8 +48,8 @@ class DirectoryDriver:
         self._transport = transport
         self._has = has
         self._set_note = set_note
-        self._pending = PendingRequests(self.wake_if_due)
-        self.directory_client = DirectoryClient(directory, transport, self._pending)
+        transport.on_queued = self.wake
+        self.directory_client = DirectoryClient(directory, transport)
         self.on_swarm_message: Callable[[bytes, str], bytes | None] = lambda _body, _sender: None
         """Takes a swarm message and its sender, and returns the response, if any."""
         self._rechecks: deque[PackedKey] = deque()
@@ -72,7 +71,6 @@ class DirectoryDriver:
                     self._is_changing_ring = True
                     nursery.start_soon(self._change_ring)
                 self._directory.handle_timer(now)
-                self._pending.handle_timer(now)
                 self._flush()
                 self._start_queued(nursery)
                 self._update_metrics()
@@ -85,22 +83,6 @@ class DirectoryDriver:
         """Wake the timer loop, so that it starts queued work and recomputes its deadline."""
         self._wakeup.set()
 
-    def wake_if_due(self) -> None:
-        """Wake the timer loop only if work is queued or the next deadline has moved earlier.
-
-        Prefer this to `wake` for frequent events.
-        """
-        has_work = self._transport.streams or self._rechecks
-        if has_work or self._next_timer_at() < self._sleeps_until:
-            self.wake()
-
-    # -- messages -----------------------------------------------------------------------------
-
-    def send_swarm_message(self, to: str, body: bytes) -> None:
-        self._transport.send(Outgoing(to, 0, body, by_stream=False), trio.current_time())
-        if self._transport.streams:
-            self.wake()
-
     def receive_datagram(self, body: bytes, sender: Sender) -> None:
         """Process a routing message received over UDP, and send the reply, if any.
 
@@ -111,7 +93,8 @@ class DirectoryDriver:
         reply = self._receive(body, sender.name)
         if reply is not None:
             self._transport.reply(reply, to=sender.address, target=sender.name)
-        self.wake_if_due()
+        if self._rechecks or self._next_timer_at() < self._sleeps_until:
+            self.wake()
 
     async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Process a routing message received by HTTP POST, and send the reply as the response body.
@@ -134,7 +117,7 @@ class DirectoryDriver:
         now = trio.current_time()
         if reply is None or not self._try_receive(reply, message.to):
             self._directory.failed(message.to, message.id, now)
-            self.directory_client.failed(message.id)
+            self.directory_client.answered(message.to, message.id, None)
         self._flush()
         self.wake()
 
@@ -163,20 +146,18 @@ class DirectoryDriver:
         now = trio.current_time()
         for message in self._directory.messages_to_send():
             self._transport.send(message, now)
-        for answer in self._directory.responses_received():
-            self.directory_client.answered(answer)
+        for member, id_, answer in self._directory.responses_received():
+            self.directory_client.answered(member, id_, answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
         self._rechecks.extend(self._directory.keys_to_recheck())
-
-    # -- what `run` does ----------------------------------------------------------------------
 
     def _ring_change_at(self) -> float | None:
         return None if self._is_changing_ring else self._directory.ring_change_at()
 
     def _next_timer_at(self) -> float:
-        engines = (self._directory.next_timer_at(), self._pending.next_timer_at())
-        return min(at for at in (*engines, self._ring_change_at(), self._metrics_due_at) if at is not None)
+        timers = self._directory.next_timer_at(), self._ring_change_at(), self._metrics_due_at
+        return min(at for at in timers if at is not None)
 
     async def _change_ring(self) -> None:
         """Rebuild the hash ring from the current members, without blocking the event loop."""

@@ -10,7 +10,7 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import trio
@@ -19,9 +19,8 @@ from spegel_gossip.interfaces.keys import Key, PackedKey, is_tag, pack_key
 from spegel_gossip.interfaces.routing import NoHolderError, OwnersUnreachableError
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, query_order
-from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, Outgoing, ReceivedResponse
+from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, Outgoing
 from spegel_gossip.routing.lookup import metrics
-from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.transport import Transport
 
 MAX_PENDING_LOOKUPS: Final = 4_096
@@ -29,9 +28,6 @@ MAX_PENDING_LOOKUPS: Final = 4_096
 
 FALLBACK_TIMEOUT: Final = 0.25
 """Timeout in seconds of the fallback lookup, which queries random members if no ring owner responds."""
-
-_Receive = Callable[[str, KeyResult | None], None]
-"""A callback that takes a member's name and lookup result. The result is None if delivery failed."""
 
 MAX_FALLBACK_MEMBERS: Final = 16
 """Maximum number of random members to query directly when none of a key's ring owners responds."""
@@ -96,22 +92,34 @@ class HolderFinder:
         return self._rng.sample(others, min(MAX_FALLBACK_MEMBERS, len(others)))
 
 
+@dataclass(slots=True)
+class _Query:
+    """One lookup, which may send several requests."""
+
+    key: PackedKey
+    purpose: LookupPurpose
+    receive: Callable[[str, KeyResult | None], None]
+    """Takes a member's name and result. The result is None if the request could not be delivered."""
+
+    sent: ExitStack = field(default_factory=ExitStack)
+    """Forgets the requests when the lookup ends."""
+
+    wakeup: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+
+
 class DirectoryClient:
     """Sends lookup requests to a key's ring owners, which may include this node."""
 
-    def __init__(self, directory: Directory, transport: Transport, pending: PendingRequests) -> None:
+    def __init__(self, directory: Directory, transport: Transport) -> None:
         self._directory = directory
         self._transport = transport
-        self._pending = pending
-        self._in_flight: dict[int, _Request] = {}
+        self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
 
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyResult, LookupOutcome]:
-        """Look up a key on the nodes in `order`, moving on if a node is slow or may be missing records.
-
-        A query to the local node is answered without sending a packet.
-        """
+        """Look up a key on the nodes in `order`, moving on if a node is slow or may be missing records."""
+        await trio.lowlevel.checkpoint()
         lookup = HedgedLookup(order, trio.current_time())
 
         def receive(owner: str, answer: KeyResult | None) -> None:
@@ -120,18 +128,16 @@ class DirectoryClient:
             else:
                 lookup.answered(owner, answer)
 
-        def step(now: float) -> float | None:
-            while due := lookup.owners_to_query(now):
-                for owner in due:
-                    self._send(_Request(owner, receive), key, purpose, sent)
-            for owner in lookup.owners_to_retry(now):
-                self._send(_Request(owner, receive, by_stream=True), key, purpose, sent)
-            lookup.handle_timer(now)
-            return None if lookup.outcome else lookup.next_timer_at()
-
-        with ExitStack() as sent:
+        with (query := _Query(key, purpose, receive)).sent:
             while lookup.outcome is None:
-                await self._pending.wait(receive, step)
+                now = trio.current_time()
+                while due := lookup.owners_to_query(now):
+                    self._send(query, due)
+                self._send(query, lookup.owners_to_retry(now), by_stream=True)
+                lookup.handle_timer(now)
+                if lookup.outcome is None:
+                    with trio.move_on_at(lookup.next_timer_at()):
+                        await query.wakeup.park()
         metrics.HEDGES.inc(lookup.hedges)
         return lookup.outcome
 
@@ -141,57 +147,38 @@ class DirectoryClient:
         For a digest, return the first hit. For a tag, return the newest result received before the timeout.
         """
         silent, found = set(members), list[KeyResult]()
-        deadline = trio.current_time() + FALLBACK_TIMEOUT
 
         def receive(member: str, answer: KeyResult | None) -> None:
             silent.discard(member)
             if answer is not None and not answer.is_miss:
                 found.append(answer)
 
-        def step(now: float) -> float | None:
-            return None if not silent or now >= deadline or (found and not is_tag(key)) else deadline
-
-        with ExitStack() as sent:
-            for member in members:
-                self._send(_Request(member, receive), key, LookupPurpose.READ, sent)
-            await self._pending.wait(receive, step)
+        with (query := _Query(key, LookupPurpose.READ, receive)).sent, trio.move_on_after(FALLBACK_TIMEOUT):
+            self._send(query, members)
+            while silent and (is_tag(key) or not found):
+                await query.wakeup.park()
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
-    def answered(self, answer: ReceivedResponse) -> None:
-        """Pass a response to the lookup that awaits it. Late or unexpected responses are dropped."""
-        request = self._in_flight.get(answer.id)
-        if request is None or request.owner != answer.owner or len(answer.answers) != 1:
+    def answered(self, member: str, id_: int, answer: KeyResult | None) -> None:
+        """Pass on a member's result, or None for a failed request. A late or unexpected one is dropped."""
+        if id_ not in self._in_flight or self._in_flight[id_][1].to != member:
             return
-        if request.by_stream:
-            self._transport.mark_tcp_only(request.owner, trio.current_time())
-        request.receive(answer.owner, answer.answers[0])
-        self._pending.advance(request.receive)
+        query, request = self._in_flight[id_]
+        if request.by_stream and answer is not None:
+            self._transport.mark_tcp_only(member, trio.current_time())
+        query.receive(member, answer)
+        query.wakeup.unpark()
 
-    def failed(self, id_: int) -> None:
-        """Notify the waiting lookup, if any, that its request `id_` could not be delivered."""
-        request = self._in_flight.get(id_)
-        if request is not None:
-            request.receive(request.owner, None)
-            self._pending.advance(request.receive)
-
-    def _send(self, message: _Request, key: PackedKey, purpose: LookupPurpose, sent: ExitStack) -> None:
-        now = trio.current_time()
-        if message.owner == self._directory.name:
-            message.receive(message.owner, self._directory.lookup_locally(key, now, unix_ms(), purpose))
-        elif len(self._in_flight) < MAX_PENDING_LOOKUPS:
-            id_, body = self._directory.lookup_request(key, purpose)
-            self._in_flight[id_] = message
-            sent.callback(self._in_flight.pop, id_)
-            self._transport.send(Outgoing(message.owner, id_, body, message.by_stream), now)
-
-
-@dataclass(frozen=True, slots=True)
-class _Request:
-    """A lookup request that awaits a response: its recipient, and the callback for the response."""
-
-    owner: str
-    receive: _Receive
-    by_stream: bool = False
+    def _send(self, query: _Query, members: Sequence[str], *, by_stream: bool = False) -> None:
+        directory, now = self._directory, trio.current_time()
+        for member in members:
+            if member == directory.name:
+                query.receive(member, directory.lookup_locally(query.key, now, unix_ms(), query.purpose))
+            elif len(self._in_flight) < MAX_PENDING_LOOKUPS:
+                request = Outgoing(member, *directory.lookup_request(query.key, query.purpose), by_stream)
+                self._in_flight[request.id] = query, request
+                query.sent.callback(self._in_flight.pop, request.id)
+                self._transport.send(request, now)
 
 
 def unix_ms() -> int:

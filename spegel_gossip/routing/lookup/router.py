@@ -41,7 +41,7 @@ from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult
+from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, Outgoing
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.driver import DirectoryDriver
@@ -197,7 +197,7 @@ class Lookup:
         self._driver.on_swarm_message = receive
 
     def send_swarm_message(self, to: str, body: bytes) -> None:
-        self._driver.send_swarm_message(to, body)
+        self._transport.send(Outgoing(to, 0, body, by_stream=False), trio.current_time())
 
     def can_reach(self, name: str) -> bool:
         """Return whether the named peer is alive and has no recent connection failures."""

@@ -54,6 +54,7 @@ class Transport:
         self._last_address: dict[str, Address] = {}
         self._tcp_only_until: dict[str, float] = {}
         self.streams: deque[Outgoing] = deque(maxlen=MAX_WAITING)
+        self.on_queued: Callable[[], None] = lambda: None
 
     def set_own_addresses(self, own: tuple[Address, ...]) -> None:
         self._has_v6 = any(":" in address.host for address in own)
@@ -90,6 +91,7 @@ class Transport:
         is_long = len(message.body) > self._datagrams.max_body
         if message.by_stream or is_long or self._is_tcp_only(message.to, now):
             self.streams.append(message)
+            self.on_queued()
         else:
             self.reply(message.body, to=self._address(peer), target=message.to)
 
