@@ -154,7 +154,6 @@ def _owner(owner: ExplainedOwnerShape) -> str:
         notes.append("no response")
     else:
         notes += (["new"] if owner["young"] else []) + ([] if owner["agrees"] else ["different ring"])
-        notes += [f"withholds {name}" for name in owner["hidden"]]
     return owner["name"] + (f" ({'; '.join(notes)})" if notes else "")
 
 

@@ -52,7 +52,7 @@ class KeyReport:
                 "answered": name in self.survey.answers,
                 "young": answer.is_young,
                 "agrees": answer.has_same_view,
-                "hidden": self.survey.names(answer.hidden),
+                "hidden": [],
             }
             for name, answer in answers.items()
         ]

@@ -192,9 +192,6 @@ class Router(TagRouter, Protocol):
             OwnersUnreachableError: the blob's ring owners did not respond.
         """
 
-    def report_miss(self, digest: Digest, holder: str) -> None:
-        """Tell a blob's ring owners that the peer `holder` advertises the blob but returned 404 for it."""
-
     def report_unreachable(self, holder: str) -> None:
         """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
 

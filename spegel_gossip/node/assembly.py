@@ -18,12 +18,7 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.interfaces.content import (
-    ContentNotFoundError,
-    ContentStore,
-    ContentStoreUnavailableError,
-    local_manifest,
-)
+from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
@@ -143,7 +138,6 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         datagrams=datagrams,
         client=peer_client,
         server=peer_server,
-        has=partial(_has, store),
         set_note=lambda member, note: gossip.set_note(member, note),
         is_udp_blocked=lambda member: gossip.is_udp_blocked(member),
         on_unreachable=lambda member: gossip.probe_soon(member),
@@ -273,17 +267,6 @@ def _needs_seed(config: NodeConfig, gossip: Gossip, selector: AddressSelector) -
     if gossip.is_only_seed and not selector.seed_failures():
         return False
     return config.discovers_all_nodes or bool(config.seeds)
-
-
-async def _has(store: ContentStore, digest: Digest) -> bool:
-    """Return whether the store has a blob. Also return True if the store is unavailable."""
-    try:
-        await store.size(digest)
-    except ContentNotFoundError:
-        return False
-    except ContentStoreUnavailableError:
-        return True
-    return True
 
 
 def _startup_warnings(config: NodeConfig, record: MemberRecord) -> list[str]:

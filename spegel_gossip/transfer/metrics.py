@@ -49,6 +49,12 @@ SOURCE_SWITCHES = Counter(
     ["reason"],
 )
 
+MISSES = Counter(
+    "spegel_gossip_directory_misses",
+    "Times that a peer returned 404 for a blob that it was said to have.",
+    ["outcome"],
+).labels("reported")
+
 UPLOADS = Counter(
     "spegel_gossip_transfer_uploads",
     "Blob and manifest requests from peers, by outcome.",

@@ -86,5 +86,5 @@ class Peers:
         if reason.is_timeout:
             self.router.report_unreachable(name)
         elif reason is Reason.MISS:
-            self.router.report_miss(digest, name)
+            metrics.MISSES.inc()
         return reason in {Reason.BUSY, Reason.REROUTED}

@@ -170,15 +170,6 @@ class SimDirectories:
         member.engine.withdraw(key, self.now)
         self._drive(name)
 
-    def lose(self, name: str, key: PackedKey) -> None:
-        """Remove a key from a member's store without notifying its engine."""
-        self.members[name].held.pop(key, None)
-
-    def report_miss(self, name: str, key: PackedKey, holder: str) -> None:
-        """Have a member report that a holder does not have a key."""
-        self.members[name].engine.report_miss(key, holder, self.now)
-        self._drive(name)
-
     def after(self, delay: float, do: Callable[[], None]) -> None:
         """Schedule a callback after `delay` virtual seconds."""
         self._count += 1
@@ -329,8 +320,6 @@ class SimDirectories:
         for message in engine.messages_to_send():
             self._send(member, message)
         engine.responses_received()
-        for key in engine.keys_to_recheck():
-            engine.rechecked(key, is_present=key in member.held, now=self.now)
         member.notes.update(engine.notes_to_set())
         self._wake_at(member)
 

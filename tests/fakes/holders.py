@@ -25,7 +25,6 @@ class TableRouter(MemoryRouter):
         """The size reported for every blob."""
 
         self.lookups: list[Digest] = []
-        self.misses: list[tuple[Digest, str]] = []
         self.unreachable: list[str] = []
         self._answers: list[Sequence[Peer]] = [()]
 
@@ -40,9 +39,6 @@ class TableRouter(MemoryRouter):
         if not holders or not self.is_reachable:
             raise self._failure(digest) if not self.is_reachable else NoHolderError(digest)
         return Holders(digest, tuple(holders), self.size)
-
-    def report_miss(self, digest: Digest, holder: str) -> None:
-        self.misses.append((digest, holder))
 
     def report_unreachable(self, holder: str) -> None:
         self.unreachable.append(holder)

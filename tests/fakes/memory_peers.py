@@ -58,9 +58,6 @@ class MemoryRouter:
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
         return self.observed.get((name, digest), 0.0)
 
-    def report_miss(self, digest: Digest, holder: str) -> None:
-        """Ignore the report."""
-
     def report_unreachable(self, holder: str) -> None:
         """Ignore the report."""
 

@@ -30,7 +30,7 @@ class SimDirectory:
     def is_young(self, key, now):
         return self._swarm.is_young
 
-    def holders_of(self, key, now):
+    def holders_of(self, key):
         return [name for name in self._swarm.holders[key] if name in self.members]
 
 

@@ -37,9 +37,7 @@ from spegel_gossip.routing.directory.messages import (
     LookupRequest,
     LookupResponse,
     Message,
-    Miss,
     Receipt,
-    Recheck,
     Record,
     Resync,
     Summary,
@@ -86,7 +84,6 @@ key_results = st.one_of(
         hashes,
         u64,
         versions=st.lists(versions, max_size=MAX_TAG_VERSIONS).map(tuple),
-        hidden=hashes,
         purged_at_ms=u64,
         swarm=st.none() | swarm_states,
     ),
@@ -105,8 +102,6 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(Resync, u64, u64),
     st.builds(LookupRequest, u64, kinds, st.lists(st.builds(LookupKey, keys, u64), max_size=5).map(tuple)),
     answers,
-    st.builds(Miss, u64, keys, u64),
-    st.builds(Recheck, u64, keys),
 )
 
 

@@ -22,15 +22,12 @@ from spegel_gossip.routing.directory.messages import (
     LookupRequest,
     LookupResponse,
     Message,
-    Miss,
     Outgoing,
     Receipt,
-    Recheck,
     Record,
     Resync,
     Summary,
 )
-from spegel_gossip.swim.names import name_hash
 
 MAX_DATAGRAM = 1_000
 UNIX_MS = 1_700_000_000_000
@@ -55,9 +52,9 @@ class Fuzzer:
     def run(self, steps: int) -> None:
         acts: list[Callable[[], None]] = [
             self.live, self.die, self.put, self.withdraw, self.hear, self.hear_noise, self.note,
-            self.acknowledge, self.fail, self.wait, self.miss, self.boot,
+            self.acknowledge, self.fail, self.wait, self.boot,
         ]  # fmt: skip
-        weights = [6, 3, 8, 4, 8, 4, 3, 8, 2, 10, 1, 0.2]
+        weights = [6, 3, 8, 4, 8, 4, 3, 8, 2, 10, 0.2]
         for _ in range(steps):
             self.rng.choices(acts, weights)[0]()
             self.check()
@@ -75,8 +72,6 @@ class Fuzzer:
             assert message.to != "me"
             self.in_flight.append(message)
             self.trace.append(message)
-        for key in engine.keys_to_recheck():
-            engine.rechecked(key, is_present=self.rng.random() < 0.5, now=self.now)
         for name, note in engine.notes_to_set():
             assert len(note) in {0, 16}
             self.trace.append((name, note))
@@ -105,9 +100,6 @@ class Fuzzer:
 
     def boot(self) -> None:
         self.engine.boot_raised(self.rng.randrange(5, 50), self.now)
-
-    def miss(self) -> None:
-        self.engine.report_miss(self.key(), self.name(), self.now)
 
     def note(self) -> None:
         note = self.rng.randbytes(self.rng.choice((0, 3, 16, 24)))
@@ -165,8 +157,6 @@ class Fuzzer:
             Resync(number, rng.choice((5, 4))),
             LookupRequest(number, purpose, asked),
             LookupResponse(number, 0, (KeyResult(is_young=True, has_same_view=True),)),
-            Miss(number, self.key(), name_hash(rng.choice([*NAMES, "me"]))),
-            Recheck(number, self.key()),
         ]
         return rng.choice(messages)
 

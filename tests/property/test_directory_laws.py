@@ -35,7 +35,7 @@ def told(shard: Shard, words_in_order: list[tuple[int, int]]) -> None:
 
 
 def said(shard: Shard) -> dict[PackedKey, list[Record]]:
-    return {key: [record for _, record in shard.live_records(key, now=1.0)] for key in KEYS}
+    return {key: [record for _, record in shard.live_records(key)] for key in KEYS}
 
 
 def owner(boot: int) -> Shard:

@@ -37,9 +37,7 @@ CLAIM = Claim(make_record("c"), 5, MemberState.DEAD, "b", 60.0)
 SPREADING = messages.SwarmState(
     (messages.DownloadProgress(1, 2, 3, 4, 5),), 1, 2, messages.Advice((1,), False, "why")
 )
-ANSWER = messages.KeyResult(
-    True, True, (1,), 3, KEY, 4, (messages.TagVersion(KEY, 5, (6,)),), (7,), 8, SPREADING
-)
+ANSWER = messages.KeyResult(True, True, (1,), 3, KEY, 4, (messages.TagVersion(KEY, 5, (6,)),), 8, SPREADING)
 
 
 def datagram(data: bytes) -> object:
@@ -65,8 +63,6 @@ MESSAGES: list[tuple[Decode, bytes]] = [
             messages.Resync(1, 2),
             messages.LookupRequest(1, 0, (messages.LookupKey(KEY, 2),)),
             messages.LookupResponse(1, 2, (ANSWER,)),
-            messages.Miss(1, KEY, 2),
-            messages.Recheck(1, KEY),
         )
     ),
     *(

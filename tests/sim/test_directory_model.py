@@ -47,7 +47,7 @@ class Model:
         self.boots: dict[str, int] = {}
         self.lives: dict[str, int] = {}
         self.halves: frozenset[str] = frozenset()
-        self.lost: dict[tuple[str, PackedKey], None] = {}
+
         # The latest record received, by (owner, owner's process run, holder, holder's boot, key).
         self.heard: dict[tuple[str, int, str, int, PackedKey], tuple[int, bool, float]] = {}
         self.told_at: dict[tuple[str, int, PackedKey], float] = {}
@@ -59,7 +59,7 @@ class Model:
         acts: list[tuple[int, Callable[[], None]]] = [
             (12, self.commit), (8, self.collect), (2, self.crash), (1, self.leave), (2, self.come_back),
             (2, self.come_back_empty), (1, self.restart), (1, self.come_back_as_before), (1, self.part),
-            (2, self.meet), (1, self.slow_down), (1, self.lose_and_find),
+            (2, self.meet), (1, self.slow_down),
         ]  # fmt: skip
         for _ in range(steps):
             self.rng.choices([act for _, act in acts], [weight for weight, _ in acts])[0]()
@@ -164,17 +164,6 @@ class Model:
     def slow_down(self) -> None:
         self.cluster.slow = {self.rng.choice(self.names): self.rng.choice((0.3, 1.0))}
 
-    def lose_and_find(self) -> None:
-        """Remove a blob from a store without an event, and make a peer report the miss."""
-        name = self.rng.choice(self.live())
-        if not self.stores[name]:
-            return
-        key = self.rng.choice(sorted(self.stores[name]))
-        del self.stores[name][key]
-        self.cluster.lose(name, key)
-        self.lost[name, key] = None
-        self.cluster.report_miss(self.rng.choice(self.live()), key, name)
-
     # -- invariants ----------------------------------------------------------------------------
 
     def delivered(self, holder: str, owner: str, message: Advertise) -> None:
@@ -220,11 +209,6 @@ class Model:
     def check_at_rest(self) -> None:
         self.meet()
         self.cluster.slow = {}
-        for name, key in self.lost:
-            # If the miss report was lost, the store's next full listing detects the missing blob.
-            if name in self.cluster.members and key not in self.stores[name]:
-                self.cluster.withdraw(name, key)
-        self.lost.clear()
         self.wait(SETTLED)
         for key in KEYS:
             really = {name for name in self.cluster.members if key in self.stores[name]}

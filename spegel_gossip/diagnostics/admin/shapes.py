@@ -493,7 +493,7 @@ class ExplainedOwnerShape(OwnerShape):
     """Whether this ring owner and the local node compute the same list of owners for the digest or tag."""
 
     hidden: list[str]
-    """Holders that this ring owner temporarily omits from lookups, because they returned 404 for the blob."""
+    """Always empty. Kept for programs written against older releases."""
 
 
 class ExplainedHolderShape(TypedDict):

@@ -142,15 +142,6 @@ class Advertisement:
         if self.held_record(key) is not None:
             self._publish(Record(key, RecordKind.WITHDRAWN, self._sequence + 1), now)
 
-    def repeat(self, key: PackedKey, now: float) -> None:
-        """Advertise a key again with a new sequence number.
-
-        When a peer reports that this node answered 404 for a blob, the ring owners stop listing this node for
-        that blob. The new sequence number makes them list it again.
-        """
-        if (old := self.held_record(key)) is not None:
-            self._publish(replace(old, sequence=self._sequence + 1), now)
-
     def boot_raised(self, boot: int, now: float) -> None:
         """Change this node's boot number (the ID of this process run), and resend all records.
 

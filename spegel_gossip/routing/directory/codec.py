@@ -30,9 +30,7 @@ from spegel_gossip.routing.directory.messages import (
     LookupRequest,
     LookupResponse,
     Message,
-    Miss,
     Receipt,
-    Recheck,
     Record,
     Resync,
     SwarmState,
@@ -88,7 +86,7 @@ class _Result(WireStruct, frozen=True):
     digest: WireKey | None = None
     observed_at_ms: Unsigned = 0
     versions: Annotated[tuple[_Version, ...], Meta(max_length=MAX_TAG_VERSIONS)] = ()
-    hidden: _Hashes = b""
+    retired_too: bytes = b""
     purged_at_ms: Unsigned = 0
     swarm: _Swarm | None = None
 
@@ -100,8 +98,7 @@ class _Response(WireStruct, frozen=True, tag=5):
 
 
 _KINDS: Final = {
-    kind.__struct_config__.tag: kind
-    for kind in (Advertise, Receipt, Resync, LookupRequest, _Response, Miss, Recheck)
+    kind.__struct_config__.tag: kind for kind in (Advertise, Receipt, Resync, LookupRequest, _Response)
 }
 
 
@@ -152,7 +149,6 @@ def _truncate(answer: KeyResult, limit: int) -> KeyResult:
         versions=tuple(
             replace(version, holders=version.holders[:limit]) for version in answer.versions[:limit]
         ),
-        hidden=answer.hidden[:limit],
         swarm=None if answer.swarm is None else replace(answer.swarm, arrivals=answer.swarm.arrivals[:limit]),
     )
 
@@ -166,14 +162,14 @@ def _result_fields(answer: KeyResult) -> list[object]:
     """Return the fields of a `_Result`, without the trailing groups of fields that are not in use."""
     flags = (_FLAG_YOUNG if answer.is_young else 0) | (_FLAG_SAME_VIEW if answer.has_same_view else 0)
     fields: list[object] = [flags, _pack_hashes(answer.holders), b"", answer.size]
-    is_explained = bool(answer.versions or answer.hidden or answer.purged_at_ms or answer.swarm)
+    is_explained = bool(answer.versions or answer.purged_at_ms or answer.swarm)
     if answer.digest is not None or is_explained:
         fields += [answer.digest, answer.observed_at_ms]
     if is_explained:
         versions = [
             _Version(one.digest, one.observed_at_ms, _pack_hashes(one.holders)) for one in answer.versions
         ]
-        fields += [versions, _pack_hashes(answer.hidden), answer.purged_at_ms]
+        fields += [versions, b"", answer.purged_at_ms]
     if (swarm := answer.swarm) is not None:
         advice = swarm.advice
         advised = [] if advice is None else [_pack_hashes(advice.sources), int(advice.must_wait), advice.why]
@@ -198,7 +194,6 @@ def _key_result(result: _Result) -> KeyResult:
         versions=tuple(
             TagVersion(one.digest, one.observed_at_ms, _hashes(one.holders)) for one in result.versions
         ),
-        hidden=_hashes(result.hidden),
         purged_at_ms=result.purged_at_ms,
         swarm=swarm,
     )

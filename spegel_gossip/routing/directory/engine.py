@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping
-from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.interfaces.routing import PurgeOf
@@ -26,23 +25,12 @@ from spegel_gossip.routing.directory.messages import (
     LookupPurpose,
     LookupRequest,
     LookupResponse,
-    Miss,
     Outgoing,
     Receipt,
-    Recheck,
     RecordKind,
     Resync,
     decode_note_untrusted,
 )
-from spegel_gossip.swim.names import name_hash
-
-MAX_RECHECKS: Final = 1_024
-"""Maximum number of blobs queued for a check that they are still in the local store.
-
-A blob is queued when a peer reports it missing from this node. Until the check passes, peers are not sent to
-this node for that blob. If the queue is full, the check is skipped, and peers are sent here again after
-`HIDDEN_INTERVAL`.
-"""
 
 
 class Directory:
@@ -75,7 +63,6 @@ class Directory:
         self._ring_change_at: float | None = None
         self._ring_changed_at = -RING_CHANGE_INTERVAL
         self._outbox: list[Outgoing] = []
-        self._rechecks: list[PackedKey] = []
         self._responses: list[tuple[str, int, KeyResult]] = []
         self._next_id = rng.getrandbits(32)
         self._resyncs_requested = 0
@@ -170,16 +157,6 @@ class Directory:
     def withdraw(self, key: PackedKey, now: float) -> None:
         self._advertisement.withdraw(key, now)
 
-    def rechecked(self, key: PackedKey, *, is_present: bool, now: float) -> None:
-        """Handle the result of checking the local store for a key that a peer reported missing.
-
-        The key, which comes from `keys_to_recheck`, is advertised again if present, and withdrawn otherwise.
-        """
-        if is_present:
-            self._advertisement.repeat(key, now)
-        else:
-            self._advertisement.withdraw(key, now)
-
     def has_advertised(self, key: PackedKey) -> bool:
         """Return whether this node advertises that it has the blob or tag `key`."""
         return self._advertisement.held_record(key) is not None
@@ -221,9 +198,9 @@ class Directory:
         queried = LookupKey(key, view_of(self.owners(key)))
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
 
-    def holders_of(self, key: PackedKey, now: float) -> list[str]:
+    def holders_of(self, key: PackedKey) -> list[str]:
         """Return the live members that have a blob, according to this node's records."""
-        records = self._shard.live_records(key, now)
+        records = self._shard.live_records(key)
         names = [holder.name for holder, record in records if record.kind == RecordKind.COMPLETE]
         own = [self.name] if self.has_advertised(key) else []
         return [name for name in dict.fromkeys(own + names) if name in self.members]
@@ -237,16 +214,6 @@ class Directory:
 
     def name_of(self, hashed: int) -> str | None:
         return self._roster.name_of(hashed)
-
-    def report_miss(self, key: PackedKey, holder: str, now: float) -> None:
-        """Report to a key's ring owners that the node `holder` advertises the key but does not have it."""
-        for owner in self.live_owners(key):
-            self._next_id += 1
-            miss = Miss(self._next_id, key, name_hash(holder))
-            if owner == self.name:
-                self._miss(miss, now)
-            else:
-                self._send(owner, miss)
 
     # Input, timers and output.
 
@@ -271,10 +238,6 @@ class Directory:
                 return self._answer(message, sender, now, unix_ms)
             case LookupResponse(id_, _, answers):
                 self._responses += [(sender, id_, answer) for answer in answers[:1]]
-            case Miss():
-                self._miss(message, now)
-            case Recheck(_, key):
-                self._recheck(key)
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
@@ -285,7 +248,9 @@ class Directory:
             return False
         self._resyncs_requested += 1
         self._next_id += 1
-        self._send(sender, Resync(self._next_id, boot))
+        self._outbox.append(
+            Outgoing(sender, self._next_id, encode(Resync(self._next_id, boot)), by_stream=False)
+        )
         return True
 
     def failed(self, to: str, id_: int, now: float) -> None:
@@ -316,14 +281,6 @@ class Directory:
         responses, self._responses = self._responses, []
         return responses
 
-    def keys_to_recheck(self) -> list[PackedKey]:
-        """Return and clear the keys that peers reported missing on this node.
-
-        The caller checks the store for each key, and passes the result to `rechecked`.
-        """
-        rechecks, self._rechecks = self._rechecks, []
-        return rechecks
-
     def notes_to_set(self) -> list[tuple[str, bytes]]:
         """Return the changed payloads to piggyback on SWIM pings. See `Advertisement.notes`."""
         return self._advertisement.notes()
@@ -343,23 +300,6 @@ class Directory:
         return self._key_owner.answer(
             queried, purpose, requester, self.owners(queried.key), own, now, unix_ms
         )
-
-    def _miss(self, miss: Miss, now: float) -> None:
-        holder = self._roster.name_of(miss.holder)
-        if holder is None or not self._shard.hide(miss.key, holder, now):
-            return
-        if holder == self.name:
-            self._recheck(miss.key)
-        else:
-            self._next_id += 1
-            self._send(holder, Recheck(self._next_id, miss.key))
-
-    def _recheck(self, key: PackedKey) -> None:
-        if len(self._rechecks) < MAX_RECHECKS and key in self._advertisement.records:
-            self._rechecks.append(key)
-
-    def _send(self, to: str, message: Miss | Recheck | Resync) -> None:
-        self._outbox.append(Outgoing(to, message.id, encode(message), by_stream=False))
 
     def _schedule_ring_change(self, now: float) -> None:
         if self._ring_change_at is None:

@@ -107,7 +107,7 @@ class KeyOwner:
         node lists itself if it has a copy.
         """
         key, is_explained = queried.key, purpose == LookupPurpose.EXPLAIN
-        found: HolderRecords = list(self.shard.live_records(key, now))
+        found: HolderRecords = list(self.shard.live_records(key))
         digest, observed_at_ms, purged_at_ms, swarm = None, 0, 0, None
         versions: tuple[TagVersion, ...] = ()
         if is_tag(key):
@@ -128,7 +128,6 @@ class KeyOwner:
             digest=digest,
             observed_at_ms=observed_at_ms,
             versions=versions,
-            hidden=self._hidden(key, now) if is_explained else (),
             purged_at_ms=purged_at_ms if is_explained else 0,
             swarm=swarm,
         )
@@ -146,10 +145,6 @@ class KeyOwner:
 
     def is_young(self, key: PackedKey, now: float) -> bool:
         return self._awaited.is_young(token_of(key), now)
-
-    def _hidden(self, key: PackedKey, now: float) -> tuple[int, ...]:
-        holders = self.shard.hidden_holders(key, now)
-        return tuple(name_hash(holder.name) for holder in holders[:MAX_HOLDERS_ANSWERED])
 
     def _sample_holders(self, found: HolderRecords, zone: str) -> tuple[int, ...]:
         """Return the hashed names of a random sample of the nodes in `found`, those in `zone` first."""

@@ -294,11 +294,6 @@ class KeyResult:
     observed_at_ms: int = 0
     versions: tuple[TagVersion, ...] = ()
     """All digests that nodes advertise for the tag, newest first. Set only for `explain`."""
-    hidden: tuple[int, ...] = ()
-    """The nodes that are left out of `holders` because they responded 404 when asked for the content.
-
-    Each node is identified by the hash of its name. Set only in lookups for the `explain` command.
-    """
     purged_at_ms: int = 0
     """The Unix time in ms at which an operator purged the tag, or 0. Set only for `explain`."""
     swarm: SwarmState | None = None
@@ -330,23 +325,8 @@ class LookupResponse:
     answers: tuple[KeyResult, ...]
 
 
-class Miss(WireStruct, frozen=True, tag=6):
-    """Tells a key's ring owner that a node responded 404 for a blob or tag that it claims to have."""
-
-    id: Unsigned
-    key: WireKey
-    holder: Unsigned
-
-
-class Recheck(WireStruct, frozen=True, tag=7):
-    """Asks a node that returned 404 for a key to check its store, and to withdraw or readvertise the key."""
-
-    id: Unsigned
-    key: WireKey
-
-
-# Kind 8 is reserved: releases before 0.4.0 send purges under it.
-Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse | Miss | Recheck
+# Kinds 6 to 8 are reserved: releases before 0.4.0 report missing blobs and send purges under them.
+Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,9 +44,6 @@ FORMER_OWNER_INTERVAL: Final = 60.0
 TOMBSTONE_INTERVAL: Final = 60.0
 """Seconds to remember that a record was withdrawn, so that a delayed packet cannot restore it."""
 
-HIDDEN_INTERVAL: Final = 30.0
-"""Seconds for which lookups omit a node that returned 404 for a blob, unless it readvertises the blob."""
-
 GONE_HOLDER_INTERVAL: Final = 600.0
 """Seconds to keep the records of a member that died or left, in case it returns."""
 
@@ -61,7 +58,6 @@ class StoredRecord:
 
     In a resync, a member resends all its records. Records that still have an older number are stale.
     """
-    hidden_until: float = 0.0
 
 
 @dataclass(slots=True)
@@ -161,31 +157,12 @@ class Shard:
         holder = self._holders.get(name)
         return holder is not None and holder.boot == boot and holder.has_synced
 
-    def hide(self, key: PackedKey, name: str, now: float) -> bool:
-        """Hide a member's record from lookups for `HIDDEN_INTERVAL`. Return whether it was visible before."""
-        entry = self._by_key.get(key, {}).get(name)
-        if entry is None or entry.record.is_withdrawn or entry.hidden_until > now:
-            return False
-        entry.hidden_until = now + HIDDEN_INTERVAL
-        return True
-
-    def live_records(self, key: PackedKey, now: float) -> Iterator[tuple[Holder, Record]]:
-        """Yield each live node that advertises `key`, together with its record.
-
-        A node is skipped if it recently returned a 404 for the content.
-        """
+    def live_records(self, key: PackedKey) -> Iterator[tuple[Holder, Record]]:
+        """Yield each live node that advertises `key`, together with its record."""
         for name, entry in self._by_key.get(key, {}).items():
             holder = self._holders[name]
-            if holder.is_live and not entry.record.is_withdrawn and entry.hidden_until <= now:
+            if holder.is_live and not entry.record.is_withdrawn:
                 yield holder, entry.record
-
-    def hidden_holders(self, key: PackedKey, now: float) -> list[Holder]:
-        """Return the live members whose record for a key is hidden because a peer reported a 404."""
-        return [
-            self._holders[name]
-            for name, entry in self._by_key.get(key, {}).items()
-            if entry.hidden_until > now and self._holders[name].is_live and not entry.record.is_withdrawn
-        ]
 
     @property
     def keys(self) -> Collection[PackedKey]:
@@ -245,7 +222,7 @@ class Shard:
             if self.owns(record.key):
                 self._update_summary(holder, old=entry.record, new=record)
             self._kinds[entry.record.kind] -= 1
-            entry.record, entry.hidden_until = record, 0.0
+            entry.record = record
         else:
             if self._records >= MAX_RECORDS or len(holder.entries) >= MAX_RECORDS_PER_HOLDER:
                 self.refused += 1

@@ -7,25 +7,21 @@ that task when a deadline may have changed.
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.net.wire.datagrams import Sender
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
-from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.routing.swarm.messages import FIRST_TAG, tag_of
 
 log = structlog.get_logger(__name__)
@@ -36,23 +32,16 @@ METRICS_INTERVAL: Final = 1.0
 
 class DirectoryDriver:
     def __init__(
-        self,
-        directory: Directory,
-        transport: Transport,
-        *,
-        has: Callable[[Digest], Awaitable[bool]],
-        set_note: Callable[[str, bytes], None],
+        self, directory: Directory, transport: Transport, *, set_note: Callable[[str, bytes], None]
     ) -> None:
-        """Nothing is sent before `run` or the first request. `Lookup` documents the callbacks."""
+        """Nothing is sent before `run` or the first request. `Lookup` documents `set_note`."""
         self._directory = directory
         self._transport = transport
-        self._has = has
         self._set_note = set_note
         transport.on_queued = self.wake
         self.directory_client = DirectoryClient(directory, transport)
         self.on_swarm_message: Callable[[bytes, str], bytes | None] = lambda _body, _sender: None
         """Takes a swarm message and its sender, and returns the response, if any."""
-        self._rechecks: deque[PackedKey] = deque()
         self._streaming = 0
         self._is_changing_ring = False
         self._wakeup = trio.Event()
@@ -93,7 +82,7 @@ class DirectoryDriver:
         reply = self._receive(body, sender.name)
         if reply is not None:
             self._transport.reply(reply, to=sender.address, target=sender.name)
-        if self._rechecks or self._next_timer_at() < self._sleeps_until:
+        if self._next_timer_at() < self._sleeps_until:
             self.wake()
 
     async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
@@ -150,7 +139,6 @@ class DirectoryDriver:
             self.directory_client.answered(member, id_, answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
-        self._rechecks.extend(self._directory.keys_to_recheck())
 
     def _ring_change_at(self) -> float | None:
         return None if self._is_changing_ring else self._directory.ring_change_at()
@@ -182,16 +170,6 @@ class DirectoryDriver:
         while self._transport.streams and self._streaming < MAX_STREAMS:
             self._streaming += 1
             nursery.start_soon(self._stream, self._transport.streams.popleft())
-        while self._rechecks:
-            nursery.start_soon(self._recheck, self._rechecks.popleft())
-
-    async def _recheck(self, key: PackedKey) -> None:
-        digest = digest_of(key)
-        # Only a blob can vanish unnoticed. A tag or a fact is advertised again, whatever a peer reports.
-        is_present = digest is None or await self._has(digest)
-        metrics.MISSES.labels("false" if is_present else "true").inc()
-        self._directory.rechecked(key, is_present=is_present, now=trio.current_time())
-        self.wake()
 
     def _schedule_metrics(self) -> None:
         self._metrics_due_at = min(self._metrics_due_at, trio.current_time() + METRICS_INTERVAL)

@@ -37,12 +37,6 @@ RING_CHANGES = Counter(
     "spegel_gossip_ring_changes",
     "Updates of the consistent-hash ring. One update can add or remove many members.",
 )
-MISSES = Counter(
-    "spegel_gossip_directory_misses",
-    "Reports that a node returned 404 for a blob that it advertises. The outcome is `reported` for reports "
-    "sent, and `true` or `false` for reports received, depending on whether the blob was really missing.",
-    ["outcome"],
-)
 RESYNCS = Counter(
     "spegel_gossip_directory_resyncs",
     "Times this node asked a peer to resend its directory records after a checksum mismatch.",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,7 +93,6 @@ class Lookup:
         datagrams: Datagrams,
         client: PeerClient,
         server: PeerServer,
-        has: Callable[[Digest], Awaitable[bool]],
         set_note: Callable[[str, bytes], None],
         is_udp_blocked: Callable[[str], bool],
         on_unreachable: Callable[[str], None] = lambda _member: None,
@@ -111,7 +110,6 @@ class Lookup:
             datagrams: sends and receives messages over UDP
             client: sends messages over HTTP
             server: receives messages over HTTP
-            has: returns whether the local content store has a blob
             set_note: sets the payload that is piggybacked on SWIM pings to a member
             is_udp_blocked: returns whether a member is reachable over TCP only
             on_unreachable: called when a transfer from a member fails to connect or stalls
@@ -138,7 +136,7 @@ class Lookup:
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._driver = DirectoryDriver(self.directory, self._transport, has=has, set_note=set_note)
+        self._driver = DirectoryDriver(self.directory, self._transport, set_note=set_note)
         self._finder = HolderFinder(self.directory, self._driver.directory_client, rng=rng)
         self._tags = TagAdvertiser(self.directory, config.state_dir, purge_of=purge_of)
         self.saved_purges = self._tags.saved_purges
@@ -179,12 +177,6 @@ class Lookup:
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
         return self._tags.observed_at(name, digest)
-
-    def report_miss(self, digest: Digest, holder: str) -> None:
-        metrics.MISSES.labels("reported").inc()
-        key = pack_key(digest)
-        self.directory.report_miss(key, holder, trio.current_time())
-        self._driver.wake()
 
     def report_unreachable(self, holder: str) -> None:
         self._on_unreachable(holder)

@@ -296,7 +296,7 @@ class Owner:
     def _add_holders(self, rollout: Rollout, now: float, *, without: Participant | None = None) -> None:
         failed = () if without is None else without.report.failed
         added: Counter[str] = Counter()
-        for name in self._directory.holders_of(rollout.key, now):
+        for name in self._directory.holders_of(rollout.key):
             zone = self._directory.members[name]
             if name not in rollout.nodes and name_hash(name) not in failed and added[zone] < MAX_HOLDERS:
                 added[zone] += 1

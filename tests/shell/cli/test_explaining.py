@@ -29,7 +29,7 @@ def owner(
         "answered": answered,
         "young": young,
         "agrees": True,
-        "hidden": ["node-z"] if young else [],
+        "hidden": [],
     }
 
 
@@ -166,7 +166,7 @@ async def test_explain_shows_the_tag_its_conflict_and_the_source_of_each_blob(ru
     assert "  from upstream: no member holds it" in lines
     (known, *_) = [line for line in lines if line.startswith("  nodes that have the blob")]
     assert "node-0 (z), node-1 (z), node-2 (z), node-3 (z) and 2 more" in known
-    assert "node-b (new; withholds node-z)" in known
+    assert "node-b (new)" in known
     assert "node-c (suspect; no response)" in known
 
 

@@ -148,7 +148,6 @@ async def test_a_holder_without_the_blob_is_reported_and_the_next_one_asked(
     _, received = await consume(await fetcher.open(digest))
 
     assert received == blob(SIZE)
-    assert router.misses == [(digest, "empty")]
     assert router.unreachable == []
 
 
@@ -166,7 +165,6 @@ async def test_a_holder_that_cannot_be_reached_is_reported_and_the_next_one_aske
 
     assert received == blob(SIZE)
     assert router.unreachable == ["dead"]
-    assert router.misses == []
 
 
 async def test_a_holder_whose_store_is_down_is_passed_over_without_a_report(
@@ -179,7 +177,7 @@ async def test_a_holder_whose_store_is_down_is_passed_over_without_a_report(
     _, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
     assert received == blob(SIZE)
-    assert (router.misses, router.unreachable) == ([], [])
+    assert router.unreachable == []
 
 
 WRONG_ANSWERS: Mapping[str, RawAnswer | None] = {
@@ -346,5 +344,4 @@ async def test_the_size_is_asked_of_the_next_holder_where_the_first_lacks_it(
     )
 
     assert await fetcher.size(digest) == SIZE
-    assert router.misses == [(digest, "empty")]
     assert router.lookups == [digest]

@@ -27,10 +27,10 @@ def report_of(*answers: KeyResult, holders: tuple[str, ...] = ()) -> KeyReport:
 
 
 def test_a_silent_owner_is_listed_as_unanswered() -> None:
-    owners = report_of(answer(hidden=(2, 9)), answer(is_young=True)).owners()
+    owners = report_of(answer(), answer(is_young=True)).owners()
 
     assert [(one["name"], one["answered"], one["young"], one["agrees"], one["hidden"]) for one in owners] == [
-        ("x", True, False, True, ["b"]),
+        ("x", True, False, True, []),
         ("y", True, True, True, []),
         ("z", False, False, False, []),
     ]

@@ -23,7 +23,6 @@ from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
@@ -66,7 +65,6 @@ class Node:
     server: PeerServer
     client: PeerClient
     scope: trio.CancelScope
-    stored: dict[Digest, None] = field(default_factory=dict)
     hidden_tags: dict[TagName, None] = field(default_factory=dict)
     notes: dict[str, bytes] = field(default_factory=dict)
     udp_blocked: dict[str, None] = field(default_factory=dict)
@@ -132,14 +130,9 @@ class Nodes:
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
         client = PeerClient(credentials, clock=time.time)
         self._stack.callback(client.close)
-        stored: dict[Digest, None] = {}
         hidden: dict[TagName, None] = {}
         notes: dict[str, bytes] = {}
         blocked: dict[str, None] = {}
-
-        async def has(digest: Digest) -> bool:
-            await trio.lowlevel.checkpoint()
-            return digest in stored
 
         declarations = Declarations(
             node=name,
@@ -157,7 +150,6 @@ class Nodes:
             datagrams=datagrams,
             client=client,
             server=server,
-            has=has,
             set_note=notes.__setitem__,
             is_udp_blocked=blocked.__contains__,
             may_advertise=lambda tag: tag not in hidden,
@@ -171,7 +163,7 @@ class Nodes:
         declarations.restore_purges(lookup.saved_purges)
         scope = trio.CancelScope()
         node = self._made[name] = Node(
-            record, lookup, declarations, datagrams, server, client, scope, stored, hidden, notes, blocked
+            record, lookup, declarations, datagrams, server, client, scope, hidden, notes, blocked
         )
         await self._nursery.start(self._run, node)
         return node

@@ -9,8 +9,6 @@ import trio.testing
 
 from shell.routing.lookup.nodes import Node, Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
-from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
-from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.interfaces.routing import (
     Holders,
     NoHolderError,
@@ -18,13 +16,10 @@ from spegel_gossip.interfaces.routing import (
     Router,
     TagHolders,
 )
-from spegel_gossip.net.wire.datagrams import DatagramKind
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.directory.codec import encode
 from spegel_gossip.routing.directory.hedged_lookup import query_order
-from spegel_gossip.routing.directory.messages import Recheck
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberJoined
@@ -96,7 +91,6 @@ def names(found: Holders | TagHolders) -> list[str]:
 
 async def add(node: Node, *digests: Digest, size: int = 7) -> None:
     for digest in digests:
-        node.stored[digest] = None
         await node.lookup.on_content(BlobAdded(digest, size))
 
 
@@ -198,7 +192,7 @@ async def test_queued_requests_do_not_each_start_a_task(nodes: Nodes) -> None:
         before = trio.lowlevel.current_statistics().tasks_living
 
         for number in range(50 * MAX_STREAMS):
-            a.lookup.report_miss(Digest.of(f"{number}".encode()), "somebody")
+            a.lookup.send_swarm_message(mute.name, b"%d" % number)
         await until_true(lambda: asked == MAX_STREAMS)
         await trio.testing.wait_all_tasks_blocked(0.05)
 
@@ -259,45 +253,6 @@ async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> 
     next(node for node in everybody if node.name == first).scope.cancel()
     with trio.fail_after(WAIT_TIMEOUT):
         assert names(await asker.lookup.lookup(digest)) == [holder.name]
-
-
-async def test_a_true_miss_makes_the_holder_withdraw(nodes: Nodes) -> None:
-    a, b, c = await nodes.three()
-    await add(a, BLOB)
-    await until(finding(b, BLOB))
-    del a.stored[BLOB]  # the store lost it without an event
-    b.lookup.report_miss(BLOB, "a")
-    await until_nobody(finding(c, BLOB))
-    assert a.lookup.counts().advertised == 0
-
-
-async def test_a_false_miss_hides_the_holder_only_until_it_has_looked(nodes: Nodes) -> None:
-    a, b, c = await nodes.three()
-    await add(a, BLOB)
-    await until(finding(b, BLOB))
-    b.lookup.report_miss(BLOB, "a")
-    for asker in (b, c):
-        assert names(await until(finding(asker, BLOB))) == ["a"]
-
-
-@pytest.mark.parametrize("is_fact", [False, True])
-async def test_a_miss_for_a_tag_or_a_fact_does_not_withdraw_it(nodes: Nodes, is_fact: bool) -> None:
-    a, b, _ = await nodes.three()
-    fact = FactKey(FactKind.PUBLIC, "docker.io/library/nginx")
-    await add(a, BLOB)
-    await a.lookup.on_content(TagChanged(TAG, Descriptor(BLOB, 1, "application/json"), updated_at=0.0))
-    a.lookup.facts.publish(fact, Fact(1))
-    key, directory = fact.packed() if is_fact else pack_key(TAG), a.lookup.directory
-    await until_true(lambda: directory.has_advertised(key))
-    del a.stored[BLOB]  # its withdrawal shows that the messages were handled
-
-    for checked in (key, pack_key(BLOB)):
-        b.datagrams.send(
-            DatagramKind.DIRECTORY, encode(Recheck(1, checked)), to=a.record.addresses[0], target="a"
-        )
-    await until_true(lambda: not directory.has_advertised(pack_key(BLOB)))
-
-    assert directory.has_advertised(key)
 
 
 async def test_a_holder_that_could_not_be_connected_is_skipped(nodes: Nodes) -> None:

@@ -19,7 +19,6 @@ from spegel_gossip.routing.directory.messages import (
     Record,
     RecordKind,
 )
-from spegel_gossip.routing.directory.shard import HIDDEN_INTERVAL
 from spegel_gossip.swim.names import name_hash
 
 BLOB = pack_key(Digest.of(b"blob"))
@@ -74,17 +73,6 @@ def test_holders_in_the_requesters_zone_come_first() -> None:
     answer = ask(owner_with(*many, *near), BLOB)
     assert len(answer.holders) == MAX_HOLDERS_ANSWERED
     assert set(answer.holders[:10]) == hashes(*(name for name, _, _ in near))
-
-
-def test_a_hidden_holder_returns_after_a_timeout_or_an_advertisement() -> None:
-    owner = owner_with(("a", "", blob()))
-    assert owner.shard.hide(BLOB, "a", now=0.0)
-    assert not owner.shard.hide(BLOB, "a", now=1.0)  # one report is enough
-    assert ask(owner, BLOB, now=HIDDEN_INTERVAL - 0.1).is_miss
-    assert not ask(owner, BLOB, now=HIDDEN_INTERVAL).is_miss
-    assert owner.shard.hide(BLOB, "a", now=100.0)
-    owner.advertised("a", Advertise(0, 1, 0, (Record(BLOB, RecordKind.COMPLETE, 2),)), now=100.0)
-    assert not ask(owner, BLOB, now=100.1).is_miss
 
 
 def test_a_tag_resolves_to_its_newest_digest() -> None:

@@ -43,8 +43,8 @@ def advertise(
     return shard.advertised("holder", Advertise(0, boot, round_, records, end_of_sync), now)
 
 
-def named(shard: Shard, key: PackedKey, now: float = 0.0) -> list[str]:
-    return [holder.name for holder, _ in shard.live_records(key, now)]
+def named(shard: Shard, key: PackedKey) -> list[str]:
+    return [holder.name for holder, _ in shard.live_records(key)]
 
 
 @pytest.fixture

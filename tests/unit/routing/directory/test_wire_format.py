@@ -20,10 +20,8 @@ from spegel_gossip.routing.directory.messages import (
     LookupRequest,
     LookupResponse,
     Message,
-    Miss,
     Receipt,
     ReceiptStatus,
-    Recheck,
     Record,
     RecordKind,
     Resync,
@@ -83,10 +81,6 @@ GOLDEN: list[tuple[Message, str]] = [
         ),
     ),
     (
-        Miss(7, BLOB, 0xFEDCBA9876543210),
-        ("940607c42101ababababababababababababababababababababababababababababababababcffedcba9876543210"),
-    ),
-    (
         LookupResponse(
             7,
             3,
@@ -97,7 +91,6 @@ GOLDEN: list[tuple[Message, str]] = [
                     digest=BLOB,
                     observed_at_ms=9,
                     versions=(TagVersion(BLOB, 9, (1,)),),
-                    hidden=(2,),
                     purged_at_ms=8,
                 ),
             ),
@@ -105,7 +98,7 @@ GOLDEN: list[tuple[Message, str]] = [
         (
             "94050703919902c400c40000c42101ababababababababababababababababababababababababababababababab"
             "ab099193c42101abababababababababababababababababababababababababababababababab09c40800000000"
-            "00000001c408000000000000000208"
+            "00000001c40008"
         ),
     ),
     (
@@ -138,7 +131,6 @@ GOLDEN: list[tuple[Message, str]] = [
         ),
         "94050703919a02c400c40000c00090c400009790000000c408000000000000000100a3776879",
     ),
-    (Recheck(7, BLOB), "930707c42101abababababababababababababababababababababababababababababababab"),
 ]
 
 
@@ -152,8 +144,16 @@ def test_messages_match_the_golden_bytes(message: Message, written: str) -> None
     assert decode_untrusted(bytes.fromhex(written)) == message
 
 
-def test_the_purge_message_of_older_releases_is_skipped() -> None:
-    assert decode_untrusted(msgpack.packb([8, 7, [[TAG, 1_700_000_000_123]]])) is None
+@pytest.mark.parametrize("fields", [[6, 7, BLOB, 9], [7, 7, BLOB], [8, 7, [[TAG, 1_700_000_000_123]]]])
+def test_the_misses_rechecks_and_purges_of_older_releases_are_skipped(fields) -> None:
+    assert decode_untrusted(msgpack.packb(fields)) is None
+
+
+def test_the_hidden_holders_of_older_releases_are_skipped() -> None:
+    def response(hidden):
+        return decode_untrusted(msgpack.packb([5, 7, 3, [[2, b"", b"", 0, BLOB, 9, [], hidden, 8]]]))
+
+    assert response(bytes(8)) == response(b"")
 
 
 def test_record_hashes_match_the_golden_values() -> None:
