@@ -224,17 +224,11 @@ class PartialBlob(Protocol):
     """A reader for a blob that is still being downloaded. Implemented by `GrowingFile`."""
 
     @property
-    def total(self) -> int:
-        """The blob's full size in bytes, or 0 if unknown."""
+    def status(self) -> PartialStatus:
+        """The download's progress when it was opened. The store's events report the rest."""
 
     def fileno(self) -> int:
         """Return the file descriptor of the download's data. It stays valid after the download completes."""
-
-    def poll(self) -> PartialStatus | None:
-        """Return the download's progress, or None if the download was aborted.
-
-        Once the blob is committed, `offset` equals `total`.
-        """
 
     async def aclose(self) -> None:
         """Close the reader. Calling this twice is safe."""

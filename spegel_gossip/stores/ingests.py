@@ -108,9 +108,9 @@ class Ingests:
     def _open_known(self, root: ContentRoot, digest: Digest) -> GrowingFile:
         ingest = self.find(digest)
         if ingest is not None:
-            return GrowingFile(root, digest, root.ingest_data(ingest.id), total=ingest.total)
+            return GrowingFile(root.ingest_data(ingest.id), ingest.total)
         if digest in self._inventory.partials:
-            return GrowingFile(root, digest, root.blob_path(digest), total=0)
+            return GrowingFile(root.blob_path(digest))
         raise ContentNotFoundError(digest)
 
     def refresh(self, root: ContentRoot, ingest_id: str) -> None:
@@ -244,38 +244,10 @@ class Ingests:
 
 
 class GrowingFile(OpenFile):
-    """The open data file of a download in progress, which stays readable after the download completes.
+    """The open data file of a download. It stays readable when a commit renames it or an abort unlinks it."""
 
-    A commit renames the file and an abort unlinks it. The open descriptor refers to the same inode in both
-    cases, so a link count of zero means that the ingest was aborted.
-    """
-
-    def __init__(self, root: ContentRoot, digest: Digest, path: str | Path, *, total: int) -> None:
-        """Open `path`, the file of a blob that is being downloaded or has just been completed.
-
-        `total` is the blob's size in bytes, or 0 if unknown.
-
-        Raises:
-            OSError: the file no longer exists.
-        """
+    def __init__(self, path: str | Path, total: int | None = None) -> None:
+        """Open the file of a blob of `total` bytes. Without `total`, the file is complete."""
         super().__init__(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-        self._blob_path = Path(root.blob_path(digest))
-        self.total = total
-        self._is_committed = False
-
-    def poll(self) -> PartialStatus | None:
-        status = os.fstat(self._descriptor)
-        if not self._is_committed:
-            if status.st_nlink == 0:
-                return None
-            if self.total == 0 or status.st_size >= self.total:
-                self._is_committed = self._is_blob(status)
-        if self._is_committed:
-            self.total = status.st_size
-        return PartialStatus(status.st_size, self.total)
-
-    def _is_blob(self, status: os.stat_result) -> bool:
-        try:
-            return os.path.samestat(self._blob_path.stat(), status)
-        except FileNotFoundError:
-            return False
+        size = os.fstat(self._descriptor).st_size
+        self.status = PartialStatus(size, size if total is None else total)

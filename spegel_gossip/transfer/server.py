@@ -172,10 +172,8 @@ class TransferServer:
             raise self._busy()
         if is_committed(source):
             size = stored = source.size
-        elif (status := source.poll()) is not None:
-            size, stored = status.total, status.offset
         else:
-            raise _RefusedError(404, "miss")
+            size, stored = source.status.total, source.status.offset
         if request.method != "GET" or request.query.get("size") != str(size):
             raise _RefusedError(409, "refused")
         sock = await exchange.start(200, NO_HEADERS, content_length=0)

@@ -145,10 +145,8 @@ class Swarm:
             return self._store.partials().get(digest), False
         except ContentStoreError:
             return None, False
-        try:
-            return ingest.poll(), True
-        finally:
-            await ingest.aclose()
+        await ingest.aclose()
+        return ingest.status, True
 
     # Events.
 

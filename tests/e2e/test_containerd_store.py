@@ -75,13 +75,11 @@ async def test_a_pull_in_progress_is_a_partial_that_can_be_tailed(
     try:
         await witness.until(lambda: layer in witness.partials and witness.partials[layer].offset >= MIB)
         partial = await bench.store.open_partial(layer)
-        assert partial.total == 8 * MIB
+        assert partial.status.total == 8 * MIB
         tailed = b""
         with trio.fail_after(WAIT_TIMEOUT):
-            while len(tailed) < partial.total:
-                status = partial.poll()
-                assert status is not None
-                tailed += os.pread(partial.fileno(), status.offset - len(tailed), len(tailed))
+            while len(tailed) < 8 * MIB:
+                tailed += os.pread(partial.fileno(), 8 * MIB, len(tailed))
                 await trio.sleep(0.02)
     finally:
         await trio.to_thread.run_sync(pull.wait)

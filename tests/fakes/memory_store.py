@@ -214,7 +214,6 @@ class MemoryIngest:
         self.total = total
         self._store = store
         self._data = bytearray()
-        self._is_open = True
         self._is_committed = False
         self.descriptor = os.memfd_create(f"ingest {digest}", os.MFD_CLOEXEC)
 
@@ -222,11 +221,6 @@ class MemoryIngest:
     def status(self) -> PartialStatus:
         total = len(self._data) if self._is_committed else self.total
         return PartialStatus(len(self._data), total)
-
-    @property
-    def is_alive(self) -> bool:
-        """Whether the download is in progress or committed, rather than aborted."""
-        return self._is_open or self._is_committed
 
     def write(self, data: bytes) -> None:
         """Append downloaded bytes."""
@@ -251,7 +245,6 @@ class MemoryIngest:
         self._close()
 
     def _close(self) -> None:
-        self._is_open = False
         self._store._end_ingest(self)
         os.close(self.descriptor)
 
@@ -260,18 +253,11 @@ class MemoryPartial:
     """The `PartialBlob` view of a `MemoryIngest`."""
 
     def __init__(self, ingest: MemoryIngest) -> None:
-        self._ingest = ingest
+        self.status = ingest.status
         self._descriptor = os.dup(ingest.descriptor)
-
-    @property
-    def total(self) -> int:
-        return self._ingest.status.total
 
     def fileno(self) -> int:
         return self._descriptor
-
-    def poll(self) -> PartialStatus | None:
-        return self._ingest.status if self._ingest.is_alive else None
 
     async def aclose(self) -> None:
         if self._descriptor >= 0:

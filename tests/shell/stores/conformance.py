@@ -288,17 +288,16 @@ class StoreConformance:
         ingest = await bench.begin_ingest(digest, len(data))
         await witness.until(lambda: digest in witness.partials)
         partial = await bench.store.open_partial(digest)
-        assert partial.total == len(data)
+        assert partial.status == PartialStatus(0, len(data))
 
         await ingest.write(data[: 2 * MIB])
         await witness.until(lambda: witness.partials[digest] == PartialStatus(2 * MIB, len(data)))
-        assert partial.poll() == bench.store.partials()[digest] == PartialStatus(2 * MIB, len(data))
+        assert bench.store.partials()[digest] == PartialStatus(2 * MIB, len(data))
         assert os.pread(partial.fileno(), 3 * MIB, 0) == data[: 2 * MIB]
 
         await ingest.write(data[2 * MIB :])
         await ingest.commit()
         await witness.until(lambda: digest in witness.blobs and digest not in witness.partials)
-        assert partial.poll() == PartialStatus(len(data), len(data))
         assert os.pread(partial.fileno(), len(data) + 1, 0) == data
         await partial.aclose()
         await partial.aclose()
@@ -320,12 +319,10 @@ class StoreConformance:
         await ingest.write(data)
         await ingest.commit()
         await bench.witness.until(lambda: digest in bench.witness.blobs)
-        assert partial.poll() == PartialStatus(MIB, MIB)
 
         await bench.remove_blob(digest)
         await bench.witness.until(lambda: digest not in bench.witness.blobs)
 
-        assert partial.poll() == PartialStatus(MIB, MIB)
         assert os.pread(partial.fileno(), MIB, 0) == data
         await partial.aclose()
 
@@ -356,7 +353,6 @@ class StoreConformance:
         await ingest.abort()
         await bench.witness.until(lambda: digest not in bench.witness.partials)
 
-        assert partial.poll() is None
         await partial.aclose()
         assert digest not in bench.store.blobs()
         with pytest.raises(ContentNotFoundError):

@@ -142,7 +142,7 @@ async def test_an_unconfirmed_commit_eventually_stops_being_partial(
     shelf.commit(directory)
     partial = await shelf.store.open_partial(DIGEST)
 
-    assert partial.poll() == PartialStatus(20, 20)
+    assert partial.status == PartialStatus(20, 20)
     assert os.pread(partial.fileno(), 99, 0) == DATA
     await partial.aclose()
     await shelf.until_status(None)
@@ -155,9 +155,9 @@ async def test_an_ingest_can_be_opened_before_its_event(shelf: Shelf) -> None:
 
     partial = await shelf.store.open_partial(DIGEST)
 
-    assert partial.poll() == PartialStatus(5, 20)
+    assert partial.status == PartialStatus(5, 20)
     shelf.remove(directory)
-    assert partial.poll() is None
+    assert os.pread(partial.fileno(), 99, 0) == DATA[:5]
     await partial.aclose()
 
 
@@ -191,7 +191,7 @@ async def test_the_ingest_that_creates_the_content_directory_is_seen(shelf: Shel
     directory = shelf.ingest("one", f"k8s.io/1/manifest-{DIGEST}", total=20, data=b"")
 
     partial = await shelf.store.open_partial(DIGEST)
-    assert partial.total == 20
+    assert partial.status.total == 20
     await partial.aclose()
     (directory / "data").write_bytes(DATA[:5])
     await shelf.until_status(PartialStatus(5, 20))

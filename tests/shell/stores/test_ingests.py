@@ -71,7 +71,7 @@ async def test_a_miss_does_not_read_abandoned_ingests(root: CountingRoot, ingest
 
     begin(root, "new", f"k8s.io/1/layer-{DIGEST}")
     growing = ingests.open(root, DIGEST)
-    assert growing.poll() == PartialStatus(5, 20)
+    assert growing.status == PartialStatus(5, 20)
     assert set(root.looked_at) == {"new"}
     await growing.aclose()
 
@@ -117,7 +117,7 @@ async def test_open_sees_a_total_written_after_the_first_scan(
     assert inventory.partials[DIGEST] == PartialStatus(5, 0)
     (directory / "total").write_text("20")
     growing = ingests.open(root, DIGEST)
-    assert growing.poll() == PartialStatus(5, 20)
+    assert growing.status == PartialStatus(5, 20)
     await growing.aclose()
 
 
