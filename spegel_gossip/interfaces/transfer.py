@@ -54,7 +54,7 @@ class Segment(Protocol):
     def on_waiting(self) -> None:
         """Record that the caller is about to wait for the source."""
 
-    def on_received(self, count: int, *, waited: float) -> None:
+    def on_received(self, count: int, waited: float) -> None:
         """Record that the caller has read `count` bytes, after waiting `waited` seconds for them."""
 
 

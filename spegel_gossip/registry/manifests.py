@@ -98,6 +98,7 @@ class Manifests:
         cached = self._cached.get(digest)
         if cached is not None:
             self._cached.move_to_end(digest)
+            metrics.MANIFEST_CACHE_HITS.inc()
             # A manifest from a peer may have been stored locally since.
             return replace(cached, outcome=ResponseOutcome.LOCAL) if digest in self._store.blobs() else cached
         outcome, content = ResponseOutcome.LOCAL, await self._read_local(digest)

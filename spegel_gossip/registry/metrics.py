@@ -65,6 +65,8 @@ STORE_FAILURES = Counter(
     "Requests for which reading the local content store failed.",
 )
 
+MANIFEST_CACHE_HITS = Counter("spegel_gossip_transfer_manifest_cache_hits", "Manifests served from memory.")
+
 CORRUPT_MANIFESTS = Counter(
     "spegel_gossip_registry_corrupt_manifests",
     "Manifests in the local content store that do not match their digest.",

@@ -8,7 +8,6 @@ Downloading, in the order in which a request passes through:
     links       one link to a source of pieces
     holders     the sources of all other requests: complete copies, one after another
     holder      one HTTP request to a peer
-    manifests   verifies manifests, and merges duplicate requests
     peers       what all downloads share, and `suspects`, the senders of corrupt blobs
 
 Uploading:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +14,15 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.swarm.pieces import MIN_PIECE
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.holder import BlobRange, BlobResponse, HolderFailedError, Reason, open_blob
+from spegel_gossip.transfer.holder import (
+    BlobRange,
+    BlobResponse,
+    HolderFailedError,
+    Reason,
+    early_end,
+    open_blob,
+    read_rest,
+)
 from spegel_gossip.transfer.holders import Holders
 from spegel_gossip.transfer.peers import Peers
 
@@ -139,7 +146,7 @@ class Stream:
     def on_waiting(self) -> None:
         self._sources.on_stream(0, is_waiting=True)
 
-    def on_received(self, count: int, *, waited: float) -> None:
+    def on_received(self, count: int, waited: float) -> None:
         self._count(count)
         self._sources.on_stream(count, is_waiting=False)
         moved, seconds = self._since_piece
@@ -149,13 +156,7 @@ class Stream:
 
     def failure(self) -> HolderFailedError:
         """Return why the response ended early."""
-        if self._ended_for is not None:
-            return self._ended_for
-        poll = select.poll()
-        poll.register(self.fileno(), select.POLLIN)
-        if poll.poll(0):
-            return HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
-        return HolderFailedError(Reason.STALLED, f"the peer sent no data for {self.stall_timeout:g} s")
+        return self._ended_for or early_end(self.opened.response, self.stall_timeout)
 
     def close(self, offset: int) -> None:
         self._sources.streaming(self.peer, None)
@@ -175,14 +176,4 @@ class Stream:
 
     async def read(self) -> bytes:
         """Read the body into memory. The result is short if the peer fails or stalls."""
-        chunks, left = [self.head], self.length - len(self.head)
-        with suppress(OSError, trio.TooSlowError):
-            while left and self.is_wanted:
-                since = trio.current_time()
-                with trio.fail_after(self.stall_timeout):
-                    chunks.append(await self.opened.response.socket.recv(left))
-                if not chunks[-1]:
-                    break
-                left -= len(chunks[-1])
-                self.on_received(len(chunks[-1]), waited=trio.current_time() - since)
-        return b"".join(chunks)
+        return await read_rest(self.opened.response, self.stall_timeout, self.on_received)

@@ -14,9 +14,8 @@ from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.download import Download, Stream
-from spegel_gossip.transfer.holder import BLOBS_PATH, BlobRange, send_request
+from spegel_gossip.transfer.holder import BLOBS_PATH, BlobRange, manifest_from, send_request
 from spegel_gossip.transfer.holders import Holders
-from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Reader
 from spegel_gossip.transfer.suspects import BAN_TIMEOUT
@@ -31,7 +30,6 @@ class PeerBlobFetcher:
         """Without `swarm`, only complete copies are read, and no lease is taken."""
         self._peers = peers
         self._swarm = swarm
-        self._manifests = SingleFlight(self._fetch_manifest)
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> Download:
         started_at = trio.current_time()
@@ -66,16 +64,13 @@ class PeerBlobFetcher:
             response = await send_request(
                 self._peers.client, holder, "HEAD", path, headers={}, time_limit=time_limit
             )
-            await response.aclose(drained=True)
+            response.close(drained=True)
             return response.content_length
 
         _, size = await Holders(digest, self._peers).first(ask)
         return size
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
-        return await self._manifests.get(digest, may_lease=may_lease)
-
-    async def _fetch_manifest(self, digest: Digest, may_lease: bool) -> bytes:
         started_at, data = trio.current_time(), b""
         reader = await self._join_swarm(digest, start=0, is_manifest=True) if may_lease else None
         sources = reader or Holders(digest, self._peers)

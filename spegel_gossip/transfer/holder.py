@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import select
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 
@@ -16,6 +18,7 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerRefusedError, PeerResponse, PeerUnreachableError, WireError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
+from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 
 VERIFY_HEADER = "Spegel-Gossip-Verify"
 """Asks a holder to check its copy against the digest first, and to respond with 404 if it is corrupt."""
@@ -151,6 +154,52 @@ async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_l
     return opened
 
 
+async def manifest_from(digest: Digest, client: PeerClient, peer: Peer, time_limit: float) -> bytes:
+    """Fetch a manifest from a peer, and verify it against `digest`.
+
+    Raises:
+        HolderFailedError: the peer does not send the manifest.
+    """
+    path, data = f"{MANIFESTS_PATH}{digest}", b""
+    response = await send_request(client, peer, "GET", path, headers={}, time_limit=time_limit)
+    try:
+        if response.content_length <= MAX_MANIFEST_BYTES:
+            data = await read_rest(response, time_limit)
+            if len(data) < response.content_length:
+                raise early_end(response, time_limit)
+    finally:
+        response.close(drained=len(data) == response.content_length)
+    if not digest.matches(data):
+        raise HolderFailedError(Reason.WRONG_ANSWER, "the peer's manifest is too large or has another digest")
+    return data
+
+
+async def read_rest(
+    response: PeerResponse, stall_timeout: float, on_bytes: Callable[[int, float], None] = lambda *_: None
+) -> bytes:
+    """Read a body until it ends or stalls. `on_bytes` gets each read's size and the seconds that it took."""
+    chunks, left = [response.head], response.content_length - len(response.head)
+    with suppress(OSError, trio.TooSlowError):
+        while left:
+            since = trio.current_time()
+            with trio.fail_after(stall_timeout):
+                chunks.append(await response.socket.recv(left))
+            if not chunks[-1]:
+                break
+            left -= len(chunks[-1])
+            on_bytes(len(chunks[-1]), trio.current_time() - since)
+    return b"".join(chunks)
+
+
+def early_end(response: PeerResponse, stall_timeout: float) -> HolderFailedError:
+    """Return why a body was not read to its end."""
+    poll = select.poll()
+    poll.register(response.socket.fileno(), select.POLLIN)
+    if poll.poll(0):
+        return HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
+    return HolderFailedError(Reason.STALLED, f"the peer sent no data for {stall_timeout:g} s")
+
+
 async def send_request(
     client: PeerClient, peer: Peer, method: str, path: str, *, headers: Mapping[str, str], time_limit: float
 ) -> PeerResponse:
@@ -167,7 +216,7 @@ async def send_request(
             response = await client.open(peer, method, path, headers=headers)
             if response.status in {200, 206}:
                 return response
-            await response.aclose(drained=len(response.head) == response.content_length)
+            response.close(drained=len(response.head) == response.content_length)
             raise _refusal(response, headers)
     except PeerRefusedError as exc:
         raise HolderFailedError(Reason.REFUSED, exc.reason) from exc

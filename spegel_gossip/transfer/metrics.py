@@ -61,11 +61,6 @@ UPLOADS = Counter(
     ["outcome"],
 )
 
-MANIFEST_CACHE_HITS = Counter(
-    "spegel_gossip_transfer_manifest_cache_hits",
-    "Manifest requests that shared a fetch already in progress for the same manifest.",
-)
-
 # Kept because dashboards made for the first release may use this metric (docs/reference.md).
 Counter("spegel_gossip_transfer_hedges", "Unused and always 0. Kept for existing dashboards.")
 

@@ -160,11 +160,6 @@ class PeerResponse:
         if self.headers.get("connection", "").lower() != "close":
             self._release_to = (pool, address)
 
-    async def aclose(self, *, drained: bool) -> None:
-        """Like `close`, but also let other tasks run."""
-        self.close(drained=drained)
-        await trio.lowlevel.cancel_shielded_checkpoint()
-
     def close(self, *, drained: bool) -> None:
         """Close the response. If `drained` (the whole body was read), keep the connection for reuse.
 

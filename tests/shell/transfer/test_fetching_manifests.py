@@ -1,13 +1,10 @@
-from functools import partial
-
 import pytest
-import trio
 
 from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ScriptHolder, ServeStore
-from spegel_gossip.interfaces.routing import AllHoldersFailedError, NoHolderError, Peer
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, Peer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
@@ -79,65 +76,8 @@ async def test_nothing_unverified_is_ever_returned(
 
     for _ in range(2):
         with pytest.raises(
-            AllHoldersFailedError, match="liar: the peer's manifest does not match the requested digest"
+            AllHoldersFailedError, match="liar: the peer's manifest is too large or has another digest"
         ):
             await fetcher.fetch_manifest(DIGEST)
 
     assert len(liar.requests) == 2  # nor kept
-
-
-async def test_a_manifest_is_fetched_once_however_many_ask(
-    fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder
-) -> None:
-    holder = script_holder("a", lambda head: answer(MANIFEST))
-    router.name_holders([holder.peer])
-    got: list[bytes] = []
-
-    async def ask() -> None:
-        got.append(await fetcher.fetch_manifest(DIGEST))
-
-    async with trio.open_nursery() as askers:
-        for _ in range(20):
-            askers.start_soon(ask)
-
-    assert got == [MANIFEST] * 20
-    assert len(holder.requests) == 1
-
-
-async def test_a_failed_fetch_fails_all_of_its_waiters(fetcher: PeerBlobFetcher, router: TableRouter) -> None:
-    failures: list[NoHolderError] = []
-
-    async def ask() -> None:
-        with pytest.raises(NoHolderError) as caught:
-            await fetcher.fetch_manifest(DIGEST)
-        failures.append(caught.value)
-
-    async with trio.open_nursery() as askers:
-        for _ in range(5):
-            askers.start_soon(ask)
-
-    assert len(failures) == 5
-    assert len(router.lookups) == 1
-
-
-async def test_the_next_waiter_fetches_when_the_first_is_cancelled(
-    fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, holder: Peer
-) -> None:
-    silent = script_holder("silent", lambda head: None)
-    router.name_holders([silent.peer], [holder])
-    first_scope = trio.CancelScope()
-    got: list[bytes] = []
-
-    async def ask(scope: trio.CancelScope) -> None:
-        with scope:
-            got.append(await fetcher.fetch_manifest(DIGEST))
-
-    async with trio.open_nursery() as askers:
-        askers.start_soon(partial(ask, first_scope))
-        while not silent.requests:
-            await trio.lowlevel.checkpoint()
-        askers.start_soon(partial(ask, trio.CancelScope()))
-        await trio.testing.wait_all_tasks_blocked()
-        first_scope.cancel()
-
-    assert got == [MANIFEST]

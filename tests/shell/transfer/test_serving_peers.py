@@ -54,7 +54,7 @@ async def ask(
         if not data:
             break
         body += data
-    await response.aclose(drained=len(body) == wanted)
+    response.close(drained=len(body) == wanted)
     return response.status, response.headers, bytes(body)
 
 
@@ -182,7 +182,7 @@ class TestWithOneUpload:
         status, headers, _ = await ask(client, peer, f"/blobs/{digest}")
         _, _, manifest_body = await ask(client, peer, f"/manifests/{manifest}")
         head_status, _, _ = await ask(client, peer, f"/blobs/{digest}", method="HEAD")
-        await first.aclose(drained=False)
+        first.close(drained=False)
 
         assert (status, headers["spegel-gossip-busy"]) == (503, "1")
         assert manifest_body == b"{}"

@@ -51,7 +51,7 @@ async def test_a_body_goes_from_socket_to_socket(
     assert (response.status, response.content_length) == (200, size)
     assert response.headers["content-type"] == "x/y"
     assert await read(response) == PAYLOAD[:size]
-    await response.aclose(drained=True)
+    response.close(drained=True)
 
 
 async def test_the_connection_is_reused_after_a_streamed_body(
@@ -66,7 +66,7 @@ async def test_the_connection_is_reused_after_a_streamed_body(
         if method == "GET":
             assert await read(response) == PAYLOAD
         ports.add(response.socket.getsockname()[1])
-        await response.aclose(drained=True)
+        response.close(drained=True)
 
     assert len(ports) == 1
 
@@ -79,7 +79,7 @@ async def test_a_short_body_ends_with_fin(endpoints: Endpoints, keyring: Keyring
 
     # A reset would raise here, and could discard bytes that were already sent.
     assert await read(response) == PAYLOAD[:300_000]
-    await response.aclose(drained=False)
+    response.close(drained=False)
 
 
 async def test_a_short_body_ends_with_fin_even_with_input_unread(
@@ -92,7 +92,7 @@ async def test_a_short_body_ends_with_fin_even_with_input_unread(
     await response.socket.send(b"GET / HTTP/1.1\r\n\r\n" * 100)
 
     assert await read(response) == PAYLOAD[:1000]
-    await response.aclose(drained=False)
+    response.close(drained=False)
 
 
 async def test_a_client_disconnect_ends_only_its_connection(
@@ -102,12 +102,12 @@ async def test_a_client_disconnect_ends_only_its_connection(
     b.server.route("/blobs/", serve(PAYLOAD * 8))
 
     response = await a.client.open(b.peer, "GET", "/blobs/x", headers={})
-    await response.aclose(drained=False)
-    await response.aclose(drained=False)
+    response.close(drained=False)
+    response.close(drained=False)
     again = await a.client.open(b.peer, "GET", "/blobs/x", headers={})
 
     assert await read(again) == PAYLOAD * 8
-    await again.aclose(drained=True)
+    again.close(drained=True)
 
 
 async def test_a_stopped_server_ends_a_body_with_fin(endpoints: Endpoints, keyring: Keyring | None) -> None:
@@ -124,4 +124,4 @@ async def test_a_stopped_server_ends_a_body_with_fin(endpoints: Endpoints, keyri
         nursery.start_soon(endpoints.stop, b)
 
         assert await read(response) == b"first"
-        await response.aclose(drained=False)
+        response.close(drained=False)

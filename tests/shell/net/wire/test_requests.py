@@ -119,7 +119,7 @@ async def test_clocks_two_days_apart_do_not_matter(endpoints: Endpoints, offset:
     assert (await b.client.call(a.peer, "POST", "/echo", body=b"y")).body == b"y"
     # The clock offset is now known, so the next request succeeds on the pooled connection.
     response = await a.client.open(b.peer, "GET", "/echo", headers={})
-    await response.aclose(drained=True)
+    response.close(drained=True)
 
 
 async def test_a_large_body_survives_the_first_contact_of_skewed_clocks(endpoints: Endpoints) -> None:

@@ -94,7 +94,7 @@ async def fetch(client: PeerClient, peer: Peer) -> bytes:
         data = await response.socket.recv(1 << 20)
         assert data
         received += data
-    await response.aclose(drained=True)
+    response.close(drained=True)
     return bytes(received)
 
 
