@@ -64,19 +64,11 @@ class TransferConfig:
         return min(self.max_uploads, self.upload_rate // self.min_upload_rate)
 
     def __post_init__(self) -> None:
-        for name in ("first_byte_timeout", "stall_timeout", "search_timeout", "slow_timeout"):
-            if getattr(self, name) <= 0:
-                raise ConfigError(f"{name} must be > 0 seconds, got {getattr(self, name)}")
-        if self.min_upload_rate < 1:
-            raise ConfigError(f"min_upload_rate must be at least 1 byte/s, got {self.min_upload_rate}")
         if self.upload_rate is not None and self.upload_rate < self.min_upload_rate:
             raise ConfigError(
                 f"an upload limit of {self.upload_rate} bytes per second is so low that peers would "
                 f"time out: set at least {self.min_upload_rate >> 10}KiB"
             )
-        for name in ("max_sources", "max_uploads", "max_partial_uploads"):
-            if getattr(self, name) < 1:
-                raise ConfigError(f"{name} must be at least 1, got {getattr(self, name)}")
 
 
 BACKGROUND_CONFIG = TransferConfig(

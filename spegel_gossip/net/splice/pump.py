@@ -13,7 +13,7 @@ from typing import Protocol
 
 import trio
 
-from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreError, PartialBlob, is_committed
 from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.net.http.limits import Permit
@@ -43,12 +43,6 @@ class PumpConfig:
 
     drop_cache_above: int | None = None
     """File size in bytes from which a blob is evicted from the page cache as it is sent. None means never."""
-
-    def __post_init__(self) -> None:
-        if self.progress_timeout <= 0:
-            raise ConfigError(f"progress_timeout must be > 0 seconds, got {self.progress_timeout}")
-        if self.drop_cache_above is not None and self.drop_cache_above < 0:
-            raise ConfigError(f"drop_cache_above must not be negative, got {self.drop_cache_above}")
 
 
 class Responder(Protocol):
