@@ -559,7 +559,7 @@ class NodeConfig:
         """
         patterns, texts = self.min_copies_matches, (f"{name.registry}/{name.repository}", str(name))
         is_selected = not patterns or any(pattern.search(text) for pattern in patterns for text in texts)
-        is_served = self.content_filter.allows(name.registry, name.repository, name.tag)
+        is_served = self.content_filter.allows_image(name)
         has_fallback = self.resolve_policies.policy_of(name) is not ResolvePolicy.REGISTRY
         return self.min_copies if is_selected and is_served and has_fallback else 1
 

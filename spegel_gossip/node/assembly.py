@@ -25,7 +25,7 @@ from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSour
 from spegel_gossip.membership.discovery.srv import SrvSeeds
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.membership.gossip.joining import MemberCache
-from spegel_gossip.net.splice.pump import Pump, PumpConfig
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams
@@ -115,7 +115,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     peer_server = PeerServer(peers.tcp, credentials, clock=time.time, tls=tls)
     peer_client = PeerClient(credentials, clock=time.time, tls=tls)
     stack.callback(peer_client.close)
-    pump = Pump(PumpConfig(drop_cache_above=config.drop_cache_above))
+    pump = Pump(drop_cache_above=config.drop_cache_above)
     stack.callback(pump.close)
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope
@@ -142,7 +142,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         is_udp_blocked=lambda member: gossip.is_udp_blocked(member),
         on_unreachable=lambda member: gossip.probe_soon(member),
         fails_over_tcp=lambda member: gossip.fails_over_tcp(member),
-        may_advertise=config.content_filter.allows_tag,
+        may_advertise=config.content_filter.allows_image,
         purge_of=declarations.purge_of,
         rng=rng,
         indexer=indexer if needs_reach else None,

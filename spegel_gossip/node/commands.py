@@ -79,15 +79,11 @@ class PrefetchControl:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-
-        def may_pull(image: Reference) -> bool:
-            return parts.config.content_filter.allows(image.registry, image.repository, image.tag)
-
-        self.jobs = Jobs(parts.puller, parts.ledger, may_pull=may_pull)
+        self.jobs = Jobs(parts.puller, parts.ledger, may_pull=parts.config.content_filter.allows_image)
         self.campaigns = Campaigns(
             self.jobs, parts.peer_client, own_name=parts.config.node_name, peer=parts.lookup.peer
         )
-        parts.peer_server.route(PULL_PATH, self.jobs.serve)
+        parts.peer_server.route(PULL_PATH, self.jobs.serve, method="POST")
 
     async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
         image = Reference.parse(arguments.get("image", ""))

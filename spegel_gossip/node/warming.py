@@ -26,7 +26,7 @@ def start_warming(
         store=receiver.store,
         facts=parts.lookup.facts,
         platform=str(parts.resolver.catalog.platform),
-        is_shared=lambda name: filters.allows(name.registry, name.repository, name.tag),
+        is_shared=filters.allows_image,
         wall_clock=time.time,
         rng=random.Random(),
         peers=lambda: {one.name for one in parts.gossip.members() if one.is_live} - {config.node_name},

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,10 @@ class ContentFilter:
         found = next((pattern.pattern for pattern in self.patterns if pattern.search(name)), None)
         return None if found is None else f"--registry-filter {found} excludes this image"
 
-    def allows_tag(self, name: TagName) -> bool:
+    def allows_image(self, name: Reference | TagName) -> bool:
         return self.allows(name.registry, name.repository, name.tag)
+
+    allows_tag = allows_image
 
 
 def _compile(pattern: str) -> re.Pattern[str]:

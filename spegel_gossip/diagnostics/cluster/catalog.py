@@ -88,7 +88,7 @@ class Catalog:
                     reference = Reference.parse(name)
                 except InvalidReferenceError:
                     continue
-                if filters.allows(reference.registry, reference.repository, reference.tag):
+                if filters.allows_image(reference):
                     wanted = copies_wanted(reference)
                     yield {
                         "name": name,

@@ -110,7 +110,7 @@ class ImageInventory:
             (name, digest)
             for name, digest in images
             if (name.tag or (name.registry, name.repository, digest) not in tagged)
-            and self._filters.allows(name.registry, name.repository, name.tag)
+            and self._filters.allows_image(name)
         ]
 
     def _is_current(self, contents: _Contents) -> bool:

@@ -20,7 +20,7 @@ def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[P
     def is_shown(pull: Pull) -> bool:
         # A build, or a pull into another containerd namespace, never writes to the store.
         has_begun = bool(pull.sources) or ledger.is_writing(pull)
-        return has_begun and filters.allows(pull.name.registry, pull.name.repository, pull.name.tag)
+        return has_begun and filters.allows_image(pull.name)
 
     groups = [[pull] for pull in ledger.recently_finished(now) if is_shown(pull)]
     running: list[list[Pull]] = []

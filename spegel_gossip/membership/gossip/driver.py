@@ -125,7 +125,7 @@ class Gossip:
         server.route(CONNECT_BACK_PATH, partial(serve_connect_back, client, self._known_peer))
         client.on_unreachable = self._tcp_watch.request_failed
         datagrams.handle(DatagramKind.GOSSIP, self._receive)
-        server.route(PUSH_PULL_PATH, self._streams.serve_push_pull)
+        server.route(PUSH_PULL_PATH, self._streams.serve_push_pull, method="POST")
         server.route(PING_PATH, self._streams.serve_ping)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -63,9 +63,6 @@ class Streams:
 
     async def serve_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Respond to a peer's request to synchronise membership tables."""
-        if request.method != "POST":
-            await exchange.respond(405, headers={"Allow": "POST"})
-            return
         async with self._serving:
             body = await self._run_in_steps(
                 self._engine.answer_push_pull_in_turns(request.body, request.sender)

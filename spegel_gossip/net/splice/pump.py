@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -32,17 +32,8 @@ from spegel_gossip.net.splice.pipes import PipePool
 from spegel_gossip.net.splice.socket_copy import SocketCopier
 from spegel_gossip.oci.range import ByteRange
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PumpConfig:
-    progress_timeout: float = 20.0
-    """Seconds without progress after which a transfer is aborted.
-
-    Well below containerd's own timeout (1 to 5 minutes, and none in 1.6).
-    """
-
-    drop_cache_above: int | None = None
-    """File size in bytes from which a blob is evicted from the page cache as it is sent. None means never."""
+PROGRESS_TIMEOUT = 20.0
+"""Seconds without progress after which a transfer ends. containerd waits 1 to 5 minutes, and 1.6 forever."""
 
 
 class Responder(Protocol):
@@ -87,11 +78,13 @@ class Pump:
 
     def __init__(
         self,
-        config: PumpConfig | None = None,
         *,
+        progress_timeout: float = PROGRESS_TIMEOUT,
+        drop_cache_above: int | None = None,
         make_copier: Callable[[PipePool], SocketCopier] = SocketCopier,
     ) -> None:
-        self._config = config or PumpConfig()
+        """Files of at least `drop_cache_above` bytes are evicted from the page cache as they are sent."""
+        self._progress_timeout, self._drop_cache_above = progress_timeout, drop_cache_above
         self._idle = trio.Event()
         self._idle.set()
         self._active = 0
@@ -205,7 +198,7 @@ class Pump:
     def evict(self, source: BlobReader) -> None:
         """Drop a blob from the page cache if it is as large as `drop_cache_above`."""
         if (fd := source.fileno()) is not None:
-            PageCacheEvictor(fd, start=0, threshold=self._config.drop_cache_above).finish(source.size)
+            PageCacheEvictor(fd, start=0, threshold=self._drop_cache_above).finish(source.size)
 
     def close(self) -> None:
         """Close the idle pipes that are kept for the splice system call."""
@@ -216,7 +209,7 @@ class Pump:
     ) -> BodyWriter:
         return BodyWriter(
             sock,
-            progress_timeout=self._config.progress_timeout,
+            progress_timeout=self._progress_timeout,
             throttle=throttle,
             permit=permit,
             count_transfers=lambda: self.active,
@@ -245,7 +238,7 @@ class Pump:
         stop = offset + count
         # Include the bytes that were sent with the headers.
         read_from = max(0, offset - FIRST_BYTES)
-        evictor = PageCacheEvictor(fd, start=read_from, threshold=self._config.drop_cache_above)
+        evictor = PageCacheEvictor(fd, start=read_from, threshold=self._drop_cache_above)
         with writer.corked():
             while offset < stop:
                 offset += await self._files.send(writer, fd, offset, stop - offset)

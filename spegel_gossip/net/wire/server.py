@@ -126,7 +126,7 @@ class PeerServer:
         self._credentials = credentials
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
-        self._routes: dict[str, PeerHandler] = {}
+        self._routes: dict[str, tuple[PeerHandler, str]] = {}
         self._metrics = _ConnectionMetrics()
         self._server = HttpServer(
             listener,
@@ -145,14 +145,14 @@ class PeerServer:
         """Stop accepting requests and wait for active ones to finish. The caller applies a timeout."""
         await self._server.drain()
 
-    def route(self, path_prefix: str, handler: PeerHandler) -> None:
-        """Register a handler for a path prefix. The longest matching prefix wins.
+    def route(self, path_prefix: str, handler: PeerHandler, *, method: str = "") -> None:
+        """Register a handler for a path prefix, and for one method or all. The longest matching prefix wins.
 
         If the handler raises `DecodeError`, the server responds with 400.
         """
         if path_prefix in self._routes:
             raise RuntimeError(f"a handler is already registered for {path_prefix}")
-        self._routes[path_prefix] = handler
+        self._routes[path_prefix] = handler, method
 
     async def _serve(self, exchange: Exchange) -> None:
         request, address = exchange.request, _address_of(exchange.peer)
@@ -165,12 +165,14 @@ class PeerServer:
         except RequestRefusedError as exc:
             self._metrics.refused(exc.reason, str(address))
             await responder.refuse(exc.status, exc.headers)
-            return
+            return None
         path = request.path
-        handler = self._handler(path)
-        if handler is None:
-            await responder.respond(404)
-            return
+        prefix = max(filter(path.startswith, self._routes), key=len, default=None)
+        if prefix is None:
+            return await responder.respond(404)
+        handler, method = self._routes[prefix]
+        if method not in {"", request.method}:
+            return await responder.respond(405, headers={"Allow": method})
         peer_request = PeerRequest(
             request.method, path, request.query(), request.headers, body, sender, address
         )
@@ -200,10 +202,6 @@ class PeerServer:
             return self._sealer.open_untrusted(body, sender=sender, context=context)
         except DecodeError as exc:
             raise RequestRefusedError(401, "sealed_body") from exc
-
-    def _handler(self, path: str) -> PeerHandler | None:
-        matching = [prefix for prefix in self._routes if path.startswith(prefix)]
-        return self._routes[max(matching, key=len)] if matching else None
 
 
 def _address_of(name: object) -> Address | None:

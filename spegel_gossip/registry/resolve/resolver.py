@@ -366,7 +366,7 @@ class Resolver:
                     self.scope.add(requested, digest)
             case BlobRemoved(digest):
                 self.scope.blob_removed(digest)
-            case ImageChanged(name) if self._filters.allows(name.registry, name.repository, name.tag):
+            case ImageChanged(name) if self._filters.allows_image(name):
                 self._forget(name)
                 self._images[name] = event
                 if name.tag is not None:

@@ -76,9 +76,6 @@ class Jobs:
         self._current: _Job | None = None
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        if request.method != "POST":
-            await exchange.respond(405, headers={"Allow": "POST"})
-            return
         status = self.poll(decode_untrusted(request.body, PrefetchRequest, what="prefetch request"))
         await exchange.respond(200, body=encode(status), sealed=True)
 

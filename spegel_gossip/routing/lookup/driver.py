@@ -32,14 +32,18 @@ METRICS_INTERVAL: Final = 1.0
 
 class DirectoryDriver:
     def __init__(
-        self, directory: Directory, transport: Transport, *, set_note: Callable[[str, bytes], None]
+        self,
+        directory: Directory,
+        transport: Transport,
+        client: DirectoryClient,
+        set_note: Callable[[str, bytes], None],
     ) -> None:
         """Nothing is sent before `run` or the first request. `Lookup` documents `set_note`."""
         self._directory = directory
         self._transport = transport
         self._set_note = set_note
         transport.on_queued = self.wake
-        self.directory_client = DirectoryClient(directory, transport)
+        self._client = client
         self.on_swarm_message: Callable[[bytes, str], bytes | None] = lambda _body, _sender: None
         """Takes a swarm message and its sender, and returns the response, if any."""
         self._streaming = 0
@@ -91,9 +95,6 @@ class DirectoryDriver:
         Raises:
             DecodeError: the message is malformed.
         """
-        if request.method != "POST":
-            await exchange.respond(405, headers={"Allow": "POST"})
-            return
         reply = self._receive(request.body, request.sender)
         self.wake()
         await exchange.respond(200, body=reply or b"", sealed=True)
@@ -106,7 +107,7 @@ class DirectoryDriver:
         now = trio.current_time()
         if reply is None or not self._try_receive(reply, message.to):
             self._directory.failed(message.to, message.id, now)
-            self.directory_client.answered(message.to, message.id, None)
+            self._client.answered(message.to, message.id, None)
         self._flush()
         self.wake()
 
@@ -136,7 +137,7 @@ class DirectoryDriver:
         for message in self._directory.messages_to_send():
             self._transport.send(message, now)
         for member, id_, answer in self._directory.responses_received():
-            self.directory_client.answered(member, id_, answer)
+            self._client.answered(member, id_, answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
 

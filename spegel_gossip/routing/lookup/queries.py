@@ -1,8 +1,4 @@
-"""Looks up which nodes have a blob or tag.
-
-`HolderFinder` asks the key's ring owners, and as a last resort random other members.
-`DirectoryClient` sends the requests and matches the responses to them.
-"""
+"""Looks up a key: asks its ring owners, and as a last resort random other members."""
 
 from __future__ import annotations
 
@@ -41,13 +37,25 @@ _LOOKUPS = {
 _LOOKUP_SECONDS = {outcome: metrics.LOOKUP_SECONDS.labels(outcome.value) for outcome in LookupOutcome}
 
 
-class HolderFinder:
-    def __init__(
-        self, directory: Directory, directory_client: DirectoryClient, *, rng: random.Random
-    ) -> None:
-        self._directory = directory
-        self._directory_client = directory_client
-        self._rng = rng
+@dataclass(slots=True)
+class _Query:
+    """One lookup, which may send several requests."""
+
+    key: PackedKey
+    purpose: LookupPurpose
+    receive: Callable[[str, KeyResult | None], None]
+    """Takes a member's name and result. The result is None if the request could not be delivered."""
+
+    sent: ExitStack = field(default_factory=ExitStack)
+    """Forgets the requests when the lookup ends."""
+
+    wakeup: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+
+
+class DirectoryClient:
+    def __init__(self, directory: Directory, transport: Transport, rng: random.Random) -> None:
+        self._directory, self._transport, self._rng = directory, transport, rng
+        self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
 
     async def find(self, key: Key) -> KeyResult:
         """Look up which nodes have a blob or tag.
@@ -74,46 +82,10 @@ class HolderFinder:
     async def query(self, key: PackedKey) -> tuple[KeyResult, LookupOutcome]:
         """Look up any key. The result is empty unless the key was found."""
         order = query_order(self._directory.live_owners(key), self._directory.name)
-        answer, outcome = await self._directory_client.query_owners(key, order)
-        if outcome is LookupOutcome.UNREACHABLE:
-            found = await self._directory_client.query_members(key, self._fallback_members(key))
-            if found is not None:
-                return found, LookupOutcome.FOUND
+        answer, outcome = await self.query_owners(key, order)
+        if outcome is LookupOutcome.UNREACHABLE and (found := await self._query_others(key)) is not None:
+            return found, LookupOutcome.FOUND
         return answer, outcome
-
-    def _fallback_members(self, key: PackedKey) -> list[str]:
-        """Pick random members to query directly when a key's ring owners do not respond.
-
-        Only the owners record which nodes have the content. If they all fail at once, no other node takes
-        over those records until the failures are detected.
-        """
-        known = {self._directory.name, *self._directory.owners(key)}
-        others = sorted(name for name in self._directory.members if name not in known)
-        return self._rng.sample(others, min(MAX_FALLBACK_MEMBERS, len(others)))
-
-
-@dataclass(slots=True)
-class _Query:
-    """One lookup, which may send several requests."""
-
-    key: PackedKey
-    purpose: LookupPurpose
-    receive: Callable[[str, KeyResult | None], None]
-    """Takes a member's name and result. The result is None if the request could not be delivered."""
-
-    sent: ExitStack = field(default_factory=ExitStack)
-    """Forgets the requests when the lookup ends."""
-
-    wakeup: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
-
-
-class DirectoryClient:
-    """Sends lookup requests to a key's ring owners, which may include this node."""
-
-    def __init__(self, directory: Directory, transport: Transport) -> None:
-        self._directory = directory
-        self._transport = transport
-        self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
 
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
@@ -141,11 +113,13 @@ class DirectoryClient:
         metrics.HEDGES.inc(lookup.hedges)
         return lookup.outcome
 
-    async def query_members(self, key: PackedKey, members: Sequence[str]) -> KeyResult | None:
-        """Look up a key on all `members` in parallel. Return None if none of them finds the key.
+    async def _query_others(self, key: PackedKey) -> KeyResult | None:
+        """Ask random members for their own copies. No node replaces failed owners before gossip notices.
 
         For a digest, return the first hit. For a tag, return the newest result received before the timeout.
         """
+        others = sorted(self._directory.members.keys() - {self._directory.name, *self._directory.owners(key)})
+        members = self._rng.sample(others, min(MAX_FALLBACK_MEMBERS, len(others)))
         silent, found = set(members), list[KeyResult]()
 
         def receive(member: str, answer: KeyResult | None) -> None:

@@ -47,7 +47,7 @@ from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.driver import DirectoryDriver
 from spegel_gossip.routing.lookup.facts import FactTable
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.routing.lookup.queries import HolderFinder
+from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.routing.lookup.tags import TagAdvertiser
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
 from spegel_gossip.routing.lookup.views import Survey, digest_of, survey
@@ -136,8 +136,8 @@ class Lookup:
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._driver = DirectoryDriver(self.directory, self._transport, set_note=set_note)
-        self._finder = HolderFinder(self.directory, self._driver.directory_client, rng=rng)
+        self._finder = DirectoryClient(self.directory, self._transport, rng)
+        self._driver = DirectoryDriver(self.directory, self._transport, self._finder, set_note)
         self._tags = TagAdvertiser(self.directory, config.state_dir, purge_of=purge_of)
         self.saved_purges = self._tags.saved_purges
         self.facts = FactTable(
@@ -151,7 +151,7 @@ class Lookup:
         if indexer is not None:
             indexer.reach.on_reached = self._reached
         datagrams.handle(DatagramKind.DIRECTORY, self._driver.receive_datagram)
-        server.route(BATCH_PATH, self._driver.serve_batch)
+        server.route(BATCH_PATH, self._driver.serve_batch, method="POST")
 
     # The `Router` interface, which documents these methods.
 
@@ -275,7 +275,7 @@ class Lookup:
         return self.directory.ring
 
     async def survey(self, key: Key) -> Survey:
-        return await survey(key, self.directory, self._driver.directory_client)
+        return await survey(key, self.directory, self._finder)
 
     def counts(self) -> EngineCounts:
         return self.directory.counts()

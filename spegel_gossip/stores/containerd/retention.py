@@ -380,7 +380,7 @@ class LayerRetention:
         for image in images:
             root = image.target.digest
             if image.tag is not None:
-                is_allowed = self.filters.allows_tag(image.tag)
+                is_allowed = self.filters.allows_image(image.tag)
             elif root not in tagged and (name := image.reference) is not None:
                 is_allowed = self.filters.allows(name.registry, name.repository)
             else:

@@ -9,7 +9,7 @@ from functools import partial
 import trio
 
 from fakes.blob_sources import FileReader, ScriptedSource, ScriptedStream
-from spegel_gossip.net.splice.pump import Pump, PumpConfig
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.splice.socket_copy import SocketCopier
 
 MIB = 1 << 20
@@ -27,7 +27,7 @@ async def relay(pump, data, tcp_pair, nursery):
 
 async def test_stalled_readers_pin_a_bounded_amount_of_memory(tcp_pair, blob, tmp_path):
     (tmp_path / "blob").write_bytes(blob(8 * MIB))
-    pump = Pump(PumpConfig(progress_timeout=0.3))
+    pump = Pump(progress_timeout=0.3)
     sockets = [(await tcp_pair())[0] for _ in range(128)]
 
     async with trio.open_nursery() as nursery:

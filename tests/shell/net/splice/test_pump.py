@@ -22,7 +22,7 @@ from spegel_gossip.interfaces.content import BlobReader, ContentStoreUnavailable
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.file_copy import THREADS, read_first
 from spegel_gossip.net.splice.pipes import Pipe
-from spegel_gossip.net.splice.pump import Pump, PumpConfig
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.splice.socket_copy import SocketCopier
 
 Sock = trio.socket.SocketType
@@ -164,7 +164,7 @@ async def test_worker_threads_do_not_wait_for_a_slow_client(
     near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 << 10)
     far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 << 10)
 
-    delivery = await Pump(PumpConfig(progress_timeout=0.1)).send(near, FileReader(tmp_path / "blob"), 0, MIB)
+    delivery = await Pump(progress_timeout=0.1).send(near, FileReader(tmp_path / "blob"), 0, MIB)
 
     assert delivery.ending is EndReason.CLIENT_STALLED
     assert polls == []
@@ -321,7 +321,7 @@ async def test_blobs_are_sent_by_a_python_that_was_built_without_optional_featur
     content = blob(5 * MIB)
     (tmp_path / "blob").write_bytes(content)
     reader = FileReader(tmp_path / "blob")
-    pump = Pump(PumpConfig(drop_cache_above=0))
+    pump = Pump(drop_cache_above=0)
 
     assert content.startswith(read_first(reader.fileno(), 0, len(content)))
     for source in (reader, ScriptedStream(content, [ScriptedSource()], nursery)):
@@ -410,7 +410,7 @@ async def test_a_client_that_stops_reading_times_out(
         "stream": ScriptedStream(blob(size), [ScriptedSource()], nursery),
     }
     near, _ = await tcp_pair()
-    pump = Pump(PumpConfig(progress_timeout=1.0))
+    pump = Pump(progress_timeout=1.0)
 
     delivery = await pump.send(near, sources[kind], 0, size)
 
@@ -440,7 +440,7 @@ async def test_leftover_pipe_data_does_not_leak_into_another_response(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     # Long enough for a second body whose reader is on the same loop.
-    pump = Pump(PumpConfig(progress_timeout=1.0))
+    pump = Pump(progress_timeout=1.0)
     near, _ = await tcp_pair()
     stuck = ScriptedStream(blob(24 * MIB), [ScriptedSource()], nursery)
     assert (await pump.send(near, stuck, 0, 24 * MIB)).ending is EndReason.CLIENT_STALLED

@@ -12,7 +12,7 @@ from fakes.blob_sources import FileReader
 from fakes.page_cache import cached_pages, evict
 from spegel_gossip.net.splice.delivery import Delivery, Throttle
 from spegel_gossip.net.splice.file_copy import FIRST_BYTES
-from spegel_gossip.net.splice.pump import Pump, PumpConfig
+from spegel_gossip.net.splice.pump import Pump
 
 Sock = trio.socket.SocketType
 Connect = Callable[[], Awaitable[tuple[Sock, Sock]]]
@@ -128,7 +128,7 @@ async def test_a_sent_blob_is_evicted_from_the_page_cache_only_above_the_thresho
     path.write_bytes(blob(size))
     evict(path)
     path.read_bytes()
-    pump = Pump(PumpConfig(drop_cache_above=threshold))
+    pump = Pump(drop_cache_above=threshold)
     near, far = await tcp_pair()
     # Pages that are queued in a socket cannot be evicted, so keep the buffers small.
     near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
