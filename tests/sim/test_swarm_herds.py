@@ -224,6 +224,37 @@ def test_a_herd_outlives_a_fault(start, fault, victim):
     assert swarm.copies(image) <= 2
 
 
+def reading_from_a_lease(*, is_busy):
+    swarm = cluster(3, rate=100)
+    owner = swarm.first_owner(LAYER.layers[0])
+    origin, reader = (node for node in swarm.nodes.values() if node is not owner)
+    reader.mirror.cpu_share = 0.9 * is_busy
+    swarm.pull([origin], LAYER)
+    swarm.pull([reader], LAYER, after=0.5)
+    swarm.run_for(1.0)
+    return swarm, owner, reader.mirror.engine
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_only_a_busy_reader_stays_with_a_silent_owner(is_busy):
+    swarm, owner, engine = reading_from_a_lease(is_busy=is_busy)
+
+    owner.host.is_cut = True
+    swarm.run_for(3.0)
+
+    assert (engine.fetches[LAYER.layers[0].digest].owner.name == owner.name) == is_busy
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_only_a_busy_reader_stays_with_an_origin_after_another_request_to_it_timed_out(is_busy):
+    swarm, _, engine = reading_from_a_lease(is_busy=is_busy)
+
+    engine._can_reach = lambda _name: False
+    swarm.run()
+
+    assert (swarm.copies(LAYER) == 1) == is_busy
+
+
 def test_a_reader_soon_leaves_an_owner_that_has_died_as_its_source():
     swarm = cluster(2, rate=100)
     holder = swarm.first_owner(LAYER.layers[0])

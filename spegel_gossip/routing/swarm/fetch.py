@@ -83,7 +83,9 @@ class OwnerChoice:
 
     def sent(self, now: float) -> None:
         self._unanswered += 1
-        self.due_at = now + (REPORT_INTERVAL if self._deals else RESEND_INTERVAL)
+        self.due_at = now + (
+            REPORT_INTERVAL if self._deals or self._unanswered > MAX_UNANSWERED else RESEND_INTERVAL
+        )
 
     def answered(self, now: float) -> None:
         self.due_at = now + backoff(self._deals, first=FIRST_POLL, longest=REPORT_INTERVAL)

@@ -331,8 +331,8 @@ class SwarmNode:
         return OwnerChoice(responsive or owners)
 
     def _ask(self, fetch: Fetch, now: float) -> None:
-        owner = fetch.owner
-        while owner.name and (owner.is_silent or owner.name not in self._directory.members):
+        owner, members = fetch.owner, self._directory.members
+        while owner.name and ((owner.is_silent and not self.bypass.is_busy) or owner.name not in members):
             self._silent_until[owner.name] = now + SILENT_PAUSE
             owner.advance()
         if len(fetch.failed) > MAX_NAMES:
@@ -341,7 +341,7 @@ class SwarmNode:
             owner.sent(now)
             fetch.report_id = fetch.report_id or next(self._ids)
             self._tell(fetch, Role.WAITING if fetch.is_small else Role.READING, now)
-        elif fetch.sources or self.bypass.is_busy:
+        elif fetch.sources:
             fetch.owner = self._choose_owner(fetch.key, now)
         else:
             self.verdicts["silent"] += 1
@@ -395,9 +395,9 @@ class SwarmNode:
             ] += 1
         fetch.has_deal, fetch.is_queued, fetch.is_held = True, deal.is_queued, deal.is_held
         sources = self._names(deal.sources)
-        # Without a registry, a source that was recently unreachable may be the only one.
-        untried = () if fetch.lacks_registry else (name for name in sources if name not in fetch.failed)
-        unusable = dict.fromkeys((name for name in untried if not self._can_reach(name)), False)
+        # A recent timeout may have been this node's fault. Without a registry, there may be no other source.
+        judged = () if self.bypass.is_busy or fetch.lacks_registry else sources
+        unusable = {name: False for name in judged if name not in fetch.failed and not self._can_reach(name)}
         fetch.failed |= unusable
         origins = self._names(deal.origins)
         if set(origins) - fetch.past_origins - fetch.failed.keys():
