@@ -114,7 +114,6 @@ class Peer:
 class Holders:
     """The live peers that have a blob, in order of preference."""
 
-    key: Key
     holders: tuple[Peer, ...]
     """The peers to download the blob from, best first. The local node is never included."""
 
@@ -126,7 +125,6 @@ class Holders:
 class TagHolders:
     """The digest that the upstream registry most recently returned for a tag, and the peers that have it."""
 
-    name: TagName
     digest: Digest
     observed_at: float
     """The Unix time at which the upstream registry last resolved the tag to `digest`, or 0 if unknown."""

@@ -62,10 +62,6 @@ class BlobStream(Protocol):
     """The bytes `[start, stop)` of a blob, with failover between sources. Implemented by `Download`."""
 
     @property
-    def digest(self) -> Digest:
-        """The blob's digest."""
-
-    @property
     def size(self) -> int:
         """Bytes in the whole blob."""
 

@@ -43,7 +43,7 @@ from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
+from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
@@ -146,10 +146,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         purge_of=declarations.purge_of,
         rng=rng,
         indexer=indexer if needs_reach else None,
-        config=LookupConfig(
-            state_dir=config.state_dir,
-            advertises_reached_only=config.content_filter.is_set,
-        ),
+        advertises_reached_only=config.content_filter.is_set,
+        state_dir=config.state_dir,
     )
     declarations.restore_purges(lookup.saved_purges)
 

@@ -233,5 +233,4 @@ async def _shut_down(parts: Parts, status: list[HttpServer], everything: trio.Ca
                 draining.start_soon(server.drain)
             await parts.gossip.leave()
             await parts.peer_server.drain()
-            await parts.pump.wait_idle()
     everything.cancel()

@@ -10,7 +10,6 @@ from functools import partial
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.swarm.pieces import MIN_PIECE
 from spegel_gossip.transfer import metrics
@@ -41,10 +40,6 @@ class Download:
         self._first: Stream | bytes | None = None
         self._has_begun = self._is_closed = False
         self.source = SEVERAL_PEERS
-
-    @property
-    def digest(self) -> Digest:
-        return self._wanted.digest
 
     @property
     def size(self) -> int:

@@ -20,7 +20,7 @@ from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Reader
 from spegel_gossip.transfer.suspects import BAN_TIMEOUT
 from spegel_gossip.transfer.swarm import Swarm
-from spegel_gossip.util.findings import Check, Finding, Level, format_names
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -109,17 +109,12 @@ class PeerBlobFetcher:
 
     def findings(self) -> Iterator[Finding]:
         """Report the peers that recently sent corrupt data."""
-        banned = self._peers.suspects.names()
-        if not banned:
-            yield Finding(
-                check=Check.WRONG_BLOBS, level=Level.OK, summary="no corrupt blobs received recently"
+        if banned := self._peers.suspects.names():
+            yield Check.WRONG_BLOBS.fail(
+                f"corrupt data came from {format_names(sorted(banned))}, or from another node that sent "
+                "part of the same blob",
+                "check the disk of the node that sent the corrupt blob, "
+                "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log",
             )
-            return
-        yield Finding(
-            check=Check.WRONG_BLOBS,
-            level=Level.FAIL,
-            summary=f"corrupt data came from {format_names(sorted(banned))}, or from another node that sent "
-            "part of the same blob",
-            remedy="check the disk of the node that sent the corrupt blob, "
-            "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log",
-        )
+        else:
+            yield Check.WRONG_BLOBS.ok("no corrupt blobs received recently")

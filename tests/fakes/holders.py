@@ -38,7 +38,7 @@ class TableRouter(MemoryRouter):
         holders = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
         if not holders or not self.is_reachable:
             raise self._failure(digest) if not self.is_reachable else NoHolderError(digest)
-        return Holders(digest, tuple(holders), self.size)
+        return Holders(tuple(holders), self.size)
 
     def report_unreachable(self, holder: str) -> None:
         self.unreachable.append(holder)

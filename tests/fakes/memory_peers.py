@@ -39,7 +39,7 @@ class MemoryRouter:
 
     def add_tag(self, name: TagName, digest: Digest, *, observed_at: float) -> None:
         """Add a tag to the simulated cluster."""
-        self.tags[name] = TagHolders(name, digest, observed_at, ())
+        self.tags[name] = TagHolders(digest, observed_at, ())
 
     async def lookup(self, digest: Digest) -> Holders:
         """Return no holders. `MemoryFetcher` does not use this lookup."""

@@ -85,9 +85,8 @@ class Pump:
     ) -> None:
         """Files of at least `drop_cache_above` bytes are evicted from the page cache as they are sent."""
         self._progress_timeout, self._drop_cache_above = progress_timeout, drop_cache_above
-        self._idle = trio.Event()
-        self._idle.set()
-        self._active = 0
+        self.active = 0
+        """The number of transfers in progress."""
         self._pipes = PipePool()
         self._files = FileSender(self._pipes)
         self._socket_copier = make_copier(self._pipes)
@@ -96,16 +95,6 @@ class Pump:
     def is_zero_copy(self) -> bool:
         """Whether blobs from peers can be forwarded with the splice system call, without copying."""
         return self._socket_copier.can_splice
-
-    @property
-    def active(self) -> int:
-        """The number of active transfers."""
-        return self._active
-
-    async def wait_idle(self) -> None:
-        """Wait until no transfer is active."""
-        while self._active:
-            await self._idle.wait()
 
     async def respond(
         self,
@@ -217,9 +206,7 @@ class Pump:
 
     async def deliver(self, writer: BodyWriter, work: Callable[[], Awaitable[None]]) -> Delivery:
         """Run `work`, which sends through `writer`, as an active transfer, and return how it ended."""
-        self._active += 1
-        if self._idle.is_set():
-            self._idle = trio.Event()
+        self.active += 1
         try:
             await work()
         except ClientGoneError as exc:
@@ -229,9 +216,7 @@ class Pump:
         except SourceFailedError as exc:
             return Delivery(writer.moved, EndReason.SOURCE_FAILED, str(exc))
         finally:
-            self._active -= 1
-            if not self._active:
-                self._idle.set()
+            self.active -= 1
         return Delivery(writer.moved, EndReason.COMPLETE)
 
     async def _send_file(self, writer: BodyWriter, fd: int, offset: int, count: int) -> None:

@@ -32,24 +32,24 @@ class PeerReader:
     """Reads part of a blob from a peer's socket, in batches."""
 
     def __init__(self, segment: Segment) -> None:
-        self._segment = segment
+        self.segment = segment
         self._waited = 0.0
         self._wait_began_at = trio.current_time()
         self._batch_bytes = 0
         self._low_watermark = 1
 
     def fileno(self) -> int:
-        return self._segment.fileno()
+        return self.segment.fileno()
 
     def record_received(self, count: int) -> None:
         self._batch_bytes += count
-        self._segment.on_received(count, waited=self._waited)
+        self.segment.on_received(count, waited=self._waited)
         self._waited = 0.0
 
     def set_low_watermark(self, count: int) -> None:
         """Set the number of bytes at which the socket becomes readable (SO_RCVLOWAT)."""
         if count != self._low_watermark:
-            self._segment.set_low_watermark(count)
+            self.segment.set_low_watermark(count)
             self._low_watermark = count
 
     async def wait(self, max_bytes: int, *, until: float) -> bool:
@@ -57,7 +57,7 @@ class PeerReader:
 
         Return False if the peer stalled, the socket was closed, or the deadline `until` passed.
         """
-        self._segment.on_waiting()
+        self.segment.on_waiting()
         wait_began_at = trio.current_time()
         rate = self._batch_bytes / max(wait_began_at - self._wait_began_at, 1e-6)
         self._wait_began_at, self._batch_bytes = wait_began_at, 0
@@ -67,7 +67,7 @@ class PeerReader:
         )
         if not is_readable:
             is_readable = await self._wait_readable(
-                1, until=min(until, wait_began_at + self._segment.stall_timeout)
+                1, until=min(until, wait_began_at + self.segment.stall_timeout)
             )
         self._waited += trio.current_time() - wait_began_at
         return is_readable
@@ -77,7 +77,7 @@ class PeerReader:
         with trio.move_on_at(until):
             try:
                 self.set_low_watermark(count)
-                await trio.lowlevel.wait_readable(self._segment.fileno())
+                await trio.lowlevel.wait_readable(self.segment.fileno())
             except (trio.ClosedResourceError, OSError, ValueError):
                 return False
             return True
@@ -87,7 +87,7 @@ class PeerReader:
         """Read up to `count` bytes from the peer. Return b"" at EOF, on an error, or if the peer stalls."""
         while True:
             try:
-                data = os.read(self._segment.fileno(), count)
+                data = os.read(self.segment.fileno(), count)
             except BlockingIOError:
                 if not await self.wait(1, until=until):
                     return b""
@@ -96,9 +96,6 @@ class PeerReader:
             else:
                 self.record_received(len(data))
                 return data
-
-    def should_continue(self) -> bool:
-        return self._segment.is_wanted
 
 
 COPY_CHUNK = 256 << 10
@@ -200,7 +197,7 @@ class SocketCopier:
 
     async def _splice(self, source: PeerReader, writer: BodyWriter, stop: int, pipe: Pipe) -> None:
         has_more = True
-        while writer.moved < stop and source.should_continue():
+        while writer.moved < stop and source.segment.is_wanted:
             room = min(stop - writer.moved, writer.queue_limit)
             # containerd writes whole MiBs. Waiting for bytes beyond the next MiB boundary would delay every
             # node that reads the blob from this node.
@@ -241,10 +238,8 @@ class SocketCopier:
             writer.record_sent(moved)
 
     async def _copy(self, source: PeerReader, writer: BodyWriter, stop: int) -> None:
-        while writer.moved < stop:
+        while writer.moved < stop and source.segment.is_wanted:
             data = await source.receive(min(COPY_CHUNK, stop - writer.moved), until=writer.deadline)
             if not data:
                 return
             await writer.write(data)
-            if not source.should_continue():
-                return

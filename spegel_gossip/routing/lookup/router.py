@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
 import structlog
@@ -71,18 +70,6 @@ from spegel_gossip.swim.member import Member, MemberRecord
 log = structlog.get_logger(__name__)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LookupConfig:
-    spread_interval: float = SPREAD_INTERVAL
-    """Maximum random delay, in seconds, before this node re-advertises content after a hash ring change."""
-
-    state_dir: Path | None = None
-    """The directory in which tag and image metadata is saved across restarts. None disables saving."""
-
-    advertises_reached_only: bool = False
-    """Whether to advertise a blob only if it belongs to an image that the configured filters allow."""
-
-
 class Lookup:
     """Advertises the local node's content and finds content on peers. Implements `Router`."""
 
@@ -101,7 +88,9 @@ class Lookup:
         purge_of: PurgeOf,
         rng: random.Random,
         indexer: ImageIndexer | None = None,
-        config: LookupConfig,
+        advertises_reached_only: bool = False,
+        state_dir: Path | None = None,
+        spread_interval: float = SPREAD_INTERVAL,
     ) -> None:
         """Register the UDP and HTTP handlers. Nothing is sent before `run`.
 
@@ -118,9 +107,11 @@ class Lookup:
             purge_of: returns the purge in effect for a tag; report each new one to `on_purged`
             rng: the random generator; seed it for reproducible runs
             indexer: tracks which repositories reference a blob, for filters and `--repository-scope`
-            config: the routing settings
+            advertises_reached_only: whether a blob must belong to an image that the filters allow
+            state_dir: where tags and facts are saved across restarts, if anywhere
+            spread_interval: see `SPREAD_INTERVAL`
         """
-        self._config = config
+        self._advertises_reached_only = advertises_reached_only
         self._indexer = indexer
         self._may_advertise = may_advertise
         self._purge_of = purge_of
@@ -130,7 +121,7 @@ class Lookup:
             record.zone,
             max_datagram=datagrams.max_body,
             rng=rng,
-            spread_interval=config.spread_interval,
+            spread_interval=spread_interval,
             purge_of=purge_of,
         )
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
@@ -138,11 +129,11 @@ class Lookup:
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
         self._finder = DirectoryClient(self.directory, self._transport, rng)
         self._driver = DirectoryDriver(self.directory, self._transport, self._finder, set_note)
-        self._tags = TagAdvertiser(self.directory, config.state_dir, purge_of=purge_of)
+        self._tags = TagAdvertiser(self.directory, state_dir, purge_of=purge_of)
         self.saved_purges = self._tags.saved_purges
         self.facts = FactTable(
             self.directory,
-            config.state_dir,
+            state_dir,
             query=self._finder.query,
             purge_of=purge_of,
             wake_driver=self._driver.wake,
@@ -160,7 +151,7 @@ class Lookup:
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         if not peers:
             raise HoldersSkippedError(digest)
-        return Holders(digest, peers, answer.size)
+        return Holders(peers, answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         answer = await self._finder.find(name)
@@ -170,7 +161,7 @@ class Lookup:
         digest = digest_of(answer.digest)
         if digest is None or (not peers and not self.directory.has_advertised(pack_key(digest))):
             raise NoHolderError(name)
-        return TagHolders(name, digest, answer.observed_at_ms / 1000, peers)
+        return TagHolders(digest, answer.observed_at_ms / 1000, peers)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         self._tags.answered(name, observed_at)
@@ -308,7 +299,7 @@ class Lookup:
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
         is_reached = self._indexer is None or self._indexer.reach.is_reached(digest)
-        if self._config.advertises_reached_only and not is_reached:
+        if self._advertises_reached_only and not is_reached:
             self._unreached[digest] = size
             return
         self.directory.put(pack_key(digest), now, size=size)

@@ -25,7 +25,7 @@ from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
+from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, MemberJoined, NoteReceived
 from spegel_gossip.swim.introspection import MemberDetail
@@ -156,9 +156,9 @@ class Nodes:
             purge_of=declarations.purge_of,
             rng=random.Random(name),
             indexer=indexer,
-            config=LookupConfig(
-                spread_interval=0.05, state_dir=state_dir, advertises_reached_only=indexer is not None
-            ),
+            advertises_reached_only=indexer is not None,
+            state_dir=state_dir,
+            spread_interval=0.05,
         )
         declarations.restore_purges(lookup.saved_purges)
         scope = trio.CancelScope()

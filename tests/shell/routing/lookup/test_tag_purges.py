@@ -15,7 +15,6 @@ from spegel_gossip.membership.declarations.table import PURGE, Topic
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.lookup.router import LookupConfig
 
 TAG = TagName("docker.io", "library/nginx", "1.27")
 ALIAS = TagName("docker.io", "library/nginx", "stable")
@@ -215,7 +214,3 @@ async def test_a_corrupt_state_file_is_ignored(nodes: Nodes, tmp_path: Path, con
     (tmp_path / "tags.json").write_bytes(content)
     node = await nodes.make("a", state_dir=tmp_path)
     assert node.lookup.tag_observed_at(TAG, OLD) == 0.0
-
-
-def test_advertisements_to_new_owners_are_spread_over_two_seconds_by_default() -> None:
-    assert LookupConfig().spread_interval == 2.0
