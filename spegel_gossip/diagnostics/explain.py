@@ -278,7 +278,7 @@ class Explainer:
             return decision
         if digest in parts.store.blobs():
             return {"source": "local", "members": [], "why": "stored on this node"}
-        if parts.config.swarm and (advice := report.advice) is not None:
+        if parts.config.swarm and (advice := report.advice) and advice.why:
             sources = report.survey.names(advice.sources)
             if all(map(parts.lookup.can_reach, sources)):
                 source = "peer" if sources else "wait" if advice.must_wait else "upstream"

@@ -41,7 +41,7 @@ class KeyReport:
             if (name := survey.name_of(download.holder)) and name not in survey.holders
         }
         settled_first = (answer.swarm for answer in sorted(answers, key=lambda answer: answer.is_young))
-        self.advice = next((swarm.advice for swarm in settled_first if swarm and swarm.advice), None)
+        self.advice = next((swarm for swarm in settled_first if swarm and swarm.why), None)
 
     def owners(self) -> list[ExplainedOwnerShape]:
         answers = {name: self.survey.answers.get(name, _NO_ANSWER) for name in self.survey.owners}

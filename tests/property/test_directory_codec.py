@@ -29,7 +29,6 @@ from spegel_gossip.routing.directory.messages import (
     MAX_VERSION_HOLDERS,
     MAX_WHY,
     Advertise,
-    Advice,
     DownloadProgress,
     EndOfSync,
     KeyResult,
@@ -70,9 +69,9 @@ summaries = st.builds(Summary, u32, u64)
 hashes = st.lists(u64, max_size=MAX_HOLDERS_ANSWERED).map(tuple)
 versions = st.builds(TagVersion, digest_keys, u64, st.lists(u64, max_size=MAX_VERSION_HOLDERS).map(tuple))
 arrivals = st.builds(DownloadProgress, u64, u64, u64, st.none() | u64, u64)
-advice = st.builds(Advice, hashes, st.booleans(), st.text(max_size=MAX_WHY))
-swarm_states = st.builds(
-    SwarmState, st.lists(arrivals, max_size=MAX_DOWNLOADS_LISTED).map(tuple), u64, u64, st.none() | advice
+counts = st.lists(arrivals, max_size=MAX_DOWNLOADS_LISTED).map(tuple), u64, u64
+swarm_states = st.builds(SwarmState, *counts) | st.builds(
+    SwarmState, *counts, hashes, st.booleans(), st.text(max_size=MAX_WHY)
 )
 key_results = st.one_of(
     st.builds(KeyResult, st.booleans(), st.booleans(), hashes, u64),

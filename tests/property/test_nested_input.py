@@ -34,9 +34,7 @@ DEPTH = 1000
 """Python's recursion limit; msgpack takes 1,024, of which the message has a few."""
 KEY = PackedKey(bytes(33))
 CLAIM = Claim(make_record("c"), 5, MemberState.DEAD, "b", 60.0)
-SPREADING = messages.SwarmState(
-    (messages.DownloadProgress(1, 2, 3, 4, 5),), 1, 2, messages.Advice((1,), False, "why")
-)
+SPREADING = messages.SwarmState((messages.DownloadProgress(1, 2, 3, 4, 5),), 1, 2, (1,), False, "why")
 ANSWER = messages.KeyResult(True, True, (1,), 3, KEY, 4, (messages.TagVersion(KEY, 5, (6,)),), 8, SPREADING)
 
 

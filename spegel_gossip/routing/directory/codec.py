@@ -24,7 +24,6 @@ from spegel_gossip.routing.directory.messages import (
     MAX_WHY,
     U8,
     Advertise,
-    Advice,
     DownloadProgress,
     KeyResult,
     LookupRequest,
@@ -171,8 +170,7 @@ def _result_fields(answer: KeyResult) -> list[object]:
         ]
         fields += [versions, b"", answer.purged_at_ms]
     if (swarm := answer.swarm) is not None:
-        advice = swarm.advice
-        advised = [] if advice is None else [_pack_hashes(advice.sources), int(advice.must_wait), advice.why]
+        advised = [] if swarm.why is None else [_pack_hashes(swarm.sources), int(swarm.must_wait), swarm.why]
         fields.append([swarm.arrivals, swarm.receivers, swarm.waiting, 0, *advised])
     return fields
 
@@ -180,10 +178,8 @@ def _result_fields(answer: KeyResult) -> list[object]:
 def _key_result(result: _Result) -> KeyResult:
     swarm = None
     if (state := result.swarm) is not None:
-        advice = (
-            None if state.why is None else Advice(_hashes(state.sources), bool(state.must_wait), state.why)
-        )
-        swarm = SwarmState(state.arrivals, state.receivers, state.waiting, advice)
+        advice = _hashes(state.sources), bool(state.must_wait), state.why
+        swarm = SwarmState(state.arrivals, state.receivers, state.waiting, *advice)
     return KeyResult(
         is_young=bool(result.flags & _FLAG_YOUNG),
         has_same_view=bool(result.flags & _FLAG_SAME_VIEW),

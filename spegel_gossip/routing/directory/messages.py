@@ -121,7 +121,7 @@ MAX_DOWNLOADS_LISTED: Final = 12
 """Maximum number of downloading nodes listed per blob in a response for the `explain` command."""
 
 MAX_WHY: Final = 200
-"""Maximum length in characters of the explanation in `Advice.why`."""
+"""Maximum length in characters of the explanation in `SwarmState.why`."""
 
 MAX_LOOKUP_KEYS: Final = 24
 """Maximum number of keys in one lookup request, chosen so that the response fits in a datagram."""
@@ -248,20 +248,6 @@ class DownloadProgress(WireStruct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Advice:
-    """A prediction of where the requesting node would download a blob from, for the `explain` command."""
-
-    sources: tuple[int, ...]
-    """The peers that the requesting node would download the blob from, as hashes of their names."""
-    must_wait: bool
-    """Whether the requesting node would have to wait before it could download the blob from a peer.
-
-    If this is False and `sources` is empty, the node would download from the upstream registry.
-    """
-    why: str
-
-
-@dataclass(frozen=True, slots=True)
 class SwarmState:
     """The downloads of a blob that are in progress in the cluster, as known to the blob's ring owner."""
 
@@ -271,8 +257,12 @@ class SwarmState:
     """Total number of downloading nodes, including those omitted from `arrivals`."""
     waiting: int = 0
     """Number of nodes that are waiting to be told where to download the blob from."""
-    advice: Advice | None = None
-    """Where the requester would download the blob from. None if the responder runs an older release."""
+    sources: tuple[int, ...] = ()
+    """The name hashes of the peers that the requester would download from."""
+    must_wait: bool = False
+    """Whether a requester without `sources` would wait for some, instead of using the registry."""
+    why: str | None = None
+    """The reason for that prediction. None if the responder is too old to make one."""
 
 
 @dataclass(frozen=True, slots=True)

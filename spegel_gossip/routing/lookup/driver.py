@@ -104,9 +104,14 @@ class DirectoryDriver:
             reply = await self._transport.stream(message)
         finally:
             self._streaming -= 1
-        now = trio.current_time()
-        if reply is None or not self._try_receive(reply, message.to):
-            self._directory.failed(message.to, message.id, now)
+        try:
+            if reply:  # an empty one means that the message needs no response
+                self._receive(reply, message.to)
+        except DecodeError as exc:
+            log.debug("peer sent a malformed response to a directory request", to=message.to, reason=str(exc))
+            reply = None
+        if reply is None:
+            self._directory.failed(message.to, message.id, trio.current_time())
             self._client.answered(message.to, message.id, None)
         self._flush()
         self.wake()
@@ -120,16 +125,6 @@ class DirectoryDriver:
         self._flush()
         self._schedule_metrics()
         return reply
-
-    def _try_receive(self, reply: bytes, sender: str) -> bool:
-        try:
-            # An empty body means that the message needs no response.
-            if reply:
-                self._receive(reply, sender)
-        except DecodeError as exc:
-            log.debug("peer sent a malformed response to a directory request", to=sender, reason=str(exc))
-            return False
-        return True
 
     def _flush(self) -> None:
         """Send the messages and dispatch the events that `Directory` has queued."""

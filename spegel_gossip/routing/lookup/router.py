@@ -203,12 +203,10 @@ class Lookup:
             case NoteReceived(name, note):
                 if not self.directory.receive_note(name, note):
                     return  # the checksums match, so an idle node need not wake its driver
-            case UdpBlocked(member):
-                self._transport.mark_tcp_only(member.name, now)
             case BootRaised(boot):
                 self.directory.boot_raised(boot, now)
-            case ClockDiffers() | NameConflicted():
-                pass  # reported by gossip
+            case ClockDiffers() | NameConflicted() | UdpBlocked():
+                pass  # gossip keeps track of these
         self._driver.wake()
 
     async def on_content(self, event: ContentEvent) -> None:

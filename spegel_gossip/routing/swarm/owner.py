@@ -15,7 +15,6 @@ from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
-    Advice,
     DownloadProgress,
     SwarmState,
 )
@@ -351,15 +350,11 @@ class Owner:
         zone = self._directory.members.get(requester, "")
         reader = Participant(requester, zone, Report(0, key, Role.READING, can_serve=True), now, Role.READING)
         origin = self._origin_for(rollout, reader)
-        if origin is None:
-            advice = Advice((), False, "no peer has the blob, so this node fetches it for the cluster")
-        else:
+        sources: tuple[int, ...] = ()
+        why = "no peer has the blob, so this node fetches it for the cluster"
+        if origin is not None:
             deal = self._read_from(rollout, reader, origin)
-            is_complete = deal.holders == deal.sources
-            why = (
-                "a peer has a complete copy"
-                if is_complete
-                else "peers are downloading it, and share its pieces"
-            )
-            advice = Advice(deal.sources, False, why)
-        return SwarmState(downloads, len(nodes), len(rollout.unserved), advice)
+            sources, why = deal.sources, "peers are downloading it, and share its pieces"
+            if deal.holders == deal.sources:
+                why = "a peer has a complete copy"
+        return SwarmState(downloads, len(nodes), len(rollout.unserved), sources, why=why)

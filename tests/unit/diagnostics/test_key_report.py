@@ -4,7 +4,6 @@ from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.messages import (
-    Advice,
     DownloadProgress,
     KeyResult,
     SwarmState,
@@ -68,7 +67,7 @@ def test_each_download_is_listed_once_with_its_best_progress_and_its_parent() ->
 
 
 def test_advice_comes_from_a_settled_owner_if_there_is_one() -> None:
-    young, settled = (SwarmState(advice=Advice((), must_wait=False, why=why)) for why in ("young", "settled"))
+    young, settled = (SwarmState(why=why) for why in ("young", "settled"))
 
-    assert report_of(answer(is_young=True, swarm=young), answer(swarm=settled)).advice == settled.advice
-    assert report_of(answer(is_young=True, swarm=young), answer()).advice == young.advice
+    assert report_of(answer(is_young=True, swarm=young), answer(swarm=settled)).advice == settled
+    assert report_of(answer(is_young=True, swarm=young), answer()).advice == young

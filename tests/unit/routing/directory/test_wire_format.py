@@ -11,7 +11,6 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    Advice,
     DownloadProgress,
     EndOfSync,
     KeyResult,
@@ -125,7 +124,7 @@ GOLDEN: list[tuple[Message, str]] = [
                 KeyResult(
                     is_young=False,
                     has_same_view=True,
-                    swarm=SwarmState(advice=Advice((1,), False, "why")),
+                    swarm=SwarmState(sources=(1,), why="why"),
                 ),
             ),
         ),
