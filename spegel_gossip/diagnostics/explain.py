@@ -287,7 +287,7 @@ class Explainer:
             holders = (await parts.lookup.lookup(digest)).holders
         except RoutingError as exc:
             return self._not_found(exc, report)
-        why = "these peers have the blob, and would be tried in the order listed"
+        why = "these peers have the blob, and would be tried in turn"
         return {"source": "peer", "members": [peer.name for peer in holders], "why": why}
 
     def _exclusion(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:

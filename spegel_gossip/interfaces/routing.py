@@ -112,10 +112,10 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class Holders:
-    """The live peers that have a blob, in order of preference."""
+    """The live peers that have a blob."""
 
     holders: tuple[Peer, ...]
-    """The peers to download the blob from, best first. The local node is never included."""
+    """The peers to download the blob from, this zone's first. The local node is never included."""
 
     size: int
     """The blob's size in bytes, or 0 if no holder reported it."""
@@ -183,15 +183,15 @@ class Router(TagRouter, Protocol):
     """Also finds the nodes that have a blob. Implemented by `Lookup`."""
 
     async def lookup(self, digest: Digest) -> Holders:
-        """Return the live peers that have a blob, best first.
+        """Return the live peers that have a blob.
 
         Raises:
             NoHolderError: no peer has the blob, or all that do are being skipped as unreachable.
             OwnersUnreachableError: the blob's ring owners did not respond.
         """
 
-    def report_unreachable(self, holder: str) -> None:
-        """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
+    def report_holder(self, name: str, *, is_reachable: bool) -> None:
+        """Record that a peer has sent bytes, or that it has not responded and must be skipped for a while."""
 
 
 class Facts(Protocol):

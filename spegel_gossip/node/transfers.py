@@ -63,6 +63,7 @@ def make_transfers(
         rng,
         can_yield=config.store is Store.CONTAINERD,  # `pull` treats an empty response as a failure
         can_reach=lookup.can_reach,
+        is_blocked=lambda name: gossip.tcp_failure(name) is not None,
         has_pieces=has_pieces,
     )
     swarm = Swarm(

@@ -89,8 +89,8 @@ class Reason(Enum):
 class HolderFailedError(SpegelGossipError):
     """A download from one peer failed. The caller should try the next peer."""
 
-    def __init__(self, reason: Reason, detail: str) -> None:
-        self.reason = reason
+    def __init__(self, reason: Reason, detail: str, *, is_port_closed: bool = False) -> None:
+        self.reason, self.is_port_closed = reason, is_port_closed
         super().__init__(detail)
 
 
@@ -221,7 +221,8 @@ async def send_request(
     except PeerRefusedError as exc:
         raise HolderFailedError(Reason.REFUSED, exc.reason) from exc
     except PeerUnreachableError as exc:
-        raise HolderFailedError(Reason.UNREACHABLE, exc.reason) from exc
+        is_closed = isinstance(exc.__cause__, ConnectionRefusedError)
+        raise HolderFailedError(Reason.UNREACHABLE, exc.reason, is_port_closed=is_closed) from exc
     except WireError as exc:
         raise HolderFailedError(Reason.WRONG_ANSWER, exc.reason) from exc
     raise HolderFailedError(Reason.UNREACHABLE, f"the peer did not respond within {time_limit:g} s")

@@ -62,6 +62,7 @@ class Peers:
     def received(self, digest: Digest, peer: Peer, count: int, *, is_partial: bool = False) -> None:
         """Record bytes that a peer contributed to a blob."""
         now = self.heard_at[peer.name] = trio.current_time()
+        self.router.report_holder(peer.name, is_reachable=True)
         self.suspects.record_sender(digest, peer.name)
         self._downloads.received(digest, peer.name, count, now, is_partial=is_partial)
         if len(self._zones) < MAX_ZONES:
@@ -76,7 +77,8 @@ class Peers:
         """
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
-        if reason.is_timeout and (is_overloaded or silence < self.config.first_byte_timeout / 2):
+        is_excused = is_overloaded or silence < self.config.first_byte_timeout / 2
+        if reason.is_timeout and is_excused and not failure.is_port_closed:
             reason = Reason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info
@@ -84,7 +86,7 @@ class Peers:
         if reason not in _ROUTINE:
             self._downloads.failed(digest, name, str(failure))
         if reason.is_timeout:
-            self.router.report_unreachable(name)
+            self.router.report_holder(name, is_reachable=False)
         elif reason is Reason.MISS:
             metrics.MISSES.inc()
         return reason in {Reason.BUSY, Reason.REROUTED}

@@ -40,8 +40,9 @@ class TableRouter(MemoryRouter):
             raise self._failure(digest) if not self.is_reachable else NoHolderError(digest)
         return Holders(tuple(holders), self.size)
 
-    def report_unreachable(self, holder: str) -> None:
-        self.unreachable.append(holder)
+    def report_holder(self, name: str, *, is_reachable: bool) -> None:
+        if not is_reachable:
+            self.unreachable.append(name)
 
 
 @dataclass(frozen=True, slots=True)

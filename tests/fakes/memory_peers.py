@@ -58,7 +58,7 @@ class MemoryRouter:
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
         return self.observed.get((name, digest), 0.0)
 
-    def report_unreachable(self, holder: str) -> None:
+    def report_holder(self, name: str, *, is_reachable: bool) -> None:
         """Ignore the report."""
 
     def _failure(self, key: Key) -> NoHolderError | OwnersUnreachableError:

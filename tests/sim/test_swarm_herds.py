@@ -245,6 +245,28 @@ def test_only_a_busy_reader_stays_with_a_silent_owner(is_busy):
     assert (engine.fetches[LAYER.layers[0].digest].owner.name == owner.name) == is_busy
 
 
+def test_a_busy_reader_leaves_an_owner_that_only_it_cannot_reach():
+    swarm = cluster(4)
+    owner = swarm.first_owner(LAYER.layers[0])
+    holder, reader, _ = (node for node in swarm.nodes.values() if node is not owner)
+    swarm.hold(holder, LAYER)
+    owner.host.is_cut, reader.mirror.cpu_share = True, 0.9
+
+    swarm.pull([reader], LAYER)
+    swarm.run()
+
+    assert swarm.copies(LAYER) == 0
+
+
+def test_a_busy_reader_leaves_an_origin_whose_port_is_known_to_be_blocked():
+    swarm, _, engine = reading_from_a_lease(is_busy=True)
+
+    engine._is_blocked = lambda _name: True
+    swarm.run()
+
+    assert swarm.copies(LAYER) > 1
+
+
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_only_a_busy_reader_stays_with_an_origin_after_another_request_to_it_timed_out(is_busy):
     swarm, _, engine = reading_from_a_lease(is_busy=is_busy)

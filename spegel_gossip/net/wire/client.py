@@ -329,7 +329,7 @@ class PeerClient:
     async def _connect(
         self, request: OutgoingRequest, addresses: list[Address]
     ) -> tuple[Address, trio.socket.SocketType]:
-        failures = []
+        failures, cause = [], None
         for address in addresses:
             try:
                 sock = await _connect_to(address)
@@ -337,10 +337,12 @@ class PeerClient:
                     sock = await self._tls.connect(sock)
             except OSError as exc:
                 failures.append(f"{address}: {_describe(exc)}")
+                cause = exc
                 continue
             self._last_good_address[request.peer] = address
             return address, sock
-        raise PeerNotConnectedError(request.peer, "; ".join(failures) or "no address is known for the peer")
+        reason = "; ".join(failures) or "no address is known for the peer"
+        raise PeerNotConnectedError(request.peer, reason) from cause
 
 
 async def _connect_to(address: Address) -> trio.socket.SocketType:

@@ -169,9 +169,11 @@ class Lookup:
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
         return self._tags.observed_at(name, digest)
 
-    def report_unreachable(self, holder: str) -> None:
-        self._on_unreachable(holder)
-        self._choice.failed_at[holder] = trio.current_time()
+    def report_holder(self, name: str, *, is_reachable: bool) -> None:
+        self._choice.failed_at.pop(name, None)
+        if not is_reachable:
+            self._on_unreachable(name)
+            self._choice.failed_at[name] = trio.current_time()
 
     # For the swarm.
 

@@ -23,6 +23,9 @@ MAX_UNANSWERED: Final = 4
 Counting reports instead of seconds keeps a pause of this process from looking like a failed owner.
 """
 
+MAX_UNANSWERED_IF_BUSY: Final = 20
+"""The same for a busy mirror: about 9 s, so that all three owners fit into containerd's wait of 30 s."""
+
 FIRST_POLL: Final = 0.1
 """Seconds from the first deal to the next report. The interval doubles, because a herd forms at its start."""
 
@@ -73,12 +76,11 @@ class OwnerChoice:
         self.due_at = -math.inf
         self._unanswered = self._deals = 0
 
-    @property
-    def is_silent(self) -> bool:
-        return self._unanswered >= MAX_UNANSWERED
+    def is_silent(self, *, is_busy: bool) -> bool:
+        return self._unanswered >= (MAX_UNANSWERED_IF_BUSY if is_busy else MAX_UNANSWERED)
 
     def hurry(self) -> None:
-        """Report as often as at the start. The owner may be the source that has just failed."""
+        """Report as often as at the start, because the owner has just failed as a source."""
         self._deals = 0
 
     def sent(self, now: float) -> None:

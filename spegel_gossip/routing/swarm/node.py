@@ -67,6 +67,7 @@ class SwarmNode:
         *,
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
+        is_blocked: Callable[[str], bool] = lambda _name: False,
         has_pieces: Callable[[str], bool] = lambda _name: True,
     ) -> None:
         """Create an idle node.
@@ -76,10 +77,11 @@ class SwarmNode:
             rng: picks message ids and test partners
             can_yield: see `Slots`
             can_reach: returns False for a member to which connections have recently failed
+            is_blocked: returns True for a member that has also failed several probes
             has_pieces: returns False for a member that runs a release before 0.4.0
         """
         self._directory = directory
-        self._can_reach = can_reach
+        self._can_reach, self._is_blocked = can_reach, is_blocked
         self.has_pieces = has_pieces
         self._ids = count(rng.getrandbits(62))
         self._silent_until: BoundedTable[str, float] = BoundedTable(MAX_BLOBS)
@@ -171,7 +173,8 @@ class SwarmNode:
         if source not in fetch.failed and fetch.ending is None:
             fetch.failed[source] = is_final
             self._set_sources(fetch, fetch.sources, fetch.origins, fetch.holders)
-            fetch.owner.hurry()
+            if source == fetch.owner.name:
+                fetch.owner.hurry()
             self._ask(fetch, now)
 
     def streamed(self, fetch: Fetch, count: int, now: float, *, awaited: str | None) -> None:
@@ -332,7 +335,7 @@ class SwarmNode:
 
     def _ask(self, fetch: Fetch, now: float) -> None:
         owner, members = fetch.owner, self._directory.members
-        while owner.name and ((owner.is_silent and not self.bypass.is_busy) or owner.name not in members):
+        while owner.name and (owner.is_silent(is_busy=self.bypass.is_busy) or owner.name not in members):
             self._silent_until[owner.name] = now + SILENT_PAUSE
             owner.advance()
         if len(fetch.failed) > MAX_NAMES:
@@ -395,9 +398,10 @@ class SwarmNode:
             ] += 1
         fetch.has_deal, fetch.is_queued, fetch.is_held = True, deal.is_queued, deal.is_held
         sources = self._names(deal.sources)
-        # A recent timeout may have been this node's fault. Without a registry, there may be no other source.
-        judged = () if self.bypass.is_busy or fetch.lacks_registry else sources
-        unusable = {name: False for name in judged if name not in fetch.failed and not self._can_reach(name)}
+        # Without a registry there may be no other source, and a busy mirror may have caused a timeout itself.
+        untried = () if fetch.lacks_registry else (name for name in sources if name not in fetch.failed)
+        is_unusable = self._is_blocked if self.bypass.is_busy else lambda name: not self._can_reach(name)
+        unusable = dict.fromkeys(filter(is_unusable, untried), False)
         fetch.failed |= unusable
         origins = self._names(deal.origins)
         if set(origins) - fetch.past_origins - fetch.failed.keys():

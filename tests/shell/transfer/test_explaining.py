@@ -101,7 +101,7 @@ async def test_an_unreachable_holder_prompts_advice_to_open_ports(nodes: Nodes, 
     a, b = (member.node for member in await join(nodes, running, "a", "b"))
     await a.lookup.on_content(BlobAdded(BLOB, MIB))
     await until_true(lambda: all(one.lookup.counts().records["complete"] for one in (a, b)))
-    b.lookup.report_unreachable("a")
+    b.lookup.report_holder("a", is_reachable=False)
     decision = await explained(b)
     assert (decision["source"], decision["remedy"]) == ("upstream", OPEN_PORTS)
     assert "recent connections to all nodes that have" in decision["why"]

@@ -1,3 +1,4 @@
+import math
 from collections.abc import Mapping
 
 import pytest
@@ -18,6 +19,7 @@ from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.peers import Peers
 
 MIB = 1 << 20
 SIZE = 2 * MIB + 5
@@ -164,6 +166,17 @@ async def test_a_holder_that_cannot_be_reached_is_reported_and_the_next_one_aske
     _, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
     assert received == blob(SIZE)
+    assert router.unreachable == ["dead"]
+
+
+async def test_a_closed_port_is_not_taken_for_a_busy_holder(client, router, config, dead_peer) -> None:
+    peers = Peers(router, client, config)
+    peers.heard_at[dead_peer.name] = math.inf
+    router.name_holders([dead_peer])
+
+    with pytest.raises(AllHoldersFailedError, match="refused"):
+        await PeerBlobFetcher(peers).open(Digest.of(b"blob"))
+
     assert router.unreachable == ["dead"]
 
 

@@ -1,3 +1,4 @@
+import math
 import random
 from dataclasses import replace
 
@@ -31,8 +32,8 @@ class ChoosingRouter(TableRouter):
         found = await super().lookup(digest)
         return replace(found, holders=self._choice.order(found.holders, trio.current_time()))
 
-    def report_unreachable(self, holder: str) -> None:
-        self._choice.failed_at[holder] = trio.current_time()
+    def report_holder(self, name: str, *, is_reachable: bool) -> None:
+        self._choice.failed_at[name] = -math.inf if is_reachable else trio.current_time()
 
 
 @pytest.fixture

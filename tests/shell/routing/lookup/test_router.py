@@ -255,17 +255,19 @@ async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> 
         assert names(await asker.lookup.lookup(digest)) == [holder.name]
 
 
-async def test_a_holder_that_could_not_be_connected_is_skipped(nodes: Nodes) -> None:
+async def test_a_holder_that_could_not_be_connected_is_skipped_until_it_delivers(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB)
     await add(b, BLOB)
     for node in (a, b):
         await until_advertised(node, (c,), BLOB)
-    c.lookup.report_unreachable("a")
+    c.lookup.report_holder("a", is_reachable=False)
     assert names(await c.lookup.lookup(BLOB)) == ["b"]
-    c.lookup.report_unreachable("b")
+    c.lookup.report_holder("b", is_reachable=False)
     with pytest.raises(NoHolderError):
         await c.lookup.lookup(BLOB)
+    c.lookup.report_holder("a", is_reachable=True)
+    assert names(await c.lookup.lookup(BLOB)) == ["a"]
 
 
 async def test_holders_of_the_same_zone_come_first(nodes: Nodes) -> None:
