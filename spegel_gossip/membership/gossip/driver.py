@@ -6,7 +6,6 @@ output and reschedules its timer, so callers do not have to.
 
 from __future__ import annotations
 
-import gc
 import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -58,9 +57,6 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Finding
 
-FREEZE_STEP = 512
-"""Number of members by which the table must grow before `gc.freeze` is called again."""
-
 LEAVE_TIMEOUT = 1.0
 """Maximum seconds spent announcing that this node is leaving. Other members then spread the news."""
 
@@ -105,7 +101,6 @@ class Gossip:
         self._on_event = on_event
         self._clock = clock
         self._event_log = EventLog()
-        self._gc_freezer = GcFreezer()
         self._nursery: trio.Nursery | None = None
         self._seeds: Sequence[Address] = ()
         self._is_flushing = False
@@ -306,7 +301,6 @@ class Gossip:
                 self._client.set_clock_offset(member.name, seconds)
             case MemberJoined(member):
                 self._member_cache.changed()
-                self._gc_freezer.freeze_if_grown(self._engine.n)
                 self._tcp_watch.joined(member.name)
                 self._inbound.has_joined.set()
                 self._credentials.rejected_peers.joined(member.name)
@@ -359,20 +353,3 @@ class Gossip:
         if detail is None or detail.member.state is not MemberState.ALIVE:
             return None
         return Peer.of(detail)
-
-
-class GcFreezer:
-    """Calls `gc.freeze` as the member table grows, so that the garbage collector skips the table.
-
-    With 5,000 members, a full collection blocks the event loop for 8 ms, or 0.5 ms if the table is frozen.
-    Entries have no reference cycles, so they are still freed. Each freeze leaks any cyclic garbage that
-    exists at that moment, so it is done only when the table reaches a new peak size, and at most 32 times.
-    """
-
-    def __init__(self) -> None:
-        self._peak = 0
-
-    def freeze_if_grown(self, members: int) -> None:
-        if members >= self._peak + FREEZE_STEP:
-            self._peak = members
-            gc.freeze()
