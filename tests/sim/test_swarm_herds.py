@@ -91,6 +91,12 @@ def test_a_slow_lease_is_replaced_only_if_its_bytes_wait_for_containerd(unread, 
     assert sum(node.mirror.engine.owner.counts["bypassed"] for node in swarm.nodes.values()) == second_leases
 
 
+def test_a_full_uplink_that_keeps_up_with_the_registry_is_not_bypassed():
+    swarm = cold(cluster(4, registry=60, first=(400, 100)), LAYER, head_start=5.0)
+    swarm.run()
+    assert swarm.copies(LAYER) == 1
+
+
 def test_a_registry_that_was_slower_is_not_tried_again():
     swarm = cluster(2, first=(400, 100), registry=20)
     images = [Image.of(name, [30 * MB]) for name in ("first", "second")]

@@ -165,6 +165,8 @@ class Bypass:
         upload_rate = self.uploaded.rate if self.uploaded.seconds >= RATE_WINDOW else 0.0
         downlink_rate = 0.0
         rate = self.received.rate if is_gateway and not leases else self.registry_rate(leases, now)
+        if leases and upload_rate > rate:
+            upload_rate = 0.0  # the uplink keeps up with the registry, so it is not the limit
         if leases and self.unread_bytes >= rate * MAX_READ_DELAY:
             downlink_rate = rate
         elif 0 < rate < math.inf:
