@@ -13,8 +13,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: spegel-gossip-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "0"
@@ -42,8 +42,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: spegel-gossip-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "0"
@@ -70,7 +70,7 @@ spec:
       terminationGracePeriodSeconds: 5
       containers:
         - name: cleanup
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.5.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - cleanup
@@ -166,8 +166,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: spegel-gossip-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-2"
@@ -186,7 +186,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: pull
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.5.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - --version
@@ -247,8 +247,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: spegel-gossip-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "1"
@@ -268,7 +268,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: wait
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.5.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - cleanup
