@@ -61,17 +61,25 @@ class DeferredPull:
         return 0 <= age_ms <= MAX_UNCHANGED_PULL_MS and not self.is_registry_down
 
 
+@dataclass(slots=True, eq=False)
+class ClusterPull:
+    """A running pull whose name the cluster resolved, so that the registry may be unable to finish it."""
+
+    resolved_at_ms: int
+
+    is_by_choice: bool
+    """Whether only a policy bypassed the registry, which is not known to be down or to lack the image."""
+
+    digests: set[Digest]
+    """The image's manifests and blobs, as far as the mirror has read the manifests."""
+
+
 @dataclass(slots=True)
 class _Repository:
     pulls: list[DeferredPull] = field(default_factory=list)
-    is_deferred: bool = False
-    """Whether this repository's latest pull got its image digest from the registry, not from the cluster."""
-
-    lacks_registry: bool = False
-    """Whether the cluster resolved the latest pull because the registry is down or lacks the image."""
-
-    fallbacks: BoundedTable[Reference, int] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
-    """The start times (Unix ms) of running pulls that got their digest from the cluster, not the registry."""
+    cluster_pulls: BoundedTable[Reference, ClusterPull] = field(
+        default_factory=lambda: BoundedTable(MAX_PULLS)
+    )
 
 
 class Resolutions:
@@ -82,16 +90,17 @@ class Resolutions:
     def deferred(self, pull: DeferredPull) -> None:
         repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
         repository.pulls = [*repository.pulls, pull][-MAX_PULLS:]
-        repository.is_deferred, repository.lacks_registry = True, False
+        repository.cluster_pulls.pop(pull.name, None)
 
-    def resolved_by_cluster(self, name: Reference, now_ms: int, *, lacks_registry: bool = False) -> None:
+    def resolved_by_cluster(self, name: Reference, pull: ClusterPull) -> None:
         repository = self._repositories[repository_of(name)] = self._get(name)
-        repository.pulls = [pull for pull in repository.pulls if pull.name != name]
-        repository.fallbacks[name] = now_ms
-        repository.is_deferred, repository.lacks_registry = False, lacks_registry
+        repository.pulls = [deferred for deferred in repository.pulls if deferred.name != name]
+        repository.cluster_pulls[name] = pull
 
-    def lacks_registry(self, name: Reference) -> bool:
-        return self._get(name).lacks_registry
+    def cluster_pulls(self, name: Reference, digest: Digest, now_ms: int) -> list[ClusterPull]:
+        """Return the repository's running pulls that need `digest` and that the cluster resolved."""
+        pulls = self._get(name).cluster_pulls.values()
+        return [one for one in pulls if digest in one.digests and now_ms - one.resolved_at_ms <= MAX_PULL_MS]
 
     def is_retry(self, name: Reference, now_ms: int) -> bool:
         """Return whether containerd's last attempt to resolve `name` shows no sign of success.
@@ -116,17 +125,6 @@ class Resolutions:
             if pull.name == name and not pull.fetched and now_ms - pull.resolved_at_ms < PULL_TTL * 1000
         ]
 
-    def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
-        """Return whether all running pulls from `name`'s repository got their digest from the registry.
-
-        A pull can get its image's digest from either the upstream registry or the cluster. All pulls are
-        checked because a blob request does not say which pull it belongs to.
-        """
-        repository = self._get(name)
-        return repository.is_deferred and all(
-            now_ms - at > MAX_PULL_MS for at in repository.fallbacks.values()
-        )
-
     def manifest_stored(self, digest: Digest, now_ms: int) -> Reference | None:
         """Return the name under which containerd requested a new blob, if it requested it as a manifest.
 
@@ -137,10 +135,16 @@ class Resolutions:
 
     def manifest_requested(self, name: Reference, digest: Digest, now_ms: int) -> None:
         self._manifests[digest] = name, now_ms
-        if self._get(name).is_deferred:
+        if not self.cluster_pulls(name, digest, now_ms):
             for pull in self._get(name).pulls:
                 if len(pull.fetched) < MAX_PULLS:
                     pull.fetched.add(digest)
+
+    def stored(self, name: Reference, digest: Digest) -> None:
+        """End the cluster's pull of `name`, if it was a pull of the image that is now in the store."""
+        pulls = self._get(name).cluster_pulls
+        if name in pulls and digest in pulls[name].digests:
+            del pulls[name]
 
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
         """Return the pull that stored the image `name` with this digest, or None if no such pull is tracked.
@@ -149,7 +153,6 @@ class Resolutions:
         earlier pulls of `name` are then forgotten.
         """
         repository = self._get(name)
-        repository.fallbacks.pop(name, None)
         matching = [
             pull
             for pull in repository.pulls

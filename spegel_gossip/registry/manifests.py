@@ -57,6 +57,8 @@ class VerifiedManifest:
     outcome: ResponseOutcome
     """Whether the manifest came from the local store or from a peer."""
 
+    is_index: bool = False
+
 
 async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
     """Return False if a blob's size or first bytes show that it is not a manifest."""
@@ -110,12 +112,11 @@ class Manifests:
         except InvalidManifestError as exc:
             raise NotAManifestError(digest) from exc
         children = {child.digest: child.size for child in parsed.children}
-        manifest = VerifiedManifest(digest, content, parsed.media_type, children, outcome)
+        manifest = VerifiedManifest(
+            digest, content, parsed.media_type, children, outcome, bool(parsed.manifests)
+        )
         self._cache(manifest)
         return manifest
-
-    def cached(self, digest: Digest) -> VerifiedManifest | None:
-        return self._cached.get(digest)
 
     def is_local(self, digest: Digest) -> bool:
         return digest in self._store.blobs()

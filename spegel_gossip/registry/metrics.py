@@ -65,7 +65,10 @@ STORE_FAILURES = Counter(
     "Requests for which reading the local content store failed.",
 )
 
-MANIFEST_CACHE_HITS = Counter("spegel_gossip_transfer_manifest_cache_hits", "Manifests served from memory.")
+MANIFEST_CACHE_HITS = Counter(
+    "spegel_gossip_transfer_manifest_cache_hits",
+    "Manifests that were found in memory, without a read from the store or a peer.",
+)
 
 CORRUPT_MANIFESTS = Counter(
     "spegel_gossip_registry_corrupt_manifests",

@@ -38,12 +38,6 @@ from spegel_gossip.registry.responses import (
 )
 from spegel_gossip.registry.rules import RegistryConfig, check_name
 from spegel_gossip.registry.sticky import StickyPulls
-from spegel_gossip.util.bounded import BoundedTable
-
-MAX_CACHED_RESPONSES = 256
-
-MAX_CACHED_RESPONSE_BYTES = 16 * 1024
-"""A response is not cached if its manifest or its request URL is larger than this."""
 
 _BY_DIGEST = {
     **dict.fromkeys(ResponseOutcome, "digest"),
@@ -77,31 +71,6 @@ class Mirror:
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._sticky = StickyPulls(self._manifests, self._blobs)
         self._tags = Tags(store=store, router=router)
-        self._responses: BoundedTable[str, tuple[VerifiedManifest, RegistryResponse]] = BoundedTable(
-            MAX_CACHED_RESPONSES
-        )
-
-    def cached_response(self, target: str) -> RegistryResponse | None:
-        """Return the cached response for a URL, if this node still has the manifest and all that it lists."""
-        if (cached := self._responses.get(target)) is None:
-            return None
-        manifest, response = cached
-        held = self._store.blobs()
-        if manifest.digest in held and all(child in held for child in manifest.children):
-            return response
-        del self._responses[target]
-        return None
-
-    def cache_response(self, target: str, request: DistributionRequest, response: RegistryResponse) -> None:
-        """Cache `response` under the URL `target`, if it is a local manifest that was requested by digest."""
-        if not isinstance(request, ManifestRequest) or not isinstance(request.reference, Digest):
-            return
-        if self._reach is not None or response.outcome is not ResponseOutcome.LOCAL:
-            return
-        manifest = self._manifests.cached(request.reference)
-        if manifest is None or max(len(target), len(manifest.content)) > MAX_CACHED_RESPONSE_BYTES:
-            return
-        self._responses[target] = manifest, response
 
     async def respond(
         self, request: DistributionRequest, *, is_head: bool, range_header: str | None, client: Client
@@ -149,7 +118,7 @@ class Mirror:
             return manifest, _BY_DIGEST[manifest.outcome]
         if not resolver.handles(name):
             manifest, why = await self._manifest(request.reference, is_head=is_head)
-            resolver.resolved_by_cluster(name, manifest.digest, "policy", why)
+            await resolver.resolved_by_cluster(name, manifest, "policy", why)
             return manifest, why
         try:
             return await resolver.resolve(name, self._manifests)
@@ -192,9 +161,10 @@ class Mirror:
     ) -> RegistryResponse:
         name, digest = request.name, request.digest
         resolver, requested, guard = self._resolver, parse_range_header(range_header), None
-        if resolver is not None and client is Client.RUNTIME and resolver.handles(name):
+        if resolver is not None and client is Client.RUNTIME:
             resolver.admit_blob(name, digest, is_head=is_head)
-            guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
+            if resolver.handles(name):
+                guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
         if is_head:
             return await self._blobs.head(digest)
         try:

@@ -135,16 +135,14 @@ class RegistryServer:
         request, started_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(request.headers.get("user-agent", ""))
-        is_cacheable = method != "other" and client is Client.OTHER and not self._gate.is_paused()
-        response = self._mirror.cached_response(request.target) if is_cacheable else None
+        if method != "other" and request.path in QUART_PATHS:
+            await self._quart(exchange)
+            return
+        response = None
+        with exchange.cancel_on_disconnect():
+            response = await self._respond(request, client, until_sent)
         if response is None:
-            if method != "other" and request.path in QUART_PATHS:
-                await self._quart(exchange)
-                return
-            with exchange.cancel_on_disconnect():
-                response = await self._respond(request, client, until_sent)
-            if response is None:
-                raise trio.BrokenResourceError("the client disconnected before the response was ready")
+            raise trio.BrokenResourceError("the client disconnected before the response was ready")
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
         counts.requests.inc()
         counts.first_byte_seconds.observe(trio.current_time() - started_at)
@@ -225,8 +223,6 @@ class RegistryServer:
                 log.exception("unhandled exception in request handler", path=request.path)
         else:
             self._gate.served(parsed, client, is_head=request.method == "HEAD")
-            if client is Client.OTHER:
-                self._mirror.cache_response(request.target, parsed, response)
         return response
 
     def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from spegel_gossip.ledger.resolutions import DeferredPull, Resolutions
+from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.breaker import MEMORY, Progress
@@ -124,7 +124,7 @@ class Node:
         await self.upstreams.refresh(NAME.registry)
         found = await self.upstreams.assess(NAME, is_retry=self.pulls.is_retry(NAME, now_ms()))
         if decide(found.state, Origin.PULLED) in {Action.SERVE_OUTAGE, Action.SERVE_RATE_LIMIT}:
-            self.pulls.resolved_by_cluster(NAME, now_ms())
+            self.pulls.resolved_by_cluster(NAME, ClusterPull(now_ms(), False, set()))
             return "cluster"
         self.pulls.deferred(deferred := DeferredPull(NAME, now_ms(), was_probed=found.is_probed))
         is_slow = pull.registry in {Registry.SLOW, Registry.DROPS, *SLOW_FAILURES}

@@ -20,10 +20,11 @@ from spegel_gossip.interfaces.content import (
     TagChanged,
     TagRemoved,
     local_manifest,
+    walk_local,
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
-from spegel_gossip.ledger.resolutions import DeferredPull, Resolutions
+from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform, parse_manifest_untrusted
@@ -171,7 +172,7 @@ class Resolver:
                 if name.tag is not None or await self.scope.allows(name, candidate.digest):
                     manifest = await manifests.get(candidate.digest, may_lease=False)
                     self.catalog.adopt(name, candidate)
-                    self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
+                    await self.resolved_by_cluster(name, manifest, action.value, registry.detail)
                     return manifest, _REASONS[action]
             action = decide(registry.state, Origin.ABSENT)
         self._defer(name, registry, is_held=is_held)
@@ -214,7 +215,7 @@ class Resolver:
             action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
             if action in _REASONS:
                 manifest = await load_in_scope(candidate.digest)
-                self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
+                self._report(name, candidate.digest, action.value, registry.detail)
                 return manifest, _REASONS[action]
         raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
 
@@ -249,9 +250,19 @@ class Resolver:
         action = decide(self.upstreams.last_assessment(name.registry).state, _origin_of(candidate))
         return candidate, action in _REASONS, _REASONS.get(action, _REGISTRY_DECIDES)
 
-    def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
-        """Record, count and log that the cluster resolved an image name instead of the registry."""
-        self._pulls.resolved_by_cluster(name, self._unix_ms(), lacks_registry=self.handles(name))
+    async def resolved_by_cluster(
+        self, name: Reference, manifest: VerifiedManifest, reason: str, detail: str
+    ) -> None:
+        """Record that the cluster resolved a runtime's pull instead of the registry."""
+        digests = {manifest.digest, *manifest.children}
+        # containerd does not request the manifests that it already has.
+        for child in digests & self._store.blobs().keys() if manifest.is_index else ():
+            for visit in await walk_local(self._store, child):
+                digests.update(part.digest for part in (visit.manifest.children if visit.manifest else ()))
+        self._pulls.resolved_by_cluster(name, ClusterPull(self._unix_ms(), reason == "policy", digests))
+        self._report(name, manifest.digest, reason, detail)
+
+    def _report(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
         self.catalog.publish_estimate(name, digest, 0)
         metrics.FALLBACKS.labels(reason).inc()
         log.info(
@@ -266,7 +277,10 @@ class Resolver:
             RoutingError: no node holds the manifest at all.
         """
         self._pulls.manifest_requested(name, digest, self._unix_ms())
+        self._requested_as[digest] = name
         manifest = await manifests.get(digest, may_lease=True)
+        for pull in self._cluster_pulls(digest):
+            pull.digests.update(manifest.children)
         if self.handles(name) and not await self.scope.allows_with_retries(name, digest):
             raise ForeignManifestError(name)
         return manifest
@@ -278,33 +292,37 @@ class Resolver:
             DeferredToRegistryError: the request is a `HEAD`, which containerd can use to resolve an image
                 name.
         """
-        if is_head:
+        if is_head and self.handles(name):
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
         self._requested_as[digest] = name
 
     def lacks_registry(self, digest: Digest) -> bool:
-        """Return whether only peers can supply a blob, because its registry is down or lacks the image."""
-        name = self._requested_as.get(digest)
-        return name is not None and self._pulls.lacks_registry(name)
+        """Return whether a requested blob or manifest belongs to a running pull that the cluster resolved.
+
+        The registry may then be down, lack the image or refuse the pod, so the blob should come from peers.
+        """
+        return bool(self._cluster_pulls(digest))
 
     def confirming_registry(self, digest: Digest) -> str | None:
-        """Return the upstream registry that is known to have the image with this blob, or None.
-
-        A slow download from peers may switch only to such a registry. Any other might be down or lack the
-        blob.
-        """
+        """Return the registry that resolved the pull of a requested blob, or None if none did."""
         name = self._requested_as.get(digest)
-        return name.registry if name and self._pulls.are_all_confirmed(name, self._unix_ms()) else None
+        return None if name is None or self.lacks_registry(digest) else name.registry
 
     async def serves_blob(self, digest: Digest) -> bool:
-        """Return whether the `confirming_registry` serves a blob now, as far as a probe can tell.
+        """Return whether the registry serves a requested blob now, as far as a probe can tell.
 
-        Blobs often come from another host than manifests. A demand for credentials counts as serving.
+        Blobs often come from another host than manifests. A demand for credentials counts as serving. After
+        an outage or an import, the answer is False without a probe.
         """
-        if self.confirming_registry(digest) is not None:
+        name = self._requested_as.get(digest)
+        if name is not None and all(pull.is_by_choice for pull in self._cluster_pulls(digest)):
             with trio.move_on_after(BLOB_PROBE_TIMEOUT):
-                return (await self._probe(self._requested_as[digest], Depth.BLOB)).outcome <= Outcome.DENIED
+                return (await self._probe(name, Depth.BLOB)).outcome <= Outcome.DENIED
         return False
+
+    def _cluster_pulls(self, digest: Digest) -> list[ClusterPull]:
+        name = self._requested_as.get(digest)
+        return [] if name is None else self._pulls.cluster_pulls(name, digest, self._unix_ms())
 
     def findings(self) -> Iterator[Finding]:
         yield from self.upstreams.findings()
@@ -367,6 +385,7 @@ class Resolver:
             case BlobRemoved(digest):
                 self.scope.blob_removed(digest)
             case ImageChanged(name) if self._filters.allows_image(name):
+                self._pulls.stored(name, event.digest)
                 self._forget(name)
                 self._images[name] = event
                 if name.tag is not None:

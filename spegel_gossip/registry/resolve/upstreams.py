@@ -242,6 +242,11 @@ class Upstreams:
     def considered_down(self) -> list[str]:
         return [name for name in self._registries if self.last_assessment(name).state is RegistryState.DOWN]
 
+    def last_probe_age(self) -> float | None:
+        """Return the seconds since a probe of any registry ended, or None if none has."""
+        ends = [registry.ended_at for registry in self._registries.values() if registry.latest is not None]
+        return trio.current_time() - max(ends) if ends else None
+
     def findings(self) -> Iterator[Finding]:
         air_gapped = []
         for name, registry in self._registries.items():

@@ -305,11 +305,3 @@ async def test_a_tag_request_never_takes_the_fetch_lease(
     await client.ask(BY_TAG, method=method)
     assert fetcher.asked == [digest]
     assert fetcher.leasable == []
-
-
-async def test_a_cached_response_equals_the_original(client: HttpClient, store: MemoryStore) -> None:
-    digest = hold(store, image())
-    answers = [await client.ask(by_digest(digest), method=method) for method in ("GET", "GET", "HEAD", "GET")]
-
-    assert [answer.body for answer in answers] == [image(), image(), b"", image()]
-    assert len({tuple(sorted({**answer.headers, "date": ""}.items())) for answer in answers}) == 1

@@ -443,15 +443,25 @@ async def test_an_anonymous_200_keeps_overruling_an_import(start):
         assert await mirror.resolve() == 404
 
 
-async def test_a_blob_counts_as_confirmed_only_while_no_fallback_of_its_repository_runs(start):
-    mirror, layer = await start(), OLD.blobs[1].digest
-    await mirror.pull(OLD)
+@pytest.mark.parametrize("reason", ["import", "outage", "policy"])
+async def test_only_the_blobs_of_a_running_pull_that_the_cluster_resolved_lack_a_registry(start, reason):
+    rules = [":v1$=cluster"] if reason == "policy" else []
+    mirror, index = await start(resolve_policies=ResolvePolicies.parse(rules)), images.index(4)
+    await (mirror.add(index) if reason == "import" else mirror.pull(index))
+    mirror.is_declared = reason == "outage"
 
-    for mirror.outcome, registry in ((Outcome.DENIED, NAME.registry), (Outcome.FAILED, None)):
-        await mirror.resolve("v1")
-        await mirror.resolve("missing")
+    async def ask(image):
+        layer = Digest.parse(image.blobs[1].digest)
         await mirror.request("GET", f"blobs/{layer}")
-        assert mirror.resolver.confirming_registry(Digest.parse(layer)) == registry
+        found = mirror.resolver
+        return found.lacks_registry(layer), found.confirming_registry(layer), await found.serves_blob(layer)
+
+    assert await mirror.resolve() == index.root.digest
+    await mirror.resolve("v2")
+    assert await ask(index) == (True, None, reason == "policy")
+    assert await ask(NEW) == (False, NAME.registry, True)
+    await mirror.add(index, SOURCE)
+    assert await ask(index) == (False, NAME.registry, True)
 
 
 @pytest.mark.parametrize(("agent", "status"), [("curl/8", 206), ("Go-http-client/1.1", 404)])
