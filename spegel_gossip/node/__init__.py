@@ -2,6 +2,7 @@
 
 lifecycle     startup, signals and graceful shutdown
 assembly      builds the components
+machine       the sockets, clocks and randomness that the components receive
 listeners     binds the registry and status ports
 advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring` and `prefetch`

@@ -5,8 +5,6 @@ from __future__ import annotations
 import ipaddress
 import random
 import socket
-import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,13 +29,11 @@ from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.net.wire.server import PeerServer
-from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
-from spegel_gossip.node.listeners import listen, listen_for_status
+from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.resolution import make_prober, make_resolver
 from spegel_gossip.node.transfers import make_transfers
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.rules import RegistryConfig
@@ -61,6 +57,10 @@ from spegel_gossip.version import __version__
 class Parts(InspectedParts):
     """All components of a node, built but not yet started."""
 
+    machine: Machine
+    containerd: ContainerdStore | None
+    """The same object as `store`, or None on a node that serves an image layout."""
+
     status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
     datagrams: Datagrams
@@ -71,18 +71,18 @@ class Parts(InspectedParts):
     seeds: Seeds
 
 
-async def build(config: NodeConfig, stack: ExitStack) -> Parts:
+async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts:
     """Bind the sockets and build all components, registering their cleanup on `stack`.
 
     Raises:
         ConfigError: an address cannot be bound or advertised, or the image layout is unusable.
     """
-    peers = open_peer_sockets(config.peer_listen.host, config.peer_listen.port)
+    peers = machine.open_peer_sockets(config.peer_listen.host, config.peer_listen.port)
     stack.callback(peers.close)
-    registry_listener = stack.enter_context(listen("--registry-listen", config.registry_listen))
-    status_listeners = tuple(map(stack.enter_context, listen_for_status(config)))
+    registry_listener = stack.enter_context(machine.listen("--registry-listen", config.registry_listen))
+    status_listeners = tuple(map(stack.enter_context, machine.listen_for_status(config)))
     member_cache = MemberCache(config.state_dir)
-    rng = random.Random()
+    rng, wall_clock = machine.rng, machine.wall_clock
 
     def move(addresses: tuple[Address, ...]) -> None:
         gossip.change_record(replace(gossip.own.record, addresses=addresses))
@@ -98,7 +98,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     )
     record = MemberRecord(
         name=config.node_name,
-        boot=member_cache.next_boot(time.time()),
+        boot=member_cache.next_boot(wall_clock()),
         addresses=await selector.start(),
         zone=config.zone,
         version=__version__,
@@ -112,14 +112,20 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     )
     tls = None if config.peer_tls is None else PeerTls(config.peer_tls)
     datagrams = Datagrams(peers.udp, credentials)
-    peer_server = PeerServer(peers.tcp, credentials, clock=time.time, tls=tls)
-    peer_client = PeerClient(credentials, clock=time.time, tls=tls)
+    peer_server = PeerServer(peers.tcp, credentials, clock=wall_clock, tls=tls)
+    peer_client = PeerClient(credentials, clock=wall_clock, tls=tls)
     stack.callback(peer_client.close)
-    pump = Pump(drop_cache_above=config.drop_cache_above)
+    pump = Pump(drop_cache_above=config.drop_cache_above, thread_clock=machine.thread_clock)
     stack.callback(pump.close)
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope
-    store = await make_store(config, on_wrong_blob=lambda digest: fetcher.reject(digest))
+    containerd = None
+    if config.store is Store.CONTAINERD:
+        containerd = ContainerdStore(
+            replace(config.containerd, open_channel=machine.open_containerd_channel),
+            on_wrong_blob=lambda digest: fetcher.reject(digest),
+        )
+    store: ContentStore = containerd or await open_layout(config, machine)
     ledger = make_ledger(store)
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
     declarations = Declarations(
@@ -130,7 +136,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         server=peer_server,
         members=lambda: gossip.details(),
         on_purged=lambda tag: lookup.on_purged(tag),
-        clock=time.time,
+        clock=wall_clock,
         rng=rng,
     )
     lookup: Lookup = Lookup(
@@ -145,6 +151,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         may_advertise=config.content_filter.allows_image,
         purge_of=declarations.purge_of,
         rng=rng,
+        wall_clock=wall_clock,
         indexer=indexer if needs_reach else None,
         advertises_reached_only=config.content_filter.is_set,
         state_dir=config.state_dir,
@@ -166,7 +173,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         member_cache=member_cache,
         find_seeds=selector.find_seeds,
         on_event=on_membership,
-        clock=time.time,
+        clock=wall_clock,
     )
     registry_config = RegistryConfig(
         default_registry=config.default_registry,
@@ -174,7 +181,16 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         resolve_policies=config.resolve_policies,
         repository_scope=config.repository_scope,
     )
-    resolver = make_resolver(config, registry_config, store, lookup, gossip, declarations.has_outage)
+    resolver = make_resolver(
+        config,
+        registry_config,
+        store,
+        lookup,
+        gossip,
+        declarations.has_outage,
+        pull_sources=None if containerd is None else containerd.pull_sources,
+        wall_clock=wall_clock,
+    )
     fetcher, swarm = make_transfers(
         config,
         store=store,
@@ -185,7 +201,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         client=peer_client,
         server=peer_server,
         pump=pump,
-        rng=rng,
+        machine=machine,
     )
     readiness = Readiness(
         store=store,
@@ -211,6 +227,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         ledger=ledger,
         store_client=Client.RUNTIME if config.store is Store.CONTAINERD else Client.OTHER,
         is_paused=declarations.is_paused,
+        wall_clock=wall_clock,
     )
     diagnosis = Diagnosis()
     diagnosis.add(gossip.findings)
@@ -221,6 +238,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     diagnosis.add(resolver.findings)
     return Parts(
         config=config,
+        machine=machine,
+        containerd=containerd,
         status_listeners=status_listeners,
         store=store,
         credentials=credentials,
@@ -239,7 +258,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         ledger=ledger,
         swarm=swarm,
         seeds=seeds,
-        puller=make_puller(config, store),
+        puller=make_puller(config, containerd),
         reach=reach,
         diagnosis=diagnosis,
     )
@@ -274,27 +293,20 @@ def _startup_warnings(config: NodeConfig, record: MemberRecord) -> list[str]:
     return [f"plaintext mode trusts any host that can reach {addresses}; {plaintext_remedy(config)}"]
 
 
-def make_puller(config: NodeConfig, store: ContentStore) -> ImagePuller:
-    if isinstance(store, ContainerdStore):
-        return DiagnosingPuller(store.puller, make_prober(config).probe)
+def make_puller(config: NodeConfig, containerd: ContainerdStore | None) -> ImagePuller:
+    if containerd is not None:
+        return DiagnosingPuller(containerd.puller, make_prober(config).probe)
     address = config.mirror
     if ipaddress.ip_address(address.host).is_unspecified:
         address = Address("::1" if ":" in address.host else "127.0.0.1", address.port)
     return LayoutPuller(config.layout_root_path, mirror=f"http://{address}")
 
 
-async def make_store(config: NodeConfig, *, on_wrong_blob: Callable[[Digest], None]) -> ContentStore:
-    """Build the configured store, creating the image layout if necessary.
-
-    `on_wrong_blob` is called when a downloaded blob is discarded as corrupt.
-    """
-    match config.store:
-        case Store.CONTAINERD:
-            return ContainerdStore(config.containerd, on_wrong_blob=on_wrong_blob)
-        case Store.LAYOUT:
-            root = config.layout_root_path
-            try:
-                await LayoutWriter(root, time.time).create()
-            except ContentStoreUnavailableError as exc:
-                raise ConfigError(f"--layout-root: {exc}") from exc
-            return LayoutStore(LayoutConfig(root=root))
+async def open_layout(config: NodeConfig, machine: Machine) -> LayoutStore:
+    """Return the store of `--layout-root`, creating the image layout if necessary."""
+    root = config.layout_root_path
+    try:
+        await LayoutWriter(root, machine.wall_clock).create()
+    except ContentStoreUnavailableError as exc:
+        raise ConfigError(f"--layout-root: {exc}") from exc
+    return LayoutStore(LayoutConfig(root=root))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import trio
 
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
@@ -27,7 +25,10 @@ class Reporter:
         self._parts = parts
         self.inventory = ImageInventory(parts.store, parts.config.content_filter)
         self.traffic = Traffic(
-            parts.config.node_name, parts.ledger, parts.config.state_dir, now_ms=int(time.time() * 1000)
+            parts.config.node_name,
+            parts.ledger,
+            parts.config.state_dir,
+            now_ms=int(parts.machine.wall_clock() * 1000),
         )
         parts.peer_server.route(TRAFFIC_PATH, self.traffic.serve)
 

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import time
-
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_log import PullLog
-from spegel_gossip.interfaces.content import ContentStore, ImageChanged
+from spegel_gossip.interfaces.content import ImageChanged
+from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.registry.resolve.decision import Origin
 from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 
-def make_pull_log(parts: InspectedParts) -> PullLog:
+def make_pull_log(parts: Parts) -> PullLog:
     registries = {url.host for url in parts.config.mirror_registries}
 
     async def is_pulled(image: ImageChanged) -> bool:
@@ -30,14 +28,11 @@ def make_pull_log(parts: InspectedParts) -> PullLog:
         store=parts.store,
         is_pulled=is_pulled,
         has_complete_copy=has_complete_copy,
-        wall_clock=time.time,
+        wall_clock=parts.machine.wall_clock,
     )
 
 
-def follow_configuration(config: NodeConfig, store: ContentStore) -> ConfigurationFollower | None:
-    """Return a watcher for containerd's configuration, or None if this node does not use containerd."""
-    if not isinstance(store, ContainerdStore):
-        return None
+def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:
     writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE
     directories = config.hosts_dir.directories if writes_for_cri else ()
     return ConfigurationFollower(

@@ -36,9 +36,9 @@ from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
+from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.storage import make_retention
-from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.version import __version__
 
 log = structlog.get_logger(__name__)
@@ -57,10 +57,10 @@ async def run_node(config: NodeConfig) -> None:
     if config.write_hosts:
         _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        parts = await build(await with_zone(config), stack)
+        parts = await build(await with_zone(config), Machine(), stack)
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
-            status = await _start(parts, stopping, nursery)
+            status = await start(parts, stopping, nursery)
             # Exclude startup objects from later collections, which would block the event loop for 30 ms.
             gc.collect()
             gc.freeze()
@@ -78,18 +78,18 @@ async def run_node(config: NodeConfig) -> None:
                     break
                 log.info("stopping", signal=signal.Signals(number).name)
                 stopping.set()
-                nursery.start_soon(_shut_down, parts, status, nursery.cancel_scope)
+                nursery.start_soon(shut_down, parts, status, nursery.cancel_scope)
             nursery.cancel_scope.cancel()
         log.info("node stopped", node=config.node_name)
 
 
-async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> list[HttpServer]:
+async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> list[HttpServer]:
     """Start all of the node's components, and return the HTTP servers that serve the status page."""
     config = parts.config
     checks = NodeChecks(config, parts.store, lambda: parts.gossip.status().local_health)
     parts.diagnosis.add(checks.findings)
     pulls = make_pull_log(parts)
-    configuration = follow_configuration(config, parts.store)
+    configuration = None if parts.containerd is None else follow_configuration(config, parts.containerd)
     use = None if configuration is None else MirrorUse(config, configuration, parts.ledger)
     reporter = Reporter(parts)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
@@ -139,8 +139,8 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         nursery.start_soon(use.run)
         nursery.start_soon(configuration.run)
         parts.diagnosis.add(use.findings, refresh=use.refresh)
-    if configuration is not None and isinstance(parts.store, ContainerdStore):
-        retention = make_retention(config, parts.store, parts.lookup, configuration.may_discard)
+    if configuration is not None and parts.containerd is not None:
+        retention = make_retention(config, parts.containerd, parts.lookup, configuration.may_discard)
         parts.registry.before_blob = retention.protect
         listeners.append(retention.on_content)
         nursery.start_soon(retention.run)
@@ -223,7 +223,7 @@ async def _on_content(listeners: Sequence[Emit], event: ContentEvent) -> None:
         await listener(event)
 
 
-async def _shut_down(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
+async def shut_down(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
     """Leave the cluster, drain active transfers and cancel the remaining tasks."""
     parts.readiness.stopping()
     with trio.move_on_after(DRAIN_TIMEOUT):

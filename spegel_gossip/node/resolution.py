@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import platform
-import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -13,13 +12,13 @@ from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.gossip.driver import Gossip
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.registry.resolve.probe import Prober
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.containerd.store import ContainerdStore
 
 _LEGACY_RELEASES: Final = ("0.1.", "0.2.")
 
@@ -31,6 +30,9 @@ def make_resolver(
     lookup: Lookup,
     gossip: Gossip,
     is_declared_down: Callable[[str], bool],
+    *,
+    pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
+    wall_clock: Callable[[], float],
 ) -> Resolver:
     return Resolver(
         store=store,
@@ -38,7 +40,7 @@ def make_resolver(
         facts=lookup.facts,
         probe=make_prober(config).probe,
         is_declared_down=is_declared_down,
-        pull_sources=store.pull_sources if isinstance(store, ContainerdStore) else None,
+        pull_sources=pull_sources,
         is_legacy=partial(is_legacy, gossip),
         has_legacy=lambda: any(
             member.record.version.startswith(_LEGACY_RELEASES) for member in gossip.members()
@@ -46,7 +48,7 @@ def make_resolver(
         platform=_own_platform(),
         filters=config.content_filter,
         config=registry,
-        wall_clock=time.time,
+        wall_clock=wall_clock,
     )
 
 

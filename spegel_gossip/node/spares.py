@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from functools import partial
 
@@ -84,7 +83,7 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster) -
         # Imported on demand, so that other nodes do not load its gRPC stubs.
         from spegel_gossip.stores.containerd.unpack import Unpacker
 
-        unpacker = Unpacker(config.containerd, retention.store.link)
+        unpacker = Unpacker(retention.store.link, rng=parts.machine.rng, wall_clock=parts.machine.wall_clock)
     spares = ContainerdSpares(
         retention,
         SpaceLimits(config.min_free_space, config.spare_budget),
@@ -113,7 +112,7 @@ class _Cluster:
         self._parts = parts
         self._passive_boots: BoundedTable[str, int] = BoundedTable(MAX_MEMBERS)
         facts = parts.lookup.facts
-        self.census = Census(facts=facts, advertisers=facts.advertisers, wall_clock=time.time)
+        self.census = Census(facts=facts, advertisers=facts.advertisers, wall_clock=parts.machine.wall_clock)
 
     async def is_used(self, image: Image) -> bool:
         return bool((await self.census.count(image, self.is_passive)).users)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from typing import Final
 
 from spegel_gossip.config import NodeConfig
@@ -14,6 +13,7 @@ from spegel_gossip.net.splice.delivery import Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.server import PeerServer
+from spegel_gossip.node.machine import Machine
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.routing.swarm.node import SwarmNode
@@ -38,7 +38,7 @@ def make_transfers(
     client: PeerClient,
     server: PeerServer,
     pump: Pump,
-    rng: random.Random,
+    machine: Machine,
 ) -> tuple[PeerBlobFetcher, Swarm]:
     """Return the fetcher and the swarm's driver, and register the routes that serve peers.
 
@@ -60,7 +60,7 @@ def make_transfers(
     )
     engine = SwarmNode(
         lookup.directory,
-        rng,
+        machine.rng,
         can_yield=config.store is Store.CONTAINERD,  # `pull` treats an empty response as a failure
         can_reach=lookup.can_reach,
         is_blocked=lambda name: gossip.tcp_failure(name) is not None,
@@ -75,6 +75,7 @@ def make_transfers(
         send=lookup.send_swarm_message,
         bypass_registry=resolver.confirming_registry if config.bypass_slow_peers else lambda _digest: None,
         lacks_registry=resolver.lacks_registry,
+        cpu_clock=machine.cpu_clock,
     )
     lookup.carry_swarm(swarm.receive)
     lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-import time
 from functools import partial
 
 import trio
@@ -27,8 +25,8 @@ def start_warming(
         facts=parts.lookup.facts,
         platform=str(parts.resolver.catalog.platform),
         is_shared=filters.allows_image,
-        wall_clock=time.time,
-        rng=random.Random(),
+        wall_clock=parts.machine.wall_clock,
+        rng=parts.machine.rng,
         peers=lambda: {one.name for one in parts.gossip.members() if one.is_live} - {config.node_name},
         call=partial(_call, parts),
     )

@@ -61,7 +61,7 @@ class HttpServer:
 
     def __init__(
         self,
-        listener: socket.socket,
+        listener: socket.socket | trio.socket.SocketType,
         handler: Handler,
         limits: Limits | None = None,
         *,
@@ -74,7 +74,9 @@ class HttpServer:
         An exception in `handler` affects only its connection. It is reported to the client by
         `send_error`, by default as JSON.
         """
-        self._listener = trio.socket.from_stdlib_socket(listener)
+        self._listener = (
+            trio.socket.from_stdlib_socket(listener) if isinstance(listener, socket.socket) else listener
+        )
         self._handler = handler
         self._limiter = ConnectionLimiter(limits or Limits())
         self._disconnects = DisconnectWatcher()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 import select
-import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -65,7 +65,8 @@ Up to this size, handing cached data to a worker thread costs more than sending 
 class FileSender:
     """Sends files to sockets. The transfers take turns on a limited number of worker threads."""
 
-    def __init__(self, pipes: PipePool) -> None:
+    def __init__(self, pipes: PipePool, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self._pipes = pipes
         self._threads = trio.CapacityLimiter(THREADS)
         self._ready = 0
@@ -103,7 +104,15 @@ class FileSender:
             if is_inline and (sent := _send_cached(writer.fileno(), fd, offset, count)):
                 return sent, sent < count
             return await trio.to_thread.run_sync(
-                _send, writer.fileno(), fd, self._pipes, offset, count, seconds, limiter=self._threads
+                _send,
+                writer.fileno(),
+                fd,
+                self._pipes,
+                offset,
+                count,
+                seconds,
+                self._clock,
+                limiter=self._threads,
             )
         except OSError as exc:
             if exc.errno in DISCONNECT_ERRNOS:
@@ -113,12 +122,14 @@ class FileSender:
             self._ready -= 1
 
 
-def _send(out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: float) -> tuple[int, bool]:
+def _send(
+    out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: float, clock: Callable[[], float]
+) -> tuple[int, bool]:
     """Send up to `count` bytes within `seconds`. Return the number sent, and whether the socket is full."""
-    ends_at = time.monotonic() + seconds
+    ends_at = clock() + seconds
     sent = 0
     with pipes.borrow() as pipe:
-        while sent < count and time.monotonic() < ends_at:
+        while sent < count and clock() < ends_at:
             try:
                 sent += _move(out, fd, pipe, offset + sent, count - sent)
             except BlockingIOError:

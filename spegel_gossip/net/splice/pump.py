@@ -5,6 +5,7 @@ All servers in the process share one `Pump`, so that their transfers share its t
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -82,13 +83,14 @@ class Pump:
         progress_timeout: float = PROGRESS_TIMEOUT,
         drop_cache_above: int | None = None,
         make_copier: Callable[[PipePool], SocketCopier] = SocketCopier,
+        thread_clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Files of at least `drop_cache_above` bytes are evicted from the page cache as they are sent."""
         self._progress_timeout, self._drop_cache_above = progress_timeout, drop_cache_above
         self.active = 0
         """The number of transfers in progress."""
         self._pipes = PipePool()
-        self._files = FileSender(self._pipes)
+        self._files = FileSender(self._pipes, thread_clock)
         self._socket_copier = make_copier(self._pipes)
 
     @property

@@ -20,7 +20,7 @@ from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
-from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
+from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
 from spegel_gossip.routing.swarm.messages import FIRST_TAG, tag_of
 
@@ -121,7 +121,7 @@ class DirectoryDriver:
         now = trio.current_time()
         if tag_of(body) >= FIRST_TAG:
             return self.on_swarm_message(body, sender)
-        reply = self._directory.receive(body, sender, now, unix_ms())
+        reply = self._directory.receive(body, sender, now, self._client.unix_ms())
         self._flush()
         self._schedule_metrics()
         return reply

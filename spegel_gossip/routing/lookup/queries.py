@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -53,7 +52,10 @@ class _Query:
 
 
 class DirectoryClient:
-    def __init__(self, directory: Directory, transport: Transport, rng: random.Random) -> None:
+    def __init__(
+        self, directory: Directory, transport: Transport, rng: random.Random, unix_ms: Callable[[], int]
+    ) -> None:
+        self.unix_ms = unix_ms
         self._directory, self._transport, self._rng = directory, transport, rng
         self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
 
@@ -147,14 +149,9 @@ class DirectoryClient:
         directory, now = self._directory, trio.current_time()
         for member in members:
             if member == directory.name:
-                query.receive(member, directory.lookup_locally(query.key, now, unix_ms(), query.purpose))
+                query.receive(member, directory.lookup_locally(query.key, now, self.unix_ms(), query.purpose))
             elif len(self._in_flight) < MAX_PENDING_LOOKUPS:
                 request = Outgoing(member, *directory.lookup_request(query.key, query.purpose), by_stream)
                 self._in_flight[request.id] = query, request
                 query.sent.callback(self._in_flight.pop, request.id)
                 self._transport.send(request, now)
-
-
-def unix_ms() -> int:
-    """Return the current Unix time in milliseconds."""
-    return int(time.time() * 1000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -87,6 +88,7 @@ class Lookup:
         may_advertise: Callable[[TagName], bool],
         purge_of: PurgeOf,
         rng: random.Random,
+        wall_clock: Callable[[], float] = time.time,
         indexer: ImageIndexer | None = None,
         advertises_reached_only: bool = False,
         state_dir: Path | None = None,
@@ -106,6 +108,7 @@ class Lookup:
             may_advertise: returns whether the configured filters allow a tag
             purge_of: returns the purge in effect for a tag; report each new one to `on_purged`
             rng: the random generator; seed it for reproducible runs
+            wall_clock: returns the Unix time
             indexer: tracks which repositories reference a blob, for filters and `--repository-scope`
             advertises_reached_only: whether a blob must belong to an image that the filters allow
             state_dir: where tags and facts are saved across restarts, if anywhere
@@ -127,9 +130,9 @@ class Lookup:
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._finder = DirectoryClient(self.directory, self._transport, rng)
+        self._finder = DirectoryClient(self.directory, self._transport, rng, lambda: int(wall_clock() * 1000))
         self._driver = DirectoryDriver(self.directory, self._transport, self._finder, set_note)
-        self._tags = TagAdvertiser(self.directory, state_dir, purge_of=purge_of)
+        self._tags = TagAdvertiser(self.directory, state_dir, purge_of=purge_of, wall_clock=wall_clock)
         self.saved_purges = self._tags.saved_purges
         self.facts = FactTable(
             self.directory,

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -19,7 +19,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.lookup.queries import unix_ms
 from spegel_gossip.routing.lookup.saved import SavedTable
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -37,23 +36,31 @@ Observed = Mapping[TagName, tuple[Digest, float]]
 class TagAdvertiser:
     """Advertises the local image tags to the cluster, except those that an operator has purged."""
 
-    def __init__(self, directory: Directory, state_dir: Path | None, *, purge_of: PurgeOf) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        state_dir: Path | None,
+        *,
+        purge_of: PurgeOf,
+        wall_clock: Callable[[], float],
+    ) -> None:
+        self._wall_clock = wall_clock
         self._directory = directory
         self._purge_of = purge_of
         self._tags = TagObservations()
         self.state_file, self.saved_purges = tag_file(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
-        self._tags.answered(name, observed_at, unix_ms() / 1000)
+        self._tags.answered(name, observed_at, self._wall_clock())
 
     def observed_at(self, name: TagName, digest: Digest) -> float | None:
         """See `Router.tag_observed_at`."""
-        observed_at = self._tags.observed_at(name, digest, unix_ms() / 1000)
+        observed_at = self._tags.observed_at(name, digest, self._wall_clock())
         return None if self._is_purged(name, observed_at) else observed_at
 
     def changed(self, event: TagChanged, now: float) -> None:
         """Advertise a tag's current digest."""
-        observed_at = self._tags.observe(event.name, event.target.digest, unix_ms() / 1000)
+        observed_at = self._tags.observe(event.name, event.target.digest, self._wall_clock())
         self.state_file.changed()
         if self._is_purged(event.name, observed_at):
             self._directory.withdraw(pack_key(event.name), now)

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from spegel_gossip.errors import ConfigError
+
+if TYPE_CHECKING:
+    import grpc
+
+OpenChannel = Callable[[Path], "grpc.Channel"]
 
 CONTENT_PLUGIN = "io.containerd.content.v1.content"
 """The name of the content store's directory under containerd's root."""
@@ -26,6 +33,9 @@ class ContainerdConfig:
 
     root: Path = Path("/var/lib/containerd")
     """containerd's root directory. Blobs are read directly from the content store under it."""
+
+    open_channel: OpenChannel | None = None
+    """Opens a gRPC channel to `address` in place of grpcio, for a simulated containerd."""
 
     call_timeout: float = 5.0
     """Timeout in seconds for simple gRPC calls to containerd, which normally take 1 ms."""

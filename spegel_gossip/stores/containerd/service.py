@@ -94,6 +94,10 @@ _CHANNEL_OPTIONS = (
 )
 
 
+def _open_channel(address: Path) -> grpc.Channel:
+    return grpc.insecure_channel(f"unix:{address}", options=_CHANNEL_OPTIONS)
+
+
 @dataclass(frozen=True, slots=True)
 class ImageEvent:
     """containerd's notification that an image was created, updated or deleted."""
@@ -121,7 +125,7 @@ class ContainerdService:
     def __init__(self, config: ContainerdConfig) -> None:
         self._config = config
         self._metadata = (("containerd-namespace", config.namespace),)
-        self._channel = grpc.insecure_channel(f"unix:{config.address}", options=_CHANNEL_OPTIONS)
+        self._channel = (config.open_channel or _open_channel)(config.address)
         self._content: Any = content_pb2_grpc.ContentStub(self._channel)
         self._images: Any = images_pb2_grpc.ImagesStub(self._channel)
         self._events: Any = events_pb2_grpc.EventsStub(self._channel)
@@ -471,7 +475,7 @@ class Link:
     """The shared async connection to containerd, which `ContainerdFollower` opens and closes."""
 
     def __init__(self, config: ContainerdConfig) -> None:
-        self._config = config
+        self.config = config
         self._limiter = trio.CapacityLimiter(MAX_CALLS)
         self._service: ContainerdService | None = None
         self._reason = f"not yet connected to containerd at {config.address}"
@@ -491,10 +495,10 @@ class Link:
         Raises:
             ContentStoreUnavailableError: the connection failed.
         """
-        reason = diagnose_socket(self._config.address)
+        reason = diagnose_socket(self.config.address)
         if reason is not None:
             raise ContentStoreUnavailableError(reason)
-        service = ContainerdService(self._config)
+        service = ContainerdService(self.config)
         try:
             self.version = await self.run(service.version)
         except BaseException:

@@ -10,7 +10,6 @@ started again afterwards unless the pull has unpacked it.
 from __future__ import annotations
 
 import random
-import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -66,9 +65,11 @@ def chain_ids(diff_ids: Sequence[Digest]) -> list[str]:
 
 
 class Unpacker:
-    def __init__(self, config: ContainerdConfig, link: Link) -> None:
-        self._config = config
+    def __init__(self, link: Link, *, rng: random.Random, wall_clock: Callable[[], float]) -> None:
+        self._config = link.config
         self._link = link
+        self._rng = rng
+        self._wall_clock = wall_clock
 
     async def sizes(self, diff_ids: Sequence[Digest]) -> list[int | None]:
         """Return the disk usage of each layer's snapshot, or None for a layer that is not unpacked."""
@@ -92,12 +93,12 @@ class Unpacker:
         chain = chain_ids(diff_ids)
         missing = [one for one, size in zip(layers, await self.sizes(diff_ids), strict=True) if size is None]
         # Many nodes start at once. In different orders, they soon get most layers from each other.
-        for layer in random.Random().sample(missing, len(missing)):
+        for layer in self._rng.sample(missing, len(missing)):
             await fetch(layer)
         with closing(_SnapshotService(self._config)) as service:
             for position, layer in enumerate(layers):
                 while await self._link.run(service.usage, chain[position]) is None:
-                    if await self._link.run(service.is_pulling):
+                    if await self._link.run(service.is_pulling, self._wall_clock()):
                         await trio.sleep(QUIET_INTERVAL)
                         continue
                     await fetch(layer)  # A snapshot that was counted on may have been collected.
@@ -126,7 +127,7 @@ class Unpacker:
 
         async def watch() -> None:
             with suppress(ContentStoreError):
-                while has_room() and not await run(service.is_pulling):  # noqa: ASYNC110 - there is no event
+                while has_room() and not await run(service.is_pulling, self._wall_clock()):  # noqa: ASYNC110 - there is no event
                     await trio.sleep(POLL_INTERVAL)
             nursery.cancel_scope.cancel()
 
@@ -184,10 +185,10 @@ class _SnapshotService(ContainerdService):
         response = self._find(self._snapshots.Usage, request)
         return None if response is None else int(response.size)
 
-    def is_pulling(self) -> bool:
+    def is_pulling(self, now: float) -> bool:
         """Return whether a pull is downloading or unpacking a layer. It prepares the snapshot before both."""
         request = snapshots_pb2.ListRequest(snapshotter=self.snapshotter, filters=[f'name~="^{_EXTRACTION}"'])
-        oldest = time.time() - MAX_EXTRACTION_AGE
+        oldest = now - MAX_EXTRACTION_AGE
         return any(
             not info.name.startswith(_OWN_EXTRACTION) and info.created_at.seconds > oldest
             for response in self._stream(self._snapshots.List, request)
