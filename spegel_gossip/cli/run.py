@@ -76,9 +76,12 @@ def run(**flags: object) -> None:
     environment, which overrides the file. In the environment, list items are separated by commas, or by
     newlines if there are any.
     """
-    config = NodeConfig(**load_settings(flags))
+    warnings: list[str] = []
+    config = NodeConfig(**load_settings(flags, warn=warnings.append))
     check_paths(config)
     configure_logs(config.log_level, config.log_format)
+    for warning in warnings:
+        structlog.get_logger(__name__).warning("ambiguous setting", reason=warning)
     # Imported late, so that invalid settings are reported quickly.
     import trio
 

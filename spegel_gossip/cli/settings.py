@@ -14,9 +14,10 @@ from typing import Any, TypeVar
 
 import click
 
+from spegel_gossip.cli.output import print_line
 from spegel_gossip.config import SETTINGS, default_of
 from spegel_gossip.config.setting import Setting
-from spegel_gossip.config.values import named
+from spegel_gossip.config.values import named, size_warning
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.util.textfiles import TextFileError, decode_text, parse_toml
 
@@ -95,17 +96,22 @@ def read_settings_file(flags: Mapping[str, Any], environment: Mapping[str, str])
     return SettingsFile(path, _read_file(Path(path)) if path else {})
 
 
+def _print_warning(text: str) -> None:
+    print_line(f"warning: {text}", err=True)
+
+
 def load_settings(
     flags: Mapping[str, Any],
     environment: Mapping[str, str] | None = None,
     *,
     file: SettingsFile | None = None,
+    warn: Callable[[str], None] = _print_warning,
 ) -> dict[str, Any]:
     """Return the validated value of each setting that `flags` has a key for.
 
     `flags` holds click's values by field name, with None or () for flags that were not given. Such a setting
     falls back to the environment, then to the TOML file, and then to its default. Pass `file` if it has
-    been read already.
+    been read already. `warn` is told about each value that is valid but ambiguous.
 
     Raises:
         ConfigError: a value is invalid. The message names its flag and source.
@@ -119,7 +125,7 @@ def load_settings(
         if name not in flags:
             continue
         given = _from_flag(setting, flags[name]) or _from_environment(setting, environment) or in_file
-        values[name] = default_of(name) if given is None else _parsed(setting, given)
+        values[name] = default_of(name) if given is None else _parsed(setting, given, warn)
     return values
 
 
@@ -168,19 +174,22 @@ def _from_file(setting: Setting, file: SettingsFile) -> _RawValue | None:
 
 
 def _text(raw: object, where: str) -> str:
-    """Convert a TOML string or integer to a string, so that 128 and "128" are equivalent."""
-    if isinstance(raw, (str, int)) and not isinstance(raw, bool):
+    """Convert a TOML string or number to a string, so that 128 and "128" are equivalent."""
+    if isinstance(raw, (str, int, float)) and not isinstance(raw, bool):
         return str(raw)
     kind = _TOML_TYPES.get(type(raw), "a date or time")
     raise ConfigError(f"{where}: must be a string in quotes, not {kind}")
 
 
-def _parsed(setting: Setting, given: _RawValue) -> object:
+def _parsed(setting: Setting, given: _RawValue, warn: Callable[[str], None]) -> object:
     if setting.parse is None:
         return given.raw
     # Values that a shell or ConfigMap reads from a file end with a newline.
     raw = given.raw.strip() if isinstance(given.raw, str) else given.raw
-    return named(given.where, setting.parse, raw)
+    value = named(given.where, setting.parse, raw)
+    if "SIZE" in setting.metavar and (warning := size_warning(str(raw))):
+        warn(f"{given.where}: {warning}")
+    return value
 
 
 def _read_file(path: Path) -> dict[str, object]:

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -46,8 +47,11 @@ _SRV_PREFIX = re.compile(r"\A_[A-Za-z0-9-]{1,62}\._(?:udp|tcp)\.")
 _SERVICE = re.compile(r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?/)?[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 """A Kubernetes Service name with an optional `NAMESPACE/` prefix. Both parts are DNS labels."""
 
-_SIZE = re.compile(r"([0-9]{1,15}) ?([KMGT]i?B?|B)?", re.IGNORECASE)
-_FACTORS = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+_SIZE = re.compile(
+    r"(?P<number>[0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?P<unit>(?:(?P<prefix>[KMGT])i?)?B?)",
+    re.IGNORECASE | re.ASCII,
+)
+_FACTORS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
 class Discovery(StrEnum):
@@ -217,8 +221,8 @@ def parse_outage_registry(text: str) -> str:
 
 def parse_outage_duration(text: str) -> float:
     """Parse the duration of a declared outage into seconds."""
-    seconds = parse_duration(f"{text}s" if text.isdecimal() else text)
-    if not seconds or seconds > MAX_OUTAGE_DAYS * 86_400:
+    seconds = parse_duration(text)
+    if seconds is None or not 1 <= seconds <= MAX_OUTAGE_DAYS * 86_400:
         raise ConfigError(
             f"{text[:80]!r} is not a duration from 1s to {MAX_OUTAGE_DAYS}d: write it as 30m or 2h"
         )
@@ -295,12 +299,32 @@ def parse_registry_filters(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
 
 
 def parse_size(text: str) -> int:
-    """Parse a byte count such as `1000000`, `64MiB` or `1G`. KB and KiB both mean 1,024."""
+    """Parse a byte count such as `1000000`, `64MiB` or `1.5G`. KB and KiB both mean 1,024."""
+    text = text.strip()
+    match = _SIZE.fullmatch(text)
+    if "," in text:
+        reason = "a comma could separate decimals or thousands"
+    elif match is None:
+        reason = "it must be a number, of bytes or of KiB, MiB, GiB or TiB"
+    elif "." in text and not match["prefix"]:
+        reason = "a fraction needs a unit"
+    elif size := int(Fraction(match["number"]) * _FACTORS[(match["prefix"] or "").upper()]):
+        return size
+    else:
+        reason = "it must be at least one byte"
+    raise ConfigError(f"{text[:80]!r} is not a size, because {reason}: write it as 64MiB or 1.5GiB")
+
+
+def size_warning(text: str) -> str | None:
+    """Say how a size was read, if its unit could also mean a power of ten (`GB`) or bits (`Mb`)."""
     match = _SIZE.fullmatch(text.strip())
-    if match is None or int(match[1]) < 1:
-        raise ConfigError(f"{text[:80]!r} is not a size: write it as 64MiB or 1GiB")
-    unit = (match[2] or "b")[0].lower()
-    return int(match[1]) * _FACTORS[unit]
+    if match is None or not match["prefix"]:
+        return None
+    unit = match["unit"]
+    if "i" in unit.lower() and (not unit.endswith("b") or unit.islower()):
+        return None
+    exact = f"{match['number']}{match['prefix'].upper()}iB"
+    return f"{text!r} is ambiguous and was read as {parse_size(text):,} bytes: write {exact} if you mean that"
 
 
 def parse_free_space(text: str) -> FreeSpaceFloor:
@@ -310,7 +334,7 @@ def parse_free_space(text: str) -> FreeSpaceFloor:
         return FreeSpaceFloor()
     if (percent := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]+)?) ?%", text)) and float(percent[1]) <= 100:
         return FreeSpaceFloor(percent=float(percent[1]))
-    if (size := _SIZE.fullmatch(text)) and size[2]:
+    if (size := _SIZE.fullmatch(text)) and size["unit"]:
         return FreeSpaceFloor(size=parse_size(text))
     raise ConfigError(f"{text[:80]!r} is neither a percentage nor a size: write it as 25% or 20GiB")
 
@@ -318,7 +342,7 @@ def parse_free_space(text: str) -> FreeSpaceFloor:
 def parse_interval(text: str) -> float:
     """Parse a positive duration into seconds."""
     if not (seconds := parse_duration(text.strip().lower())):
-        raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 12h or 7d")
+        raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 1.5h or 7d")
     return seconds
 
 

@@ -16,16 +16,17 @@ from spegel_gossip.oci.filters import compile_pattern
 from spegel_gossip.oci.reference import TagName
 
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
-_DURATION = re.compile("(?=.)" + "".join(f"(?:([0-9]{{1,6}}){unit})?" for unit in _UNITS))
+_NUMBER = r"[0-9]{1,9}(?:\.[0-9]{1,9})?"
+_DURATION = re.compile("(?=.)" + "".join(f"(?:({_NUMBER}) ?{unit} ?)?" for unit in _UNITS))
 
 
 def parse_duration(text: str) -> float | None:
-    """Parse a duration such as `30s`, `12h` or `1h30m` into seconds, or return None if it is invalid."""
-    match = _DURATION.fullmatch(text)
+    """Parse a duration such as `30`, `30s`, `1.5h` or `1h30m` into seconds. Return None if it is invalid."""
+    match = _DURATION.fullmatch(f"{text}s" if re.fullmatch(_NUMBER, text) else text)
     if match is None:
         return None
     counts = zip(match.groups(default="0"), _UNITS.values(), strict=True)
-    return float(sum(int(count) * size for count, size in counts))
+    return sum(float(count) * size for count, size in counts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +57,7 @@ class TagPolicy:
         return "cluster" if self.max_age is None else "fresh" if self.max_age else "never"
 
     def __str__(self) -> str:
-        return f"fresh:{self.max_age:.0f}s" if self.max_age else self.kind
+        return f"fresh:{self.max_age:.15g}s" if self.max_age else self.kind
 
     @property
     def is_never(self) -> bool:

@@ -38,6 +38,25 @@ def test_precedence_is_flag_then_environment_then_file_then_default(toml: Path) 
     assert values["containerd_namespace"] == "k8s.io"
 
 
+def test_sizes_and_durations_may_be_fractions_and_plain_numbers(toml, capsys):
+    toml.write_text('spare-delay = 30\nspare-ttl = 1.5\nspare-budget = "1.5GiB"\nupload-limit = 1_000_000\n')
+
+    values = load(file=toml)
+
+    assert (values["spare_delay"], values["spare_ttl"]) == (30, 1.5)
+    assert (values["spare_budget"], values["upload_limit"]) == (3 << 29, 1_000_000)
+    assert capsys.readouterr().err == ""
+
+
+def test_an_ambiguous_size_stays_binary_and_the_warning_names_its_setting(capsys):
+    values = load({"zone": "50GB"}, {"SPEGEL_GOSSIP_MIN_FREE_SPACE": "50GB"})
+
+    assert values["min_free_space"].size == 50 << 30
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "--min-free-space (from SPEGEL_GOSSIP_MIN_FREE_SPACE)" in warning
+    assert "53,687,091,200 bytes" in warning
+
+
 def test_a_negative_flag_overrides_true_in_the_file(toml: Path) -> None:
     toml.write_text("write-hosts = true\n")
 

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.config.values import parse_count, parse_size
+from spegel_gossip.config.values import parse_count, parse_size, size_warning
 from spegel_gossip.errors import ConfigError
 
 
@@ -20,16 +20,37 @@ from spegel_gossip.errors import ConfigError
         ("2 GiB", 2 << 30),
         ("1Ki", 1024),
         ("3T", 3 << 40),
+        ("1.5GiB", 3 << 29),
+        ("0.1 kib", 102),
+        ("9" * 15 + "T", int("9" * 15) << 40),
     ],
 )
 def test_a_size_is_read_with_its_unit(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "0", "-1", "1.5G", "GiB", "1  GiB", "1PiB", "1" * 16])
-def test_an_invalid_size_is_rejected(text: str) -> None:
-    with pytest.raises(ConfigError):
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        *((text, "KiB, MiB, GiB or TiB") for text in ("", "-1", "GiB", "1PiB", "1iB", "100Mbit", "1" * 16)),
+        ("0", "at least one byte"),
+        ("1.5", "needs a unit"),
+        ("1,5GiB", "comma"),
+    ],
+)
+def test_an_invalid_size_is_rejected_with_the_reason(text, reason):
+    with pytest.raises(ConfigError, match=reason):
         parse_size(text)
+
+
+@pytest.mark.parametrize("text", ["100Mb", "100MB", "100 mb", "100M", "100Mib"])
+def test_a_unit_that_could_be_decimal_or_bits_is_explained(text):
+    assert "104,857,600 bytes: write 100MiB" in size_warning(text)
+
+
+@pytest.mark.parametrize("text", ["100", "100B", "100MiB", "100Mi", "100mib", "100MIB", "20%"])
+def test_an_exact_unit_needs_no_warning(text):
+    assert size_warning(text) is None
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "1e3", "1000000", "٣"])

@@ -35,7 +35,10 @@ def test_an_expression_may_hold_an_equals_sign() -> None:
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("30s", 30.0), ("5m", 300.0), ("12h", 43_200.0), ("7d", 604_800.0), ("1s", 1.0), ("1h30m", 5_400.0)],
+    [
+        *(("30s", 30.0), ("5m", 300.0), ("12h", 43_200.0), ("7d", 604_800.0), ("1h30m", 5_400.0)),
+        *(("30", 30.0), ("2592000", 2_592_000.0), ("0.5", 0.5), ("1.5h", 5_400.0), ("1 h 30 m", 5_400.0)),
+    ],
 )
 def test_a_duration_has_units(text: str, seconds: float) -> None:
     assert TagPolicies.parse([f".=fresh:{text}"]).policy_of(NGINX_1_27).max_age == seconds
@@ -52,12 +55,12 @@ def test_a_duration_has_units(text: str, seconds: float) -> None:
         "nginx=NEVER",
         "nginx=fresh",
         "nginx=fresh:",
-        "nginx=fresh:5",
+        "nginx=fresh:1m5",
         "nginx=fresh:0s",
         "nginx=fresh:-5m",
-        "nginx=fresh:1.5h",
+        "nginx=fresh:1,5h",
         "nginx=fresh:30m1h",
-        "nginx=fresh:9999999s",
+        "nginx=fresh:9999999999s",
         "nginx=never:5m",
         "(=never",
         "(?a)(?u)x=never",
