@@ -35,7 +35,8 @@ jobs:
       - name: Build one wheel for both images
         run: |
           python3 -m venv "$RUNNER_TEMP/wheel"
-          "$RUNNER_TEMP/wheel/bin/pip" wheel --quiet --no-deps -w dist .
+          "$RUNNER_TEMP/wheel/bin/pip" install --quiet --require-hashes --no-deps --only-binary=:all: -r deploy/build-requirements.txt
+          "$RUNNER_TEMP/wheel/bin/pip" wheel --quiet --no-build-isolation --no-deps -w dist .
           echo "WHEEL=$(echo "$PWD"/dist/spegel_gossip-*.whl)" >>"$GITHUB_ENV"
       # Nothing runs inside the image while it is built, so arm64 needs no emulator.
       - name: Build the images
@@ -59,13 +60,15 @@ jobs:
           buildah $storage manifest push --digestfile dist/digest release "docker://$IMAGE:$VERSION"
           echo "$TOKEN" | helm registry login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin
           helm package deploy/chart --version "$VERSION" --app-version "$VERSION" --destination dist
-          helm push "dist/spegel-gossip-$VERSION.tgz" "oci://$CHARTS"
+          helm push "dist/spegel-gossip-$VERSION.tgz" "oci://$CHARTS" 2>&1 | tee "$RUNNER_TEMP/pushed"
+          sed -n 's/^Digest: //p' "$RUNNER_TEMP/pushed" | grep . >dist/digest-chart
       - name: Sign, and attest the SBOMs
         env:
           TOKEN: ${{ secrets.GITHUB_TOKEN }}
         run: |
           echo "$TOKEN" | cosign login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin
           cosign sign --yes --recursive "$IMAGE@$(cat dist/digest)"
+          cosign sign --yes "$CHARTS/spegel-gossip@$(cat dist/digest-chart)"
           for arch in amd64 arm64; do
             cosign attest --yes --type cyclonedx --predicate "dist/spegel-gossip-$VERSION-$arch.cdx.json" \
               "$IMAGE@$(cat "dist/digest-$arch")"

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from kubelab.archives import read_archive
 from lab.built import image_archive
@@ -53,18 +55,47 @@ def test_the_image_has_no_shell_and_no_setuid_files(files: dict[str, int]) -> No
     assert not [path for path, mode in files.items() if mode & rights]
 
 
-def test_the_sbom_lists_the_installed_packages() -> None:
-    document = json.loads(run("sh", str(ROOT / "scripts" / "sbom"), str(image_archive())))
+def test_the_image_names_its_debian_release_for_scanners(files):
+    assert {"usr/lib/os-release", "etc/debian_version", "var/lib/dpkg/status.d/libssl3"} <= set(files)
 
+
+@pytest.fixture(scope="module")
+def document():
+    return json.loads(run("sh", str(ROOT / "scripts" / "sbom"), str(image_archive())))
+
+
+def locked(name):
+    return dict(re.findall(r"^(\S+)==(\S+)", (ROOT / "deploy" / name).read_text(), re.MULTILINE))
+
+
+def test_the_python_packages_are_exactly_the_locked_ones(document):
+    python = [one for one in document["components"] if one["purl"].startswith("pkg:pypi/")]
+
+    installed = {canonicalize_name(one["name"]): one["version"] for one in python}
+
+    assert installed == locked("requirements.txt") | {"spegel-gossip": __version__}
+
+
+@pytest.mark.parametrize(
+    ("lock", "table", "key"),
+    [("requirements.txt", "project", "dependencies"), ("build-requirements.txt", "build-system", "requires")],
+)
+def test_the_locked_versions_are_within_the_declared_ranges(lock, table, key):
+    versions = locked(lock)
+
+    for wanted in map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())[table][key]):
+        if wanted.marker is None or wanted.marker.evaluate({"python_version": "3.11"}):
+            version = versions.get(canonicalize_name(wanted.name))
+            assert version, f"{wanted} is missing: run scripts/lock-image"
+            assert version in wanted.specifier, f"{wanted} is locked at {version}: run scripts/lock-image"
+
+
+def test_the_sbom_lists_the_installed_packages(document) -> None:
     assert document["bomFormat"] == "CycloneDX"
     listed = {entry["name"]: entry for entry in document["components"]}
     assert listed["spegel-gossip"]["version"] == __version__
     assert listed["spegel-gossip"]["licenses"] == [{"expression": "Apache-2.0"}]
     assert listed["trio"]["purl"].startswith("pkg:pypi/trio@")
     assert listed["libc6"]["purl"].startswith("pkg:deb/debian/libc6@")
-    assert "aiohttp" not in listed
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    names = {name.lower().replace("_", "-") for name in listed}
-    assert {re.split(r"[\[>=]", requirement)[0] for requirement in project["dependencies"]} <= names
     references = [entry["bom-ref"] for entry in document["components"]]
     assert len(references) == len(set(references))

@@ -1,5 +1,6 @@
 """The release workflow's commands, from the version check to the push, against a registry on loopback."""
 
+import hashlib
 import json
 import os
 import shutil
@@ -90,3 +91,6 @@ def test_both_images_and_the_chart_are_pushed(registry, tmp_path):
         f"helm show chart oci://{registry}/example/charts/spegel-gossip --version $VERSION", logged_in
     )
     assert yaml.safe_load(chart)["appVersion"] == __version__
+    manifest = shell(f"{inspect} --raw docker://{registry}/example/charts/spegel-gossip:$VERSION", logged_in)
+    to_sign = (checkout / "dist" / "digest-chart").read_text().strip()
+    assert to_sign == f"sha256:{hashlib.sha256(manifest.encode()).hexdigest()}"
