@@ -33,9 +33,10 @@ CHART = ROOT / "deploy" / "chart"
 PLATFORMS = {path.stem: path for path in sorted((ROOT / "deploy" / "platforms").glob("*.yaml"))}
 RELEASE = "spegel-gossip"
 ARCHITECTURES = {"amd64", "arm64"}
-IMAGE_SOURCES = ("spegel_gossip/**/*", "pyproject.toml", "deploy/Dockerfile", "scripts/image")
+IMAGE_SOURCES = ("spegel_gossip/**/*", "pyproject.toml", "deploy/Dockerfile", "deploy/*.txt", "scripts/image")
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
+ZONE_LABEL = "topology.kubernetes.io/zone"
 MIRROR_SELECTOR = (
     f"--selector=app.kubernetes.io/instance={RELEASE},"
     "app.kubernetes.io/component notin (cleanup,node,pull,wait,test)"
@@ -375,6 +376,12 @@ def _platform_of(node: Node) -> str:
     return next((name for name, marker in PLATFORM_MARKERS.items() if marker in text), "kubeadm")
 
 
+def detect_values(nodes: Sequence[Node]) -> dict[str, bool]:
+    """Return chart values that suit these nodes. The release's and the user's values override them."""
+    zones = {node["metadata"].get("labels", {}).get(ZONE_LABEL) for node in nodes} - {None, ""}
+    return {"zoneFromNode": True} if len(zones) > 1 else {}
+
+
 def build_image(architecture: str) -> Path:
     """Return the image archive, building it unless it is newer than its sources."""
     archive = ROOT / "dist" / f"spegel-gossip-{__version__}-{architecture}.tar"
@@ -482,27 +489,32 @@ def install(
     all_nodes = cluster.nodes()
     kept_values = cluster.installed_values()
 
-    with tempfile.NamedTemporaryFile("w", suffix=".yaml") as installed:
-        Path(installed.name).write_text(kept_values)
+    with tempfile.TemporaryDirectory() as directory:
+        installed, suggested = Path(directory, "installed.yaml"), Path(directory, "suggested.yaml")
+        installed.write_text(kept_values)
+        suggested.write_text(json.dumps(detect_values(all_nodes)))
 
         def chart_with(*base: str | Path) -> list[str]:
-            files = (f"--values={file}" for file in [*base, *values])
+            files = (f"--values={file}" for file in [suggested, *base, *values])
             return [RELEASE, str(CHART), *files, *(f"--set={setting}" for setting in settings)]
 
-        selector = cluster.render_mirror(chart_with(installed.name))["spec"]["nodeSelector"]
+        selector = cluster.render_mirror(chart_with(installed))["spec"]["nodeSelector"]
         selected = selected_nodes(all_nodes, selector)
         if not selected:
             print_line(f"warning: no node has the labels {json.dumps(selector)}: label some", err=True)
         nodes = supported_nodes(selected or all_nodes)
         detected = platform or detect_platform(nodes)
         # Later files win: the release's values override a detected platform, but not a chosen one.
-        base = [installed.name, PLATFORMS[platform]] if platform else [PLATFORMS[detected], installed.name]
+        base = [installed, PLATFORMS[platform]] if platform else [PLATFORMS[detected], installed]
         chart = chart_with(*base)
-        check_settings(cluster.render_mirror(chart))
+        mirror = cluster.render_mirror(chart)
+        check_settings(mirror)
         # The uninstall hook also runs on nodes that are not selected.
         present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
         architectures = sorted({*arch, *present} & ARCHITECTURES)
         step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
+        if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
+            step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:
             action = "upgrade" if kept_values else "install"
             step(f"dry run: would push {repository}, and {action} the chart in namespace {namespace}")

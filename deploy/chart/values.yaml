@@ -72,6 +72,7 @@ clusterDomain: cluster.local.
 # -- The topology zone. Defaults to the pod label topology.kubernetes.io/zone, which Kubernetes 1.35 and later set.
 zone: ""
 # -- Read the zone from the Node's label at startup, for Kubernetes before 1.35. Grants `get` on Nodes.
+# scripts/install turns this on if the nodes are in several zones.
 zoneFromNode: false
 
 spegelGossip:
@@ -151,6 +152,9 @@ cleanup:
   timeoutSeconds: 120
   # -- The nodes to clean. Empty means all Linux nodes, because any of them may have run the mirror earlier.
   nodeSelector: {}
+  # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, for a node that has left its
+  # selection (docs/installation.md#cleaning-one-node).
+  whileInstalled: false
 
 resources:
   requests:
@@ -162,6 +166,7 @@ resources:
 revisionHistoryLimit: 10
 # -- How long a new pod must be ready before the rollout continues.
 minReadySeconds: 0
+# -- maxSurge must stay 0, because the old and the new pod of a node need the same ports.
 updateStrategy:
   type: RollingUpdate
   rollingUpdate:
@@ -203,7 +208,7 @@ securityContext:
     type: RuntimeDefault
 livenessProbe:
   enabled: true
-# -- Additional environment variables for the mirror and its startupTaint sidecar.
+# -- Additional environment variables for the mirror and its startupTaint sidecar. They must not repeat the chart's own.
 extraEnv: []
 # -- Additional init containers, which run before the chart's init container.
 extraInitContainers: []

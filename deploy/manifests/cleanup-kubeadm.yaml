@@ -1,6 +1,74 @@
 # Rendered from deploy/chart by scripts/render-manifests. Reverts the mirror's changes on every node (docs/installation.md#uninstall).
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: "spegel-gossip-cleanup"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+# `kubectl apply` may create these hooks beside the mirror, so the cleanup waits until the mirror's DaemonSet is gone.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: "spegel-gossip-cleanup"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+rules:
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: ["spegel-gossip"]
+    verbs: [get]
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: "spegel-gossip-cleanup"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: spegel-gossip-0.5.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: "spegel-gossip-cleanup"
+subjects:
+  - kind: ServiceAccount
+    name: "spegel-gossip-cleanup"
+    namespace: "spegel-gossip"
+---
+# Source: spegel-gossip/templates/cleanup.yaml
 # These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
 # Job waits for the DaemonSet's pods through this Service, without API access.
 apiVersion: v1
@@ -49,9 +117,9 @@ metadata:
     helm.sh/hook-weight: "0"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
+  # Argo CD waits until every hook is healthy. With a rolling update that needs a ready pod on every node, even a dead one.
   updateStrategy:
-    rollingUpdate:
-      maxUnavailable: 100%
+    type: OnDelete
   selector:
     matchLabels:
       app.kubernetes.io/name: "spegel-gossip-cleanup"
@@ -64,7 +132,8 @@ spec:
         app.kubernetes.io/instance: "spegel-gossip"
         app.kubernetes.io/component: node
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: "spegel-gossip-cleanup"
+      automountServiceAccountToken: true
       enableServiceLinks: false
       priorityClassName: "system-node-critical"
       terminationGracePeriodSeconds: 5
@@ -83,6 +152,8 @@ spec:
             # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_REMOVE_CONTENT
               value: "true"
+            - name: SPEGEL_GOSSIP_CLEANUP_AFTER
+              value: "spegel-gossip/spegel-gossip"
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: ADDRESS
@@ -173,6 +244,7 @@ metadata:
     helm.sh/hook-weight: "-2"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 spec:
+  ttlSecondsAfterFinished: 3600
   activeDeadlineSeconds: 60
   template:
     metadata:
@@ -255,6 +327,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 spec:
+  ttlSecondsAfterFinished: 3600
   activeDeadlineSeconds: 180
   template:
     metadata:

@@ -7,14 +7,16 @@ access to the API server.
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import signal
 import socket
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,14 +29,17 @@ from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.config.values import named, parse_listen_address
 from spegel_gossip.diagnostics.admin.client import has_listener
-from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts
+from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.util.backoff import backoff
 
 CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
 
 ROUND_INTERVAL = 2.0
 """Seconds between checks for a mirror that is still running."""
+
+MAX_API_INTERVAL = 30.0
+"""The most seconds between requests for the DaemonSet, which every node sends for as long as it exists."""
 
 
 @click.group("cleanup")
@@ -73,21 +78,31 @@ def cleanup_content(**flags: object) -> None:
     required=True,
     help="Address to listen on after cleanup. `cleanup wait` connects to it to see that this node is done.",
 )
+@click.option(
+    "--after",
+    metavar="NAMESPACE/NAME",
+    envvar="SPEGEL_GOSSIP_CLEANUP_AFTER",
+    help="Change nothing while this DaemonSet exists. Needs a ServiceAccount that may get it.",
+)
 def cleanup_node(
-    remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, **flags: object
+    *, remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, after: str, **flags: object
 ) -> None:
-    """Clean up this node, then signal completion by listening on a port until terminated."""
+    """Clean up this node once its mirror has stopped, then listen on a port to signal completion."""
     address = named("--answer", parse_listen_address, answer)
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     values = load_settings(flags)
-    if remove_hosts:
-        remove_hosts_until_stable(hosts_config(values))
+    if after:
+        # Imported here because the Kubernetes client is slow to import.
+        from spegel_gossip.membership.discovery.daemonset import has_daemonset
+
+        wait_for_deletion(after, partial(has_daemonset, *named("--after", _parse_daemonset, after)))
     state_dir = values["state_dir"]
-    admin_socket = admin_socket_path(values["admin_socket"], state_dir)
-    # A mirror that is still running would write labels and state again.
-    while (remove_content or remove_state) and has_listener(admin_socket):
+    # A mirror that is still running would write its entries, labels and state again.
+    while has_listener(admin_socket_path(values["admin_socket"], state_dir)):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
+    if remove_hosts:
+        remove_and_report(hosts_config(values))
     if remove_content:
         containerd = values["containerd_address"]
         if containerd.exists():
@@ -115,26 +130,27 @@ def cleanup_node(
             listener.accept()[0].close()
 
 
-def remove_hosts_until_stable(config: HostsConfig) -> None:
-    """Remove the mirror from hosts.toml, and repeat the removal if a running mirror adds itself again.
+def wait_for_deletion(name: str, exists: Callable[[], bool]) -> None:
+    """Wait until the DaemonSet `name` is known to be gone. A failed request proves nothing."""
+    reported = ""
+    for attempt in itertools.count():
+        try:
+            if not exists():
+                return
+            reason = f"DaemonSet {name} exists: delete it to uninstall, or delete this cleanup"
+        except SpegelGossipError as exc:
+            reason = f"cannot tell whether DaemonSet {name} exists: {exc}"
+        if reason != reported:
+            print_line(f"waiting: {reason}")
+            reported = reason
+        time.sleep(backoff(attempt, first=ROUND_INTERVAL, longest=MAX_API_INTERVAL))  # noqa: TID251 - no event loop
 
-    During an uninstall, mirrors in a large cluster can keep running for a minute. A running mirror restores
-    its entry after a delay that grows with each removal. This function waits longer than that delay before it
-    checks again. It gives up when the delay reaches its maximum, assuming that the mirror was reinstalled.
-    """
-    remove_and_report(config)
-    repairs = 0
-    while (pause := config.repair_delay(repairs)) < config.recheck_interval:
-        time.sleep(ROUND_INTERVAL + pause)  # noqa: TID251 - no event loop here
-        changes, _ = remove_hosts(config)
-        if not changes:
-            return
-        repairs += 1
-    print_line(
-        "a mirror still runs on this node and keeps restoring hosts.toml: stop the mirror, then run "
-        "`spegel-gossip hosts remove`",
-        err=True,
-    )
+
+def _parse_daemonset(text: str) -> tuple[str, str]:
+    namespace, _, name = text.partition("/")
+    if not namespace or not name:
+        raise ConfigError(f"{text!r} is not NAMESPACE/NAME: write it as spegel-gossip/spegel-gossip")
+    return namespace, name
 
 
 def _release_content(values: Mapping[str, Any]) -> None:

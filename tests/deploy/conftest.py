@@ -35,11 +35,14 @@ def helm() -> Callable[..., subprocess.CompletedProcess[str]]:
 
 @pytest.fixture(scope="session")
 def render(helm: Callable[..., subprocess.CompletedProcess[str]]) -> Render:
-    """Return the objects of a release called `mirror` in the namespace `images`."""
+    """Return the objects of a release called `mirror` in the namespace `images`.
 
-    def run(*arguments: str, key: str | None = "the-key") -> Objects:
+    Unless it is `plain`, the chart is told the cluster's kinds, as Helm, Flux and Argo CD do.
+    """
+
+    def run(*arguments: str, key: str | None = "the-key", plain: bool = False) -> Objects:
         given = [] if key is None else ["--set", f"cluster.key.existingSecret={key}"]
-        settings = [*given, *arguments]
+        settings = [*given, *([] if plain else ["--api-versions=v1/Pod"]), *arguments]
         where = ["--namespace", "images", "--kube-version", KUBERNETES]
         done = helm("template", "mirror", str(CHART), *where, *settings)
         if done.returncode != 0:

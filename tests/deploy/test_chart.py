@@ -15,6 +15,7 @@ from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
 from spegel_gossip.stores.containerd.config_toml import NODE_ROOT
+from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
@@ -265,6 +266,15 @@ def test_a_value_reaches_its_setting(render: Render, value: str, setting: str) -
     assert getattr(config, setting) != default_of(setting)
 
 
+def test_sizes_and_durations_may_be_yaml_numbers(render: Render) -> None:
+    numbers = {"spareDelay": 1.5, "spareTtl": 2_592_000, "spareBudget": 50_000_000_000, "minFreeSpace": 0}
+
+    config = config_of(render("--set-json", f"spegelGossip={json.dumps(numbers)}"), NODES[0])
+
+    assert (config.spare_delay, config.spare_ttl, config.spare_budget) == (1.5, 2_592_000, 50_000_000_000)
+    assert config.min_free_space == FreeSpaceFloor()
+
+
 def test_the_startup_taint_can_wait_for_warm_images(render: Render) -> None:
     values = ("--set", "startupTaint.enabled=true")
 
@@ -417,6 +427,12 @@ def test_no_key_is_generated_without_cluster_access(render: Render) -> None:
         ("terminationGracePeriodSeconds=10", "terminationGracePeriodSeconds"),
         ("spegelGossip.containerdSock=run/containerd.sock", "containerdSock"),
         ("image.digest=latest", "digest"),
+        ("updateStrategy.rollingUpdate.maxSurge=1", "maxSurge must be 0"),
+        ("updateStrategy.rollingUpdate.maxSurge=10%", "maxSurge must be 0"),
+        ("extraEnv[0].name=NODE_NAME", "NODE_NAME is set already"),
+        ("extraEnv[0].name=SPEGEL_GOSSIP_STATE_DIR", "STATE_DIR is set already"),
+        ("extraEnv[0].name=TZ,extraEnv[1].name=TZ", "TZ is set already"),
+        ("spegelGossip.minFreeSpace=20", "minFreeSpace"),
         ("spegelGossip.registryFilters[0]=*.corp.example/*", "not a regular expression"),
     ],
 )

@@ -60,6 +60,15 @@ def test_the_platform_is_detected(platform, given):
     assert platform in installer.PLATFORMS
 
 
+@pytest.mark.parametrize(
+    ("zones", "values"), [("a", {}), ("aa", {}), (["a", None], {}), ("aab", {"zoneFromNode": True})]
+)
+def test_several_zones_turn_zone_from_node_on(zones, values):
+    nodes = [node(metadata=zone and {"labels": {"topology.kubernetes.io/zone": zone}}) for zone in zones]
+
+    assert installer.detect_values(nodes) == values
+
+
 def test_mixed_platforms_are_not_guessed():
     with pytest.raises(click.UsageError, match="--platform"):
         installer.detect_platform([node(), node(image="Talos (v1.12.0)")])

@@ -43,6 +43,7 @@ VARIANTS: dict[str, list[str]] = {
         *("--set", "spegelGossip.mirroredRegistries={https://ghcr.io,http://registry.lan:5000}"),
         *("--set-json", r'spegelGossip.registryFilters=["^ghcr\\.io/secret/","a{1,2}"]'),
         *("--set-json", 'spegelGossip.tagPolicies=["latest$=never",".*=fresh:30s"]'),
+        *("--set", "updateStrategy.rollingUpdate.maxSurge=0"),
         *("--set", "spegelGossip.logLevel=debug,spegelGossip.logFormat=console"),
         *("--set", "spegelGossip.defaultRegistry=ghcr.io,spegelGossip.containerdNamespace=other"),
     ],

@@ -68,16 +68,19 @@ class Release:
         self._cluster.helm("uninstall", NAME, "-n", NAMESPACE)
         self.is_installed = False
 
+    def render(self, *options: str) -> str:
+        """Return the output of a plain `helm template`."""
+        key = f"--set=cluster.key.existingSecret={NAME}-key"
+        return self._cluster.helm("template", *self._chart(), key, *options)
+
     def leave_without_helm(self) -> None:
         """Uninstall with kubectl alone, following docs/installation.md."""
-        rendering = ("template", *self._chart(), "--set=cluster.key.existingSecret=spegel-gossip-key")
-        cleanup = self._cluster.helm(*rendering, "--show-only=templates/cleanup.yaml")
-        everything = self._cluster.helm(*rendering, "--no-hooks")
+        cleanup = self.render("--show-only=templates/cleanup.yaml")
+        everything = self.render("--no-hooks")
         where = ("-n", NAMESPACE)
         self._cluster.kubectl("delete", "daemonset", NAME, *where)
         self._cluster.kubectl("apply", "-f", "-", stdin=cleanup)
-        cleaned = f"job/{NAME}-cleanup-wait"
-        self._cluster.kubectl("wait", "--for=condition=complete", "--timeout=80s", cleaned, *where)
+        self._cluster.kubectl("wait", "--for=condition=complete", "--timeout=80s", "jobs", "--all", *where)
         self._cluster.kubectl(
             "delete", "--ignore-not-found", "-f", "-", stdin=f"{cleanup}\n---\n{everything}"
         )

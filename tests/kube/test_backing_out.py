@@ -40,6 +40,16 @@ def test_a_dry_run_changes_nothing(cluster, release):
     assert "untouched" not in cluster.kubectl("get", "namespaces")
 
 
+def test_the_installer_reads_zones_from_nodes_if_there_are_several(cluster, release, request):
+    label = "topology.kubernetes.io/zone"
+    request.addfinalizer(lambda: cluster.kubectl("label", "nodes", "--all", f"{label}-"))
+    for node in cluster.nodes:
+        cluster.kubectl("label", "node", node.name, f"{label}=zone-{node.name}")
+
+    assert "zoneFromNode" in install(cluster, "--dry-run")
+    assert "zoneFromNode" not in install(cluster, "--dry-run --set zoneFromNode=false")
+
+
 def test_a_canary_is_widened_and_narrowed(cluster, release):
     first, second, third = cluster.nodes
     cluster.kubectl("label", "node", second.name, "canary=true")

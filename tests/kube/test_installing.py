@@ -50,6 +50,10 @@ def test_the_key_is_generated_once_and_survives_upgrades_and_uninstall(
     first = key_of(cluster, namespace)
     cluster.helm("upgrade", *where, "--set", "spegelGossip.logLevel=debug")
     assert key_of(cluster, namespace) == first
+    annotations = cluster.get("secret", "mirror-spegel-gossip-key", "-n", namespace)["metadata"][
+        "annotations"
+    ]
+    assert annotations["helm.toolkit.fluxcd.io/driftDetection"] == "disabled"
 
     cluster.helm("uninstall", "mirror", "--namespace", namespace, "--no-hooks")
     assert key_of(cluster, namespace) == first

@@ -119,6 +119,36 @@ UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
       fieldPath: status.{{ .Values.hostNetwork | ternary "hostIP" "podIP" }}
 {{- end }}
 
+{{- define "spegel-gossip.mirrorEnv" -}}
+{{- $settings := .Values.spegelGossip -}}
+# These let commands run by `kubectl exec` find the mirror and its files.
+- name: SPEGEL_GOSSIP_STATE_DIR
+  value: {{ $settings.persistence.hostPath | quote }}
+- name: SPEGEL_GOSSIP_HOSTS_DIR
+  value: {{ $settings.containerdRegistryConfigPath | quote }}
+- name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+  value: {{ $settings.containerdSock | quote }}
+- name: SPEGEL_GOSSIP_MIRROR_ADDRESS
+  value: 127.0.0.1:{{ .Values.service.registry.port }}
+{{- with $settings.mirroredRegistries }}
+- name: SPEGEL_GOSSIP_MIRROR_REGISTRY
+  value: {{ join "," . | quote }}
+{{- end }}
+# For `kubectl port-forward`.
+- name: SPEGEL_GOSSIP_STATUS_LOOPBACK
+  value: "true"
+# A node that is no longer selected gets no new pod that could remove the entries.
+- name: SPEGEL_GOSSIP_REMOVE_HOSTS_ON_EXIT
+  value: "true"
+{{- include "spegel-gossip.nodeEnv" . | nindent 0 }}
+{{- if not .Values.zone }}
+- name: ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
+{{- end }}
+
 {{/* For containers that touch nothing on the node. */}}
 {{- define "spegel-gossip.nonRootSecurityContext" -}}
 {{- merge (dict "runAsUser" 65532 "runAsGroup" 65532 "runAsNonRoot" true) .Values.securityContext | toYaml }}

@@ -1,55 +1,8 @@
-{{- define "spegel-gossip.cleanupJob" }}
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ printf "%s-cleanup-%s" (include "spegel-gossip.fullname" .root) .name | quote }}
-  namespace: {{ include "spegel-gossip.namespace" .root | quote }}
-  labels:
-    {{- include "spegel-gossip.labels" (list .root .labels dict) | nindent 4 }}
-  annotations:
-    helm.sh/hook: post-delete
-    helm.sh/hook-weight: {{ .weight | quote }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
-    {{- if eq .name "wait" }}
-    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
-    {{- end }}
-spec:
-  activeDeadlineSeconds: {{ .deadline }}
-  template:
-    metadata:
-      labels:
-        {{- include "spegel-gossip.cleanupLabels" .root | nindent 8 }}
-        app.kubernetes.io/component: {{ .name }}
-    spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      restartPolicy: Never
-      {{- with .root.Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      containers:
-        - name: {{ .name }}
-          image: {{ include "spegel-gossip.image" .root | quote }}
-          imagePullPolicy: {{ .root.Values.image.pullPolicy | quote }}
-          args:
-            {{- toYaml .args | nindent 12 }}
-          {{- if eq .name "wait" }}
-          env:
-            - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
-              value: "true"
-          {{- end }}
-          resources:
-            {{- toYaml .root.Values.resources | nindent 12 }}
-          securityContext:
-            {{- include "spegel-gossip.nonRootSecurityContext" .root | nindent 12 }}
-      {{- include "spegel-gossip.cleanupJobPlacement" .root | nindent 6 }}
-{{- end }}
-
 {{- if .Values.cleanup.enabled }}
 {{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
-{{- $labels := include "spegel-gossip.cleanupLabels" . | fromYaml | merge (dict "app.kubernetes.io/component" "cleanup") }}
+{{- $awaitsDeletion := and (include "spegel-gossip.isPlainRender" .) (not .Values.cleanup.whileInstalled) }}
+{{- $account := include "spegel-gossip.serviceAccountIsOurs" . | empty | ternary (include "spegel-gossip.serviceAccountName" .) $name }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . (include "spegel-gossip.hostsHistory" .)) | fromYaml }}
 {{- $timeout := .Values.cleanup.timeoutSeconds | default 120 | int }}
 {{- $pullTimeout := 60 }}
@@ -57,23 +10,49 @@ spec:
 {{- $wait := list "cleanup" "wait" $nodes (printf "--timeout=%d" $timeout) }}
 # When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
 # checks that the image can be pulled. The last one reports unfinished nodes in its log, and succeeds.
-{{- include "spegel-gossip.cleanupJob" (dict "root" . "labels" $labels "name" "pull" "weight" -2 "deadline" $pullTimeout "args" (list "--version")) }}
+{{- include "spegel-gossip.cleanupJob" (dict "root" . "name" "pull" "weight" -2 "deadline" $pullTimeout "args" (list "--version")) }}
 ---
 {{- with include "spegel-gossip.priorityQuotaSpec" . }}
 # The release's own quota is already deleted when the hooks run.
 apiVersion: v1
 kind: ResourceQuota
 metadata:
-  name: {{ $name | quote }}
-  namespace: {{ $namespace | quote }}
-  labels:
-    {{- include "spegel-gossip.labels" (list $ $labels dict) | nindent 4 }}
-  annotations:
-    helm.sh/hook: post-delete
-    helm.sh/hook-weight: "-1"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- include "spegel-gossip.cleanupMetadata" (list $ -1) | nindent 2 }}
 spec:
   {{- . | nindent 2 }}
+---
+{{- end }}
+{{- if $awaitsDeletion }}
+{{- if include "spegel-gossip.serviceAccountIsOurs" . }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "spegel-gossip.cleanupMetadata" (list $ -1) | nindent 2 }}
+---
+{{- end }}
+# `kubectl apply` may create these hooks beside the mirror, so the cleanup waits until the mirror's DaemonSet is gone.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "spegel-gossip.cleanupMetadata" (list $ -1) | nindent 2 }}
+rules:
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [{{ include "spegel-gossip.fullname" . | quote }}]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "spegel-gossip.cleanupMetadata" (list $ -1) | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $name | quote }}
+subjects:
+  - kind: ServiceAccount
+    name: {{ $account | quote }}
+    namespace: {{ $namespace | quote }}
 ---
 {{- end }}
 # These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
@@ -81,14 +60,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name | quote }}
-  namespace: {{ $namespace | quote }}
-  labels:
-    {{- include "spegel-gossip.labels" (list . $labels dict) | nindent 4 }}
-  annotations:
-    helm.sh/hook: post-delete
-    helm.sh/hook-weight: "0"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- include "spegel-gossip.cleanupMetadata" (list $ 0) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -103,18 +75,11 @@ spec:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ $name | quote }}
-  namespace: {{ $namespace | quote }}
-  labels:
-    {{- include "spegel-gossip.labels" (list . $labels dict) | nindent 4 }}
-  annotations:
-    helm.sh/hook: post-delete
-    helm.sh/hook-weight: "0"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- include "spegel-gossip.cleanupMetadata" (list $ 0) | nindent 2 }}
 spec:
+  # Argo CD waits until every hook is healthy. With a rolling update that needs a ready pod on every node, even a dead one.
   updateStrategy:
-    rollingUpdate:
-      maxUnavailable: 100%
+    type: OnDelete
   selector:
     matchLabels:
       {{- include "spegel-gossip.cleanupLabels" . | nindent 6 }}
@@ -125,7 +90,10 @@ spec:
         {{- include "spegel-gossip.cleanupLabels" . | nindent 8 }}
         app.kubernetes.io/component: node
     spec:
-      automountServiceAccountToken: false
+      {{- if $awaitsDeletion }}
+      serviceAccountName: {{ $account | quote }}
+      {{- end }}
+      automountServiceAccountToken: {{ not (empty $awaitsDeletion) }}
       enableServiceLinks: false
       {{- /* Do not preempt workloads on a node where no mirror has just made room. */}}
       {{- if include "spegel-gossip.mirrorCoversCleanup" . }}
@@ -161,6 +129,10 @@ spec:
             # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_REMOVE_CONTENT
               value: "true"
+            {{- if $awaitsDeletion }}
+            - name: SPEGEL_GOSSIP_CLEANUP_AFTER
+              value: {{ printf "%s/%s" $namespace (include "spegel-gossip.fullname" .) | quote }}
+            {{- end }}
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: {{ .Values.spegelGossip.containerdSock | quote }}
             {{- with .Values.spegelGossip.containerdNamespace }}
@@ -195,5 +167,5 @@ spec:
       {{- $selector := include "spegel-gossip.cleanupNodeSelector" . | fromYaml }}
       {{- include "spegel-gossip.placement" (dict "nodeSelector" $selector "tolerations" (list (dict "operator" "Exists"))) | nindent 6 }}
 ---
-{{- include "spegel-gossip.cleanupJob" (dict "root" . "labels" $labels "name" "wait" "weight" 1 "deadline" (add $timeout $pullTimeout) "args" $wait) }}
+{{- include "spegel-gossip.cleanupJob" (dict "root" . "name" "wait" "weight" 1 "deadline" (add $timeout $pullTimeout) "args" $wait) }}
 {{- end }}

@@ -10,6 +10,17 @@
 {{- fail (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." .) }}
 {{- end }}
 {{- end }}
+{{- $surge := ((.Values.updateStrategy).rollingUpdate).maxSurge | default 0 | toString }}
+{{- if not (has $surge (list "0" "0%")) }}
+{{- fail "updateStrategy.rollingUpdate.maxSurge must be 0: a new pod needs the host ports of the old one, so it would never start. Raise maxUnavailable for a faster rollout." }}
+{{- end }}
+{{- $variables := dict }}
+{{- range concat (include "spegel-gossip.mirrorEnv" . | fromYamlArray) (.Values.extraEnv | default list) }}
+{{- if hasKey $variables (toString .name) }}
+{{- fail (printf "extraEnv: %v is set already, and Kubernetes cannot update a list that repeats a name. Remove it, and use the chart's value or a flag in spegelGossip.extraArgs." .name) }}
+{{- end }}
+{{- $_ := set $variables (toString .name) true }}
+{{- end }}
 {{- $history := include "spegel-gossip.hostsHistory" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . $history) | fromYaml }}
 {{- $content := printf "%s/io.containerd.content.v1.content" $settings.containerdRoot }}
@@ -158,8 +169,10 @@ spec:
             - --{{ if not $settings.keepLayers }}no-{{ end }}keep-layers
             {{- end }}
             {{- range $name := list "keepLayersBudget" "minFreeSpace" "minCopies" "spareBudget" "spareDelay" "spareTtl" }}
-            {{- with get $settings $name }}
-            - {{ printf "--%s=%v" (kebabcase $name) . | quote }}
+            {{- $value := index $settings $name }}
+            {{- if not (kindIs "invalid" $value) }}
+            {{- /* toJson writes a large number without an exponent. */}}
+            - {{ printf "--%s=%s" (kebabcase $name) (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
             {{- end }}
             {{- end }}
             {{- range $settings.minCopiesMatches }}
@@ -181,32 +194,7 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           env:
-            # These let commands run by `kubectl exec` find the mirror and its files.
-            - name: SPEGEL_GOSSIP_STATE_DIR
-              value: {{ $settings.persistence.hostPath | quote }}
-            - name: SPEGEL_GOSSIP_HOSTS_DIR
-              value: {{ $settings.containerdRegistryConfigPath | quote }}
-            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
-              value: {{ $settings.containerdSock | quote }}
-            - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
-              value: 127.0.0.1:{{ .Values.service.registry.port }}
-            {{- with $settings.mirroredRegistries }}
-            - name: SPEGEL_GOSSIP_MIRROR_REGISTRY
-              value: {{ join "," . | quote }}
-            {{- end }}
-            # For `kubectl port-forward`.
-            - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
-              value: "true"
-            # A node that is no longer selected gets no new pod that could remove the entries.
-            - name: SPEGEL_GOSSIP_REMOVE_HOSTS_ON_EXIT
-              value: "true"
-            {{- include "spegel-gossip.nodeEnv" . | nindent 12 }}
-            {{- if not .Values.zone }}
-            - name: ZONE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
-            {{- end }}
+            {{- include "spegel-gossip.mirrorEnv" . | nindent 12 }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

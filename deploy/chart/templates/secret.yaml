@@ -13,11 +13,13 @@ metadata:
   namespace: {{ $namespace | quote }}
   labels:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
-  {{- if not .Values.cleanup.removeKey }}
   annotations:
+    # A key rotation edits this Secret. Flux would otherwise put the former key back.
+    helm.toolkit.fluxcd.io/driftDetection: disabled
+    {{- if not .Values.cleanup.removeKey }}
     # Keep the key, so that a new installation can join nodes that still use it.
     helm.sh/resource-policy: keep
-  {{- end }}
+    {{- end }}
 type: Opaque
 data:
   {{- if $existing }}

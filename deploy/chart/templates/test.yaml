@@ -1,3 +1,5 @@
+{{- /* `helm test` needs a Helm release, and `kubectl apply` cannot apply this Pod twice. */}}
+{{- if not (include "spegel-gossip.isPlainRender" .) }}
 # `helm test` asks the mirror on one node, through its admin socket, to check the whole cluster.
 {{- $stateDir := .Values.spegelGossip.persistence.hostPath }}
 {{- /* A distinct name keeps this pod out of the mirror's Services and DaemonSet. */}}
@@ -43,3 +45,4 @@ spec:
         path: {{ $stateDir | quote }}
         type: DirectoryOrCreate
   {{- include "spegel-gossip.liveNodePlacement" (list . .Values.nodeSelector .Values.affinity) | nindent 2 }}
+{{- end }}

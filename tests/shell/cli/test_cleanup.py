@@ -11,11 +11,9 @@ import pytest
 
 from lab.ports import free_port
 from lab.process import wait_until
-from spegel_gossip.cli.cleanup import remove_hosts_until_stable
+from spegel_gossip.cli.cleanup import wait_for_deletion
 from spegel_gossip.cli.main import run_cli
-from spegel_gossip.hosts.files import HostsConfig, write_hosts
-from spegel_gossip.hosts.values import ConfigPath
-from spegel_gossip.swim.address import Address
+from spegel_gossip.membership.discovery.seeds import DiscoveryError
 
 PROGRAM = Path(sys.executable).with_name("spegel-gossip")
 
@@ -57,51 +55,36 @@ def test_cleanup_listens_only_when_done_and_exits_on_a_signal(tmp_path: Path) ->
         assert process.wait(timeout=10) == 0
 
 
-@pytest.mark.slow
-def test_cleanup_waits_for_a_running_mirror(tmp_path: Path) -> None:
+def test_cleanup_changes_nothing_while_a_mirror_runs(tmp_path: Path) -> None:
     certs, state, port = tmp_path / "certs.d", tmp_path / "state", free_port()
     for directory in (certs, state):
         directory.mkdir()
-    write = ["hosts", "write", "--hosts-dir", str(certs)]
-    assert run_cli(write) == 0
-    ours = certs / "_default" / "hosts.toml"
+    assert run_cli(["hosts", "write", "--hosts-dir", str(certs)]) == 0
 
-    with socket.socket(socket.AF_UNIX) as admin, cleaned(certs, state, port) as process:
-        admin.bind(str(state / "admin.sock"))
-        admin.listen()
-        wait_until(lambda: not ours.exists(), what="our lines to go")
-        assert run_cli(write) == 0
+    with (
+        socket.create_server(str(state / "admin.sock"), family=socket.AF_UNIX) as admin,
+        cleaned(certs, state, port),
+    ):
+        admin.settimeout(30)
         admin.accept()[0].close()  # the command has detected a running mirror
-        assert not ours.exists()
-        (state / "members.json").write_text("{}")
+        assert (certs / "_default" / "hosts.toml").exists()
         admin.close()
-        assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
 
-        assert list(certs.iterdir()) == []
-        assert list(state.iterdir()) == []
-        assert process.poll() is None
+        wait_until(lambda: not [*certs.iterdir(), *state.iterdir()], what="the node to be cleaned")
 
 
-@pytest.mark.parametrize("told_to_stop_after", [0, 1, 8])
-def test_a_mirror_that_stops_late_leaves_no_hosts_entries(
-    told_to_stop_after: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=Address("127.0.0.1", 29500))
-    write_hosts(config)
-    answers = 0
+def test_only_the_daemonsets_deletion_ends_the_wait(monkeypatch):
+    answers = [DiscoveryError("403"), True, DiscoveryError("timeout"), True, False, True]
+    monkeypatch.setattr(time, "sleep", lambda _: None)
 
-    def sleep(seconds: float) -> None:
-        """Simulate a mirror that restores its hosts.toml entry a fixed number of times and then stops."""
-        nonlocal answers
-        if answers < told_to_stop_after and config.repair_delay(answers) < seconds:
-            write_hosts(config)
-            answers += 1
+    def exists():
+        if isinstance(answer := answers.pop(0), Exception):
+            raise answer
+        return answer
 
-    monkeypatch.setattr(time, "sleep", sleep)
-    remove_hosts_until_stable(config)
+    wait_for_deletion("images/mirror", exists)
 
-    assert answers == told_to_stop_after
-    assert list(tmp_path.iterdir()) == []
+    assert answers == [True]
 
 
 @pytest.mark.slow

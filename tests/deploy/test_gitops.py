@@ -1,0 +1,84 @@
+"""The chart under `kubectl apply`, Flux and Argo CD. tests/kube/test_plain_render.py applies it."""
+
+import json
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from deploy.test_chart import CHART, NODES, ROOT, config_of, named
+from spegel_gossip.version import __version__
+
+CLEANUP = "mirror-spegel-gossip-cleanup"
+
+
+def jobs(objects):
+    return {one["metadata"]["name"]: one["spec"] for one in objects if one["kind"] == "Job"}
+
+
+def cleanup_pod(objects):
+    return named(objects, "DaemonSet", CLEANUP)["spec"]["template"]["spec"]
+
+
+def awaited(objects):
+    variables = {one["name"]: one.get("value") for one in cleanup_pod(objects)["containers"][0]["env"]}
+    return variables.get("SPEGEL_GOSSIP_CLEANUP_AFTER")
+
+
+@pytest.mark.parametrize(
+    ("values", "account"), [("create=true", CLEANUP), ("create=false,serviceAccount.name=mine", "mine")]
+)
+def test_a_plain_renders_cleanup_awaits_the_daemonset_and_may_read_only_that(render, values, account):
+    objects = render(f"--set=serviceAccount.{values}", plain=True)
+
+    assert awaited(objects) == "images/mirror-spegel-gossip"
+    (rule,) = named(objects, "Role", CLEANUP)["rules"]
+    assert (rule["resourceNames"], rule["verbs"]) == (["mirror-spegel-gossip"], ["get"])
+    (subject,) = named(objects, "RoleBinding", CLEANUP)["subjects"]
+    assert subject["name"] == cleanup_pod(objects)["serviceAccountName"] == account
+    for resource in objects:
+        kubernetes_validate.validate(resource, "1.34.0", strict=True)
+
+
+def test_a_real_hook_and_a_cleanup_while_installed_need_no_api_server(render):
+    for objects in (render(), render("--set=cleanup.whileInstalled=true", plain=True)):
+        assert awaited(objects) is None
+        assert cleanup_pod(objects)["automountServiceAccountToken"] is False
+
+
+@pytest.mark.parametrize("name", ["mirror", "m" * 50])
+def test_a_plain_render_never_changes_an_immutable_object(render, name):
+    first, same, changed = (
+        render(f"--set=fullnameOverride={name},image.tag={tag}", plain=True) for tag in ("v1", "v1", "v2")
+    )
+
+    assert first == same
+    assert len(jobs(first) | jobs(changed)) == 4
+    assert max(map(len, jobs(first))) <= 63
+    assert "Pod" not in {one["kind"] for one in first}
+
+
+def test_argo_cd_need_not_wait_for_a_cleanup_pod_on_every_node(render):
+    assert named(render(), "DaemonSet", CLEANUP)["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
+def example(name):
+    objects = yaml.safe_load_all((ROOT / "deploy" / "gitops" / name).read_text())
+    return {one["kind"]: one.get("spec") for one in objects}
+
+
+def test_the_examples_render_this_version(render, tmp_path):
+    flux, argo = example("flux.yaml"), example("argocd.yaml")["Application"]["source"]
+    release = flux["HelmRelease"]
+    assert flux["GitRepository"]["ref"]["tag"] == argo["targetRevision"] == f"v{__version__}"
+    assert ROOT / release["chart"]["spec"]["chart"] == ROOT / argo["path"] == CHART
+
+    for files, values in (
+        ([ROOT / path for path in release["chart"]["spec"]["valuesFiles"]], release["values"]),
+        ([CHART / path for path in argo["helm"]["valueFiles"]], argo["helm"]["valuesObject"]),
+    ):
+        (tmp_path / "values.yaml").write_text(json.dumps(values))
+        objects = render(*(f"--values={file}" for file in [*files, tmp_path / "values.yaml"]))
+
+        assert config_of(objects, NODES[0]).write_hosts
+        assert f"registry.example.com/spegel-gossip:{__version__}" in str(objects)

@@ -1,0 +1,59 @@
+"""`helm template | kubectl apply`, which creates the uninstall hooks beside the mirror."""
+
+from pathlib import Path
+
+import pytest
+
+from kube.documents import command
+from kube.release import IMAGE, NAME, NAMESPACE, ROLLED_OUT_TIMEOUT, Release
+from kubelab.cluster import holds_yet
+from lab.process import wait_until
+
+pytestmark = pytest.mark.matrix
+
+KEEPSAKE = Path("/var/lib/spegel-gossip/keepsake")
+WHERE = ("-n", NAMESPACE)
+
+
+def wait_logged(cluster, text):
+    def has_logged():
+        logs = cluster.kubectl("logs", *WHERE, "--selector=app.kubernetes.io/component=node", "--tail=-1")
+        return logs.count(text) == len(cluster.nodes)
+
+    wait_until(
+        lambda: holds_yet(has_logged), what=f"every cleanup to say {text!r}", timeout=ROLLED_OUT_TIMEOUT
+    )
+
+
+def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, request):
+    release, names = Release(cluster, IMAGE), [node.name for node in cluster.nodes]
+    release.remember_hosts()
+    cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
+    cluster.kubectl("create", "namespace", NAMESPACE)
+    request.addfinalizer(lambda: cluster.kubectl("delete", "namespace", NAMESPACE))
+    cluster.shell(command("docs/installation.md", "create secret generic spegel-gossip-key"))
+    keepsakes = [node.machine.path(KEEPSAKE) for node in cluster.nodes]
+    for keepsake in keepsakes:
+        keepsake.parent.mkdir(exist_ok=True)
+        keepsake.touch()
+
+    def apply(values):
+        at_once = "updateStrategy.rollingUpdate.maxUnavailable=100%"
+        rendered = release.render(f"--set=cleanup.removeState=true,{at_once},{values}")
+        cluster.kubectl("apply", "-f", "-", stdin=rendered)
+        release.wait_ready(len(names))
+
+    apply("resources.requests.memory=96Mi")
+    wait_logged(cluster, f"DaemonSet {NAMESPACE}/{NAME} exists: delete it")
+    apply("resources.requests.memory=96Mi")
+    # This changes every Job, and leaves each node without a mirror for a moment.
+    apply("resources.requests.memory=100Mi")
+
+    assert release.changed_nodes() == names
+    assert all(keepsake.exists() for keepsake in keepsakes)
+
+    cluster.kubectl("delete", "daemonset", NAME, *WHERE)
+    wait_logged(cluster, "cleanup is done")
+
+    assert release.changed_nodes() == []
+    assert not any(keepsake.exists() for keepsake in keepsakes)
