@@ -129,6 +129,13 @@ def commands() -> str:
     return table(("command", "purpose"), rows)
 
 
+def typed_default(option: click.Option) -> str:
+    """An option's default, as a user would type it."""
+    if option.secondary_opts:
+        return (option.opts if option.default else option.secondary_opts)[0]
+    return format_default(option.default)
+
+
 def flags() -> str:
     """The flags other than settings. Commands that share a flag share its row."""
     shared = {"--config", "--json", *(f"--{setting.flag}" for setting in SETTINGS.values())}
@@ -137,7 +144,7 @@ def flags() -> str:
         for option in command.params:
             if isinstance(option, click.Option) and not option.hidden and option.opts[0] not in shared:
                 flag = " ".join(filter(None, ["/".join(option.opts + option.secondary_opts), option.metavar]))
-                default = f" Default: `{option.default}`." if option.show_default is True else ""
+                default = f" Default: `{typed_default(option)}`." if option.show_default is True else ""
                 users.setdefault((flag, f"{option.help}{default}"), []).append(name)
     rows = [(quoted(names), f"`{flag}`", text) for (flag, text), names in users.items()]
     return table(("command", "flag", "meaning"), rows)
@@ -170,20 +177,12 @@ def all_metrics() -> Iterator[tuple[str, str, Sequence[str], str]]:
 
 
 def metrics() -> str:
-    """The metrics that the chart's alerts use, with their help, and then the others by prefix."""
-    alerts = "".join(path.read_text() for path in CHART.glob("alerts/*"))
-    alerting = set(re.findall(rf"{METRIC_PREFIX}\w+", alerts))
-    described, others = [], []
+    rows = []
     for name, kind, labels, text in sorted(all_metrics()):
-        exposed = name + "_total" * (kind == "counter")
-        shown = exposed.removeprefix(METRIC_PREFIX) + (f"{{{','.join(labels)}}}" if labels else "")
-        if exposed in alerting:
-            described.append((f"`{shown}`", text))
-        else:
-            others.append(shown)
-    groups = itertools.groupby(others, key=lambda name: name[:4])
-    listed = "\n".join(f"- {quoted(names)}" for _, names in groups)
-    return f"{table(('used by an alert', 'meaning'), described)}\n\nThe others:\n\n{listed}"
+        shown = name.removeprefix(METRIC_PREFIX) + "_total" * (kind == "counter")
+        shown += f"{{{','.join(labels)}}}" if labels else ""
+        rows.append((f"`{shown}`", kind, text))
+    return table(("metric", "type", "meaning"), rows)
 
 
 def shapes_in(annotation: object) -> list[type]:

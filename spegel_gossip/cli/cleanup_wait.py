@@ -46,7 +46,7 @@ class NotCleanedError(SpegelGossipError):
 @click.option(
     "--timeout",
     type=Duration(min=1),
-    default=120.0,
+    default="120s",
     show_default=True,
     metavar="DURATION",
     help="How long to wait for all nodes to finish their cleanup before failing.",

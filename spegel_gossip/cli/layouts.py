@@ -169,7 +169,7 @@ def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> l
     "--grace",
     metavar="DURATION",
     type=Duration(min=0),
-    default=DEFAULT_GRACE,
+    default=f"{DEFAULT_GRACE:g}s",
     show_default=True,
     help="Keep unreferenced blobs that were added or reused within this time, because a running pull may "
     "need them.",

@@ -48,7 +48,7 @@ MAX_RETRY_INTERVAL = 10.0
 @click.option(
     "--timeout",
     type=Duration(min=1),
-    default=120.0,
+    default="120s",
     show_default=True,
     metavar="DURATION",
     help="Remove the taint after this long even if the mirror is not ready.",
