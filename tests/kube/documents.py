@@ -5,9 +5,9 @@ import re
 from kubelab.cluster import LOOPBACK_REGISTRY, ROOT
 
 
-def code_block(page: str, containing: str) -> str:
-    """The first shell block of a page that contains this text, with the lab's registry filled in."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+def code_block(page: str, containing: str, *, language: str = "sh") -> str:
+    """The first code block of a page that contains this text, with the lab's registry filled in."""
+    blocks = re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     return next(one for one in blocks if containing in one).replace("registry.example.com", LOOPBACK_REGISTRY)
 
 

@@ -49,11 +49,11 @@ class Release:
         # All nodes start with the same files, including nodes added later.
         self._hosts_before = self._cluster.nodes[0].hosts_files()
 
-    def begin_upgrade(self, *values: str, image: str | None = None) -> None:
+    def begin_upgrade(self, *values: str, image: str | None = None, file: Path | None = None) -> None:
         """Install the chart again with further values or another image, and do not wait."""
         self._image = image or self._image
         self._values += values
-        self._cluster.helm("upgrade", *self._chart())
+        self._cluster.helm("upgrade", *self._chart(), *([f"--values={file}"] if file else []))
 
     def is_upgraded(self) -> bool:
         """Whether all pods are of the newest revision, and ready."""

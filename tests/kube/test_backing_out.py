@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kube.documents import command
+from kube.documents import code_block, command
 from kube.release import IMAGE, NAME, NAMESPACE, Release
 from kubelab.cluster import LOOPBACK_REGISTRY
 from lab.process import CommandError, wait_until
@@ -60,6 +60,8 @@ def test_a_canary_is_widened_and_narrowed(cluster, release):
     wait_changed(release, second, third)
     cluster.kubectl("label", "node", second.name, "canary-")
     wait_changed(release, third)
+    cluster.shell(code_block("docs/installation.md", "cleanup-node.yaml").replace("=NODE", f"={second.name}"))
+    assert [bool(list(one.machine.path(STATE_DIR).iterdir())) for one in (second, third)] == [False, True]
     install(cluster, "--set nodeSelector.canary=null")
     wait_changed(release, first, second, third)
     install(cluster, "--set nodeSelector.canary=true")

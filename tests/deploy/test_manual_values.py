@@ -1,0 +1,28 @@
+"""Every values snippet in the manual renders, and the mirror accepts the settings that result."""
+
+import re
+
+import pytest
+import yaml
+
+from deploy.test_chart import ROOT
+from deploy.test_installer import check_settings
+from deploy.test_values import SCHEMA
+
+SNIPPETS = {
+    f"{page.stem}-{number}": snippet
+    for page in sorted((ROOT / "docs").glob("*.md"))
+    for number, snippet in enumerate(
+        re.findall(r"^```yaml\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    )
+    if any(key in SCHEMA["properties"] for key in map(str, yaml.safe_load(snippet)))
+}
+
+
+@pytest.mark.parametrize("name", SNIPPETS)
+def test_a_snippet_is_accepted_without_a_warning(render, tmp_path, capsys, name):
+    (tmp_path / "values.yaml").write_text(SNIPPETS[name])
+
+    check_settings(render, f"--values={tmp_path / 'values.yaml'}")
+
+    assert capsys.readouterr().err == ""
