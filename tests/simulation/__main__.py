@@ -1,0 +1,129 @@
+"""The command behind `scripts/simulate`."""
+
+# ruff: noqa: T201
+
+import argparse
+import itertools
+import math
+import multiprocessing
+import statistics
+import sys
+import time
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+
+from simulation import scenario as values
+from simulation.draw import draw
+from simulation.oracle import RULES, judge
+from simulation.shrink import shrink
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="scripts/simulate")
+    parser.add_argument("cases", nargs="+", metavar="SEED | FIRST-LAST | FILE.py")
+    parser.add_argument("--jobs", type=int, default=1, help="processes to run at once")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop after this time")
+    parser.add_argument("--shrink", action="store_true", help="reduce a failing scenario first")
+    parser.add_argument("-v", "--verbose", action="store_true", help="show each request and log line")
+    options = parser.parse_args()
+    if len(options.cases) == 1 and options.cases[0].isdigit():
+        return _show(draw(int(options.cases[0])), options)
+    if options.cases[0].endswith(".py"):
+        return max(_show(one, options, name) for name, one in _load(*options.cases))
+    return _survey(itertools.chain.from_iterable(map(_seeds, options.cases)), options)
+
+
+def _seeds(text):
+    first, _, last = text.partition("-")
+    return range(int(first), int(last or first) + 1)
+
+
+def _load(path, *names):
+    """Return the scenarios that a file assigns to variables, or those among them in `names`."""
+    variables = dict(vars(values))
+    exec(compile(Path(path).read_text(), path, "exec"), variables)  # noqa: S102 - the developer's own file
+    found = {name: one for name, one in variables.items() if isinstance(one, values.Scenario)}
+    return [(name, found[name]) for name in names or found]
+
+
+def _show(scenario, options, name="scenario"):
+    verdict = judge(scenario)
+    if options.shrink and verdict.findings:
+        verdict = shrink(verdict, verdict.findings[0].rule)
+    print(f"{name} = {verdict.scenario!r}\n")
+    for at, node, text, is_detail in verdict.mirrored.timeline:
+        if options.verbose or not is_detail:
+            print(f"{at:8.3f}  {'' if node is None else f'n{node}':3} {text}")
+    print("\n      at  node  no mirror   mirrors")
+    for position in sorted(verdict.mirrored.pulls):
+        pull = verdict.scenario.events[position]
+        times = ("fails" if one == math.inf else f"{one:.2f} s" for one in verdict.seconds(position))
+        print(f"{pull.at:8.2f}  n{pull.node:<3}", *(f"{one:>10}" for one in times), "", pull.name)
+    print(f"registry copies: {verdict.copies:.2f}")
+    for finding in verdict.findings:
+        print(f"{finding.kind}: {finding.text}")
+    print()
+    return bool(verdict.findings)
+
+
+@dataclass
+class _Outcome:
+    seed: int
+    findings: list
+    pulls: int
+    copies: float
+    registry_bytes: tuple
+    cpu_seconds: float
+
+
+def _try(seed):
+    began_at = time.process_time()
+    try:
+        verdict = judge(draw(seed))
+    except BaseException as error:
+        error.add_note(f"in seed {seed}")
+        raise
+    sent = verdict.control.registry_bytes, verdict.mirrored.registry_bytes
+    pulls, cpu_seconds = len(verdict.mirrored.pulls), time.process_time() - began_at
+    return _Outcome(seed, verdict.findings, pulls, verdict.copies, sent, cpu_seconds)
+
+
+def _survey(seeds, options):
+    outcomes, ends_at = [], time.monotonic() + 60 * options.minutes
+    with multiprocessing.get_context("fork").Pool(options.jobs, maxtasksperchild=200) as pool:
+        for outcome in pool.imap_unordered(_try, seeds):
+            outcomes.append(outcome)
+            for finding in outcome.findings:
+                print(f"seed {outcome.seed}: {finding.kind}: {finding.text.splitlines()[0]}", flush=True)
+            if time.monotonic() > ends_at:
+                break
+    _summarize(outcomes)
+    return any(outcome.findings for outcome in outcomes)
+
+
+def _summarize(outcomes):
+    print(
+        f"\n{len(outcomes)} seeds, {sum(one.pulls for one in outcomes)} pulls,",
+        f"{statistics.mean(one.cpu_seconds for one in outcomes):.1f} CPU seconds a seed",
+    )
+    counts, seeds = Counter(), defaultdict(set)
+    for outcome in outcomes:
+        for finding in outcome.findings:
+            counts[finding.rule, finding.circumstance] += 1
+            seeds[finding.rule, finding.circumstance].add(outcome.seed)
+    for rule in RULES:
+        kinds = [(kind, count) for kind, count in counts.most_common() if kind[0] == rule]
+        print(f"{sum(count for _, count in kinds):5}  {rule}")
+        for kind, count in kinds:
+            print(f"{count:9}  {kind[1]} (seeds {' '.join(map(str, sorted(seeds[kind])[:6]))})")
+    copies = sorted(one.copies for one in outcomes)
+    without, actual = (sum(one.registry_bytes[at] for one in outcomes) for at in (0, 1))
+    print(
+        f"registry copies: median {statistics.median(copies):.2f}, mean {statistics.mean(copies):.2f},",
+        f"most {copies[-1]:.2f}; {actual / max(without, 1):.0%} of the bytes without mirrors",
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

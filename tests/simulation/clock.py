@@ -1,0 +1,184 @@
+"""Virtual time for trio, with timers for the network, CPU limits for mirrors, and simulated threads.
+
+trio has no public way to seed its scheduler, hold a task back or replace its threads. This module makes all
+uses of its internals.
+"""
+
+import contextvars
+import heapq
+import itertools
+import math
+import select
+from contextlib import ExitStack
+from unittest import mock
+
+import trio
+from greenlet import getcurrent, greenlet
+from trio._core import _run as scheduler
+
+PROCESS = contextvars.ContextVar("process", default=None)
+
+STEP_SECONDS = 150e-6
+"""The CPU time that a mirror is charged each time that one of its tasks runs."""
+
+BYTE_SECONDS = 4e-9
+"""The CPU time that a mirror is charged for each byte that it sends or receives."""
+
+QUOTA_PERIOD = 0.1
+"""Linux enforces a CPU limit over this many seconds."""
+
+_TICK = 1e-8
+"""Time passes while tasks run, so that no duration is zero."""
+
+
+class Clock(trio.abc.Clock, trio.abc.Instrument):
+    """Jumps to the next deadline or timer once no task can run and no descriptor is ready."""
+
+    def __init__(self):
+        self.now = 0.0
+        self._timers = []
+        self._order = itertools.count()
+        self._epoll = select.epoll()
+        self._watchers = {}
+        self._is_idle = False
+
+    def run(self, main, seed):
+        scheduler._r.seed(seed)
+        with ExitStack() as stack:
+            stack.enter_context(self._epoll)
+            stack.enter_context(mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", True))
+            stack.enter_context(mock.patch.object(trio.to_thread, "run_sync", _run_thread))
+            stack.enter_context(mock.patch.object(trio.from_thread, "check_cancelled", return_value=None))
+            return trio.run(main, clock=self, instruments=[self])
+
+    def call_at(self, at, function, *arguments):
+        heapq.heappush(self._timers, (at, next(self._order), function, arguments))
+
+    def watch(self, sock, on_change):
+        """Call `on_change` whenever a socket becomes readable or writable."""
+        self._watchers[sock.fileno()] = on_change
+        self._epoll.register(sock, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
+
+    def close(self, sock):
+        self._watchers.pop(sock.fileno(), None)
+        sock.close()
+
+    def start_clock(self):
+        self._runnable = scheduler.GLOBAL_RUN_CONTEXT.runner.runq
+
+    def current_time(self):
+        return self.now
+
+    def deadline_to_sleep_time(self, deadline):
+        """trio calls this when no task can run, and then polls its descriptors."""
+        if self._is_idle:
+            due_at = min(deadline, self._timers[0][0]) if self._timers else deadline
+            assert due_at < math.inf, "all tasks wait for each other"
+            self.now = max(self.now, due_at)
+            while self._timers and self._timers[0][0] <= self.now:
+                _, _, function, arguments = heapq.heappop(self._timers)
+                function(*arguments)
+        while ready := self._epoll.poll(0, 64):
+            for descriptor, _ in ready:
+                if on_change := self._watchers.get(descriptor):
+                    on_change()
+        self._is_idle = not self._runnable
+        return 0
+
+    def task_scheduled(self, task):
+        self._is_idle = False
+        self.now += _TICK
+        process = task.context.get(PROCESS)
+        if process is not None and process.is_restricted and not process.admit(task):
+            self._runnable.pop()
+
+    def resume(self, tasks):
+        self._runnable.extend(tasks)
+
+
+class Process:
+    """The tasks of one mirror, which can be frozen or held to a share of a CPU."""
+
+    def __init__(self, clock, cpu=None):
+        self._clock, self._cpu = clock, cpu
+        self._is_frozen = False
+        self._held = []
+        self._period = 0
+        self._used = 0.0
+        self._held_since = 0.0
+        self.busy_seconds = 0.0
+        """The time for which the process has run or waited for its quota."""
+        self.is_restricted = cpu is not None
+
+    def charge(self, seconds):
+        if self._cpu is not None:
+            self._refill()
+            self._used += seconds
+            self.busy_seconds += seconds
+
+    def admit(self, task):
+        """Return whether a task may run now. If not, it is resumed later."""
+        if not (self._held or self._is_frozen or self._is_throttled()):
+            self.charge(STEP_SECONDS)
+            return True
+        if not self._held:
+            self._wait_for_quota()
+        self._held.append(task)
+        return False
+
+    def freeze(self):
+        self._is_frozen = self.is_restricted = True
+
+    def thaw(self):
+        self._is_frozen = False
+        self._release()
+
+    def lift_limits(self):
+        self._cpu = None
+        self.thaw()
+
+    def _is_throttled(self):
+        if self._cpu is None:
+            return False
+        self._refill()
+        return self._used >= self._cpu * QUOTA_PERIOD
+
+    def _refill(self):
+        period = int(self._clock.now / QUOTA_PERIOD + 1e-6)
+        self._used = max(0.0, self._used - (period - self._period) * self._cpu * QUOTA_PERIOD)
+        self._period = period
+
+    def _wait_for_quota(self):
+        self._held_since = self._clock.now
+        if not self._is_frozen:
+            self._clock.call_at((self._period + 1) * QUOTA_PERIOD, self._on_quota)
+
+    def _on_quota(self):
+        self.busy_seconds += self._clock.now - self._held_since
+        self._release()
+
+    def _release(self):
+        held, self._held = self._held, []
+        self._clock.resume([task for task in held if self.admit(task)])
+
+
+def block_on(wait, *arguments):
+    """Block a simulated worker thread until the async function `wait` returns."""
+    return getcurrent().parent.switch(wait, arguments)
+
+
+async def _run_thread(function, *arguments, abandon_on_cancel=False, **_options):
+    await trio.lowlevel.checkpoint()
+    thread = greenlet(function)
+    thread.gr_context = contextvars.copy_context()
+    try:
+        result = thread.switch(*arguments)
+        while not thread.dead:
+            wait, arguments = result
+            with trio.CancelScope(shield=not abandon_on_cancel):
+                value = await wait(*arguments)
+            result = thread.switch(value)
+    finally:
+        if not thread.dead:
+            thread.throw()
+    return result

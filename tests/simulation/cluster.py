@@ -1,0 +1,398 @@
+"""Runs a scenario: real mirrors, if any, between the models of the kubelet, containerd and registries."""
+
+import gc
+import math
+import os
+import random
+import socket
+import tempfile
+import traceback
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+
+from simulation import scenario as plan
+from simulation.clock import PROCESS, Clock, Process
+from simulation.containerd_api import Channel
+from simulation.content import Containerd
+from simulation.messages import serve
+from simulation.network import HOST, LOOPBACK, Host, Link, Listener, Network, Udp
+from simulation.pulls import Puller, PullError
+from simulation.registry import RegistryModel
+from spegel_gossip.cli.settings import load_settings
+from spegel_gossip.config import SETTINGS, NodeConfig
+from spegel_gossip.net.wire.sockets import PeerSockets
+from spegel_gossip.node import lifecycle
+from spegel_gossip.node.assembly import build
+from spegel_gossip.node.declarations import DeclarationControl
+from spegel_gossip.node.machine import Machine
+
+EPOCH = 1_800_000_000
+MIRROR = (LOOPBACK, 29500)
+BACKOFFS = (10, 20)
+"""Seconds that the kubelet waits before each retry."""
+
+PATIENCE = 150
+"""Seconds after which a pull, with its retries, is given up."""
+
+
+@dataclass
+class Attempt:
+    started_at: float
+    ended_at: float = math.inf
+    digest: str | None = None
+    error: str = "still running"
+    is_resolved_by_mirror: bool = False
+
+
+@dataclass
+class Run:
+    pulls: dict = field(default_factory=dict)
+    """The attempts for each `Pull`, by its position in the scenario's events."""
+    holders: dict = field(default_factory=dict)
+    """For each `Pull`: the digest that each node held completely under its name when it began."""
+    timeline: list = field(default_factory=list)
+    """Tuples of a time, a node, a text and whether it is a detail."""
+    crashes: list = field(default_factory=list)
+    registry_bytes: int = 0
+    needed_bytes: int = 0
+    """The size of one copy of each blob that a pull began to download."""
+
+
+def run(scenario, catalog, *, has_mirrors):
+    memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108
+    with tempfile.TemporaryDirectory(prefix="simulation-", dir=memory) as directory:
+        cluster = Cluster(scenario, catalog, Path(directory) if has_mirrors else None)
+        logging = structlog.get_config()
+        structlog.configure(processors=[cluster.log], wrapper_class=structlog.make_filtering_bound_logger(0))
+        gc.disable()  # A collection runs finalizers at a moment that depends on earlier runs.
+        try:
+            cluster.clock.run(cluster.main, scenario.seed)
+        finally:
+            cluster.network.close()
+            gc.enable()
+            structlog.configure(**logging)
+    return cluster.result
+
+
+class Cluster:
+    def __init__(self, scenario, catalog, directory):
+        """Without a `directory` there are no mirrors."""
+        self.scenario, self.catalog, self.directory = scenario, catalog, directory
+        self.clock, self.result = Clock(), Run()
+        self.network = Network(self.clock)
+        self.began_at = scenario.age if directory else 0
+        self.nodes, self._registries = [], {}
+        self._is_over = False
+
+    def now(self):
+        return self.clock.now - self.began_at
+
+    def trace(self, node, text, *, is_detail=False):
+        if not self._is_over:
+            self.result.timeline.append((self.now(), node, text, is_detail))
+
+    def log(self, _logger, level, event):
+        node = next(node.number for node in self.nodes if node.host is HOST.get())
+        if event.pop("exc_info", None):
+            self.result.crashes.append((node, f"{event['event']}\n{traceback.format_exc()}"))
+        text = " ".join([event.pop("event"), *(f"{key}={value}" for key, value in event.items())])
+        self.trace(node, f"mirror: {text}", is_detail=level in {"debug", "info"})
+        raise structlog.DropEvent
+
+    async def main(self):
+        trio.socket.set_custom_socket_factory(self.network)
+        trio.socket.set_custom_hostname_resolver(self.network)
+        with ExitStack() as stack:
+            async with trio.open_nursery() as self.nursery:
+                self._set_up(stack)
+                await trio.sleep_until(self.began_at)
+                async with trio.open_nursery() as events:
+                    for position, event in enumerate(self.scenario.events):
+                        # Faults do not keep the run going once the last pull has ended.
+                        owner = events if isinstance(event, plan.Pull) else self.nursery
+                        owner.start_soon(self._happen, position, event)
+                self.result.registry_bytes = sum(host.sent for host in self.network.names.values())
+                started = set().union(*(node.puller.started for node in self.nodes))
+                self.result.needed_bytes = sum(len(self.catalog.blobs[digest]) for digest in started)
+                self._is_over = True
+                for node in self.nodes:
+                    node.process.lift_limits()
+                self.nursery.cancel_scope.cancel()
+
+    def _set_up(self, stack):
+        for number, settings in enumerate(self.scenario.registries, 1):
+            rate = settings.rate
+            host = Host(f"10.9.0.{number}", Link(rate), Link(rate), settings.latency, is_registry=True)
+            host.per_connection = settings.per_connection
+            self.network.hosts[host.ip] = self.network.names[settings.host] = host
+            registry = self._registries[settings.host] = RegistryModel(settings, self.catalog)
+            self.nursery.start_soon(serve, host, 80, registry.respond)
+        self.nodes = [SimulatedNode(self, *entry, stack) for entry in enumerate(self.scenario.nodes)]
+        for image in self.scenario.images:
+            self._registries[image.registry].push(image)
+            for number in image.held_by:
+                self.nodes[number].containerd.load(image.name, self.catalog.build(image), is_import=False)
+        if self.directory:
+            self._write_shared_files()
+        for node in self.nodes:
+            self.nursery.start_soon(node.run_mirror, 0.05 * node.number)
+
+    def _write_shared_files(self):
+        (self.directory / "key").write_text("A" * 43 + "=\n")
+        for host in self._registries:
+            (folder := self.directory / "certs.d" / host).mkdir(parents=True)
+            text = f'server = "http://{host}"\n[host."http://{MIRROR[0]}:{MIRROR[1]}"]\n'
+            (folder / "hosts.toml").write_text(text)
+
+    async def _happen(self, position, event):
+        await trio.sleep_until(self.began_at + event.at)
+        number = getattr(event, "node", None)
+        node = None if number is None else self.nodes[number]
+        self.trace(number, repr(event)[:200])
+        match event:
+            case plan.Pull():
+                held = {one.number: one.containerd.complete_image(event.name) for one in self.nodes}
+                self.result.holders[position] = {key: digest for key, digest in held.items() if digest}
+                await node.run_pod(event, self.result.pulls.setdefault(position, []))
+            case plan.Push():
+                self._registries[event.image.registry].push(event.image)
+            case plan.Import():
+                node.containerd.load(event.image.name, self.catalog.build(event.image), is_import=True)
+            case plan.Remove():
+                node.containerd.remove(event.name)
+            case plan.Corrupt():
+                node.containerd.corrupt(self.catalog.layer(event.layer)["digest"])
+            case plan.StepClock():
+                node.clock_offset += event.seconds
+            case plan.DeclareOutage():
+                await node.command(
+                    "/outages/start", {"registry": event.registry, "for": f"{event.duration}s"}
+                )
+            case _:
+                with self._fault(event, node):
+                    await trio.sleep(event.duration)
+                self.trace(number, f"end of {event!r}")
+
+    def _fault(self, event, node):
+        if isinstance(event, plan.NodeFault):
+            return node.fault(event.kind)
+        if isinstance(event, plan.RegistryFault):
+            return self._registry_fault(event, node and node.host)
+        side = {self.nodes[number].host for number in event.nodes}
+        return self.failing(
+            lambda a, b, _: not (a.is_registry or b.is_registry) and (a in side) != (b in side)
+        )
+
+    @contextmanager
+    def failing(self, rule):
+        self.network.add_rule(rule)
+        yield
+        self.network.remove_rule(rule)
+
+    @contextmanager
+    def _registry_fault(self, fault, client):
+        server, faults = self.network.names[fault.registry], self._registries[fault.registry].faults
+        broken = {"refuses": "connect", "unreachable": "tcp", "no such host": "dns"}.get(fault.kind)
+        faults[fault] = client
+        with self.failing(lambda a, b, step: step == broken and server in {a, b} and client in {None, a, b}):
+            yield
+        faults.pop(fault, None)
+
+
+class SimulatedNode:
+    def __init__(self, cluster, number, settings, stack):
+        self._cluster, self.number, self._settings = cluster, number, settings
+        self._directory = cluster.directory and cluster.directory / f"n{number}"
+        down, up = Link(settings.down), Link(settings.up or settings.down)
+        route = settings.route and Link(settings.route)
+        self.host = Host(f"10.0.0.{number + 1}", down, up, settings.latency, settings.zone, route)
+        cluster.network.hosts[self.host.ip] = self.host
+        self.containerd = Containerd(
+            settings.containerd,
+            cluster.catalog,
+            self._wall_clock,
+            self._directory,
+            discards_layers=settings.discards_layers,
+        )
+        trace = partial(cluster.trace, number, is_detail=True)
+        self.puller = Puller(self.containerd, cluster.network, self._directory and MIRROR, trace)
+        self._rng = random.Random(f"{cluster.scenario.seed} {number}")
+        self.clock_offset = settings.clock
+        self._pulls = []
+        self.process = Process(cluster.clock)
+        self._mirror, self._stopping, self._parts = trio.CancelScope(), trio.Event(), None
+        self._is_running = trio.StrictFIFOLock()
+        self._stops = 0
+        stack.callback(lambda: [ingest.close() for ingest in self.containerd.ingests.values()])
+        if self._directory:
+            self._listen_as_containerd(stack.enter_context(socket.socket(socket.AF_UNIX)))
+
+    def _wall_clock(self):
+        return EPOCH + self._cluster.now() + self.clock_offset
+
+    def _listen_as_containerd(self, listener):
+        """The mirror connects to containerd's socket to diagnose it, besides using the channel."""
+
+        def accept_all():
+            with suppress(BlockingIOError):
+                while True:
+                    listener.accept()[0].close()
+
+        listener.bind(f"{self._directory}/containerd.sock")
+        listener.listen()
+        listener.setblocking(False)
+        self._cluster.clock.watch(listener, accept_all)
+
+    async def run_pod(self, pull, attempts):
+        HOST.set(self.host)
+        with trio.move_on_after(min(pull.cancel_after, PATIENCE)):
+            for backoff in (*BACKOFFS, None):
+                attempts.append(attempt := Attempt(self._cluster.now()))
+                await self._attempt(pull, attempt)
+                attempt.ended_at = self._cluster.now()
+                took = attempt.ended_at - attempt.started_at
+                result = f"fails ({attempt.error})" if attempt.error else f"gets {attempt.digest[7:15]}"
+                self._cluster.trace(self.number, f"{pull.name} {result} after {took:.2f} s")
+                if attempt.digest or backoff is None:
+                    return
+                await trio.sleep(backoff)
+
+    async def _attempt(self, pull, attempt):
+        def on_resolved(host):
+            attempt.is_resolved_by_mirror = host == MIRROR
+
+        error = "containerd is not running"
+        if self.containerd.is_running:
+            with trio.CancelScope() as scope:
+                self._pulls.append(scope)
+                try:
+                    attempt.digest, error = (
+                        await self.puller.pull(pull.name, has_login=pull.has_login, on_resolved=on_resolved),
+                        "",
+                    )
+                except PullError as failure:
+                    error = str(failure)
+        attempt.error = error
+
+    async def run_mirror(self, delay=0):
+        if not self._directory:
+            return
+        await trio.sleep(delay)
+        async with self._is_running:
+            if self._stops:
+                return
+            HOST.set(self.host)
+            self.process = Process(self._cluster.clock, self._settings.cpu)
+            self._mirror, self._stopping = trio.CancelScope(), trio.Event()
+            PROCESS.set(self.process)
+            try:
+                with self._mirror, ExitStack() as stack:
+                    parts = await build(self._config(), self._machine(), stack)
+                    async with trio.open_nursery() as self._tasks:
+                        status = await lifecycle.start(parts, self._stopping, self._tasks)
+                        self._parts = parts
+                        await self._stopping.wait()
+                        await lifecycle.shut_down(parts, status, self._mirror)
+            except Exception:  # noqa: BLE001 - the oracle reports it
+                self._cluster.result.crashes.append((self.number, traceback.format_exc()))
+            finally:
+                self._parts = None
+
+    def _config(self):
+        shared, own = self._cluster.directory, self._directory
+        settings = {
+            "node-name": f"n{self.number}",
+            "zone": self._settings.zone,
+            "advertise-address": self.host.ip,
+            "seed": ",".join(node.host.ip for node in self._cluster.nodes[:3]),
+            "cluster-key-file": shared / "key",
+            "hosts-dir": shared / "certs.d",
+            "write-hosts": "false",
+            "state-dir": own / "state",
+            "admin-socket": own / "admin.sock",
+            "containerd-address": own / "containerd.sock",
+            "containerd-root": own,
+            "min-free-space": "0%",
+        } | dict(self._cluster.scenario.settings)
+        environment = {
+            f"SPEGEL_GOSSIP_{key.upper().replace('-', '_')}": str(text) for key, text in settings.items()
+        }
+        (own / "state").mkdir(exist_ok=True)
+        return NodeConfig(**load_settings(dict.fromkeys([*SETTINGS, "config"]), environment))
+
+    def _machine(self):
+        network, process = self._cluster.network, self.process
+        return Machine(
+            open_peer_sockets=lambda _host, port: PeerSockets(
+                Udp(network, port), Listener(network, port), port
+            ),
+            listen=lambda _flag, address: Listener(network, address.port),
+            listen_for_status=lambda config: [Listener(network, config.status_listen.port)],
+            open_containerd_channel=lambda _path: Channel(
+                self.containerd, f"{self._cluster.directory}/certs.d"
+            ),
+            wall_clock=self._wall_clock,
+            thread_clock=self._cluster.clock.current_time,
+            cpu_clock=lambda: process.busy_seconds,
+            rng=random.Random(self._rng.random()),
+        )
+
+    async def command(self, path, arguments):
+        """Run a command of the admin socket, if the mirror is up."""
+        HOST.set(self.host)
+        PROCESS.set(self.process)
+        if self._parts is not None:
+            await DeclarationControl(self._parts.declarations).commands()[path](arguments)
+
+    @contextmanager
+    def fault(self, kind):
+        failing, host = self._cluster.failing, self.host
+        with ExitStack() as stack:
+            if kind == "node dies":
+                stack.enter_context(failing(lambda a, b, _step: host in {a, b}))
+            if kind in {"node dies", "containerd dies"}:
+                stack.enter_context(self._dead_containerd())
+            if kind in {"node dies", "mirror dies", "mirror stops"}:
+                stack.enter_context(self._stopped_mirror(is_graceful=kind == "mirror stops"))
+            if kind == "mirror hangs":
+                self.process.freeze()
+                stack.callback(self.process.thaw)
+            if kind == "containerd hangs":
+                self.containerd.is_frozen = True
+                stack.callback(self.containerd.changed.unpark_all)
+                stack.callback(setattr, self.containerd, "is_frozen", False)
+            if kind.endswith(" blocked"):
+                stack.enter_context(
+                    failing(
+                        lambda a, b, step: (
+                            step == kind[:3] and host in {a, b} and not (a.is_registry or b.is_registry)
+                        )
+                    )
+                )
+            yield
+
+    @contextmanager
+    def _dead_containerd(self):
+        self.containerd.is_running = False
+        self.containerd.changed.unpark_all()
+        for scope in self._pulls:
+            scope.cancel()
+        yield
+        self.containerd.is_running = True
+
+    @contextmanager
+    def _stopped_mirror(self, *, is_graceful):
+        self._stops += 1
+        self._stopping.set()
+        if not is_graceful:
+            self._mirror.cancel()
+            self.process.lift_limits()
+        yield
+        self._stops -= 1
+        if not self._stops:
+            self._cluster.nursery.start_soon(self.run_mirror)

@@ -1,0 +1,419 @@
+"""Links with a rate and a latency, and TCP and UDP over them. No IP socket is opened.
+
+A node's data path waits on descriptors and splices, so its end of a connection is one of a real pair of Unix
+sockets. The models' ends are in memory.
+"""
+
+import contextvars
+import errno
+import math
+import os
+import socket
+from collections import deque
+from dataclasses import dataclass, field
+
+import trio
+from trio._socket import _SocketType
+
+from simulation.clock import BYTE_SECONDS, PROCESS
+
+HOST = contextvars.ContextVar("host")
+MBIT = 125_000
+LOOPBACK = "127.0.0.1"
+ZONE_LATENCY = 0.0005
+
+TURN_SECONDS = 0.1
+"""The flows on a link take turns, and one round lasts at most this long."""
+
+PACKET, MAX_TURN = 1500, 1 << 20
+SEND_BUFFER, RECEIVE_WINDOW = 256 << 10, 2 << 20
+
+
+class Link:
+    def __init__(self, mbit):
+        self.rate = mbit * MBIT
+        self.free_at = 0.0
+        self.flows = 0
+
+
+@dataclass(eq=False)
+class Host:
+    ip: str
+    down: Link
+    up: Link
+    latency: float
+    zone: str = ""
+    route: Link | None = None
+    per_connection: float | None = None
+    is_registry: bool = False
+    listeners: dict = field(default_factory=dict)
+    """By port: a function that takes the client's host and returns the server's end of a connection."""
+    udp: "Udp | None" = None
+    sent: int = 0
+    """Bytes sent over TCP."""
+
+
+class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
+    def __init__(self, clock):
+        self.clock = clock
+        self.hosts = {}
+        self.names = {}
+        self._rules = []
+        self._stalled = []
+        self._sockets = {}
+
+    def add_rule(self, rule):
+        """`rule(source, target, step)` is true if the step fails: "dns", "connect", "tcp" or "udp"."""
+        self._rules.append(rule)
+
+    def remove_rule(self, rule):
+        self._rules.remove(rule)
+        stalled, self._stalled = self._stalled, []
+        for flow in stalled:
+            self.clock.call_at(self.clock.now + 0.2, flow.resume)  # TCP's shortest retransmission timeout
+
+    def fails(self, source, target, step):
+        return source is not target and any(rule(source, target, step) for rule in self._rules)
+
+    def delay(self, source, target):
+        if source is target:
+            return 0.0
+        return source.latency + target.latency + ZONE_LATENCY * (source.zone != target.zone)
+
+    def look_up(self, name):
+        target = self.names.get(name) or self.hosts.get(name)
+        if name == LOOPBACK:
+            return HOST.get()
+        if target is None or (name in self.names and self.fails(HOST.get(), target, "dns")):
+            raise socket.gaierror(socket.EAI_NONAME, "no such host")
+        return target
+
+    async def connect(self, name, port, make_end):
+        """Open a connection from the current host, and return the end that `make_end` made for it."""
+        source, target, backoff = HOST.get(), self.look_up(name), 1
+        while self.fails(source, target, "tcp"):
+            await trio.sleep(backoff)
+            backoff *= 2
+        await trio.sleep(2 * self.delay(source, target))
+        if port not in target.listeners or self.fails(source, target, "connect"):
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
+        near, far = make_end(), target.listeners[port](source)
+        near.out, far.out = Flow(self, source, target, near, far), Flow(self, target, source, far, near)
+        near.into, far.into = far.out, near.out
+        return near
+
+    def close(self):
+        for sock in self._sockets:
+            sock.close()
+
+    def socket(self, family=socket.AF_INET, type=socket.SOCK_STREAM, proto=0):  # noqa: A002 - trio's signature
+        if family == socket.AF_UNIX:
+            return trio.socket.from_stdlib_socket(socket.socket(family, type, proto))
+        return NodeSocket(self, PROCESS.get())
+
+    async def getaddrinfo(self, host, port, family=0, type=0, proto=0, flags=0):  # noqa: A002 - trio's signature
+        await trio.lowlevel.checkpoint()
+        return [(socket.AF_INET, type, proto, "", (self.look_up(host.decode()).ip, port or 0))]
+
+    async def getnameinfo(self, sockaddr, flags):
+        raise socket.gaierror(socket.EAI_NONAME, "no such host")
+
+
+class Flow:
+    """One direction of a connection. An empty chunk is the FIN."""
+
+    def __init__(self, network, source, target, sender, receiver):
+        self._network, self._clock = network, network.clock
+        self._source, self._target, self._sender, self._receiver = source, target, sender, receiver
+        self._delay = network.delay(source, target)
+        links = [source.up, target.down] if source is not target else []
+        if source.is_registry:
+            links += [target.route, source.per_connection and Link(source.per_connection)]
+        self._links = [link for link in links if link]
+        self._window = RECEIVE_WINDOW + 2 * self._delay * min((link.rate for link in self._links), default=0)
+        self._queue = deque()
+        self._is_sending = self._is_counted = False
+        self._unread = 0
+        self.queued = 0
+
+    def put(self, data):
+        self._queue.append(data)
+        self.queued += len(data or b"")
+
+    def consumed(self, count):
+        self._unread -= count
+        self.send()
+
+    def discard(self):
+        self._queue.clear()
+        self.queued = 0
+
+    def reset(self):
+        """Tell the receiver that the sender has abandoned the connection."""
+        self.discard()
+        self.put(None)
+        self.send()
+
+    def resume(self):
+        self._is_sending = False
+        self.send()
+
+    def send(self):
+        if self._is_sending:
+            return
+        is_ready = bool(self._queue) and (self._unread < self._window or not self._queue[0])
+        if is_ready and self._network.fails(self._source, self._target, "tcp"):
+            self._network._stalled.append(self)
+            self._is_sending, is_ready = True, False
+        if is_ready != self._is_counted:
+            self._is_counted = is_ready
+            for link in self._links:
+                link.flows += 1 if is_ready else -1
+        if is_ready:
+            self._is_sending = True
+            self._take_turn()
+
+    def _take_turn(self):
+        share = min((link.rate / link.flows for link in self._links), default=math.inf)
+        room, chunks, size = int(min(MAX_TURN, max(2 * PACKET, share * TURN_SECONDS))), [], 0
+        while self._queue and size < room:
+            chunk = self._queue.popleft()
+            if chunk and len(chunk) > room - size:
+                view = memoryview(chunk)
+                self._queue.appendleft(view[room - size :])
+                chunk = view[: room - size]
+            chunks.append(chunk)
+            size += len(chunk or b"")
+        self.queued -= size
+        self._unread += size
+        self._source.sent += size
+        now = sent_at = self._clock.now
+        for link in self._links:
+            link.free_at = max(link.free_at, now) + size / link.rate
+            # A single packet does not wait for the other flows' turns, which stand for many packets.
+            sent_at = max(sent_at, link.free_at if size > PACKET else now + size / link.rate)
+        self._clock.call_at(sent_at, self._sent, chunks)
+
+    def _sent(self, chunks):
+        self._clock.call_at(self._clock.now + self._delay, self._receiver.arrive, chunks)
+        self._sender.refill()
+        self.resume()
+
+
+class MemoryEnd:
+    """A model's end of a connection."""
+
+    def __init__(self):
+        self._inbox = deque()
+        self._readers = trio.lowlevel.ParkingLot()
+        self._is_closed = self._is_reset = False
+
+    @property
+    def is_idle(self):
+        return not (self._inbox or self._is_closed)
+
+    def send(self, data):
+        if self._is_reset:
+            raise ConnectionResetError(errno.ECONNRESET, "connection reset by peer")
+        if data:
+            self.out.put(data)
+            self.out.send()
+
+    async def receive(self):
+        """Return the next chunk, which is empty at the end of the stream."""
+        while not self._inbox:
+            await self._readers.park()
+        if self._inbox[0] is None:
+            raise ConnectionResetError(errno.ECONNRESET, "connection reset by peer")
+        chunk = self._inbox.popleft() if self._inbox[0] else b""
+        self.into.consumed(len(chunk))
+        return chunk
+
+    def close(self):
+        if not self._is_closed:
+            self._is_closed = True
+            if any(self._inbox):
+                self.out.reset()
+            else:
+                self.out.put(b"")
+                self.out.send()
+
+    def arrive(self, chunks):
+        if self._is_closed:
+            if any(chunks):
+                self.out.reset()
+            return
+        self._inbox.extend(chunks)
+        self._readers.unpark_all()
+        if None in chunks:
+            self._is_reset = True
+            self.out.discard()
+
+    def refill(self):
+        """Do nothing, because `send` queues whole messages."""
+
+
+class SocketEnd:
+    """The kernel's side of a node's socket."""
+
+    def __init__(self, network, sock, process):
+        self._network, self._sock, self._process = network, sock, process
+        self._inbox = deque()
+        self._is_readable = self._has_sent_fin = self._has_got_fin = self._is_closed = False
+        network._sockets[sock] = None
+        network.clock.watch(sock, self._on_change)
+
+    def arrive(self, chunks):
+        if self._is_closed:
+            if any(chunks):
+                self.out.reset()
+        elif None in chunks:
+            self._close()
+            self.out.discard()
+        else:
+            self._inbox.extend(chunks)
+            self._flush()
+
+    def refill(self):
+        while self._is_readable and self.out.queued < SEND_BUFFER:
+            try:
+                data = self._sock.recv(SEND_BUFFER)
+            except BlockingIOError:
+                self._is_readable = False
+            except ConnectionError:
+                self._abandon()
+            else:
+                self._process.charge(len(data) * BYTE_SECONDS)
+                self.out.put(data)
+                if not data:
+                    self._has_sent_fin, self._is_readable = True, False
+                    self._close_if_finished()
+
+    def _on_change(self):
+        self._flush()
+        self._is_readable = not (self._has_sent_fin or self._is_closed)
+        self.refill()
+        self.out.send()
+
+    def _flush(self):
+        while self._inbox:
+            chunk = self._inbox[0]
+            try:
+                if not chunk:
+                    self._inbox.clear()
+                    self._has_got_fin = True
+                    self._sock.shutdown(socket.SHUT_WR)
+                    return self._close_if_finished()
+                sent = self._sock.send(chunk)
+            except BlockingIOError:
+                return None
+            except ConnectionError:
+                return self._abandon()
+            self._inbox.popleft()
+            if sent < len(chunk):
+                self._inbox.appendleft(memoryview(chunk)[sent:])
+            self._process.charge(sent * BYTE_SECONDS)
+            self.into.consumed(sent)
+        return None
+
+    def _abandon(self):
+        self._close()
+        self.out.reset()
+
+    def _close_if_finished(self):
+        if self._has_sent_fin and self._has_got_fin:
+            self._close()
+
+    def _close(self):
+        self._is_closed, self._is_readable = True, False
+        self._inbox.clear()
+        del self._network._sockets[self._sock]
+        self._network.clock.close(self._sock)
+
+
+class NodeSocket(_SocketType):
+    """What a node takes for a TCP socket."""
+
+    def __init__(self, network, process):
+        own, self._far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        super().__init__(own)
+        self._network, self._process = network, process
+        network._sockets[self._far] = network._sockets[own] = None
+
+    def end(self):
+        return SocketEnd(self._network, self._far, self._process)
+
+    async def connect(self, address):
+        await self._network.connect(address[0], address[1], self.end)
+
+    def setsockopt(self, *_arguments):
+        pass
+
+
+class Listener(trio.socket.SocketType):
+    """What a node takes for a listening TCP socket."""
+
+    def __init__(self, network, port):
+        self._network, self._port, self._host, self._process = network, port, HOST.get(), PROCESS.get()
+        self._backlog, self._accepted = trio.open_memory_channel(math.inf)
+        self._is_open = True
+        self._host.listeners[port] = self._on_connect
+
+    def _on_connect(self, source):
+        sock = NodeSocket(self._network, self._process)
+        self._backlog.send_nowait((sock, (LOOPBACK if source is self._host else source.ip, 50_000)))
+        return sock.end()
+
+    async def accept(self):
+        return await self._accepted.receive()
+
+    def close(self):
+        if self._is_open:
+            self._is_open = False
+            del self._host.listeners[self._port]
+            while self._accepted.statistics().current_buffer_used:
+                self._accepted.receive_nowait()[0].close()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_error):
+        self.close()
+
+
+class Udp:
+    """What a node takes for a UDP socket. Datagrams are delayed, but use no bandwidth."""
+
+    family = socket.AF_INET
+
+    def __init__(self, network, port):
+        self._network, self._port, self._host = network, port, HOST.get()
+        self._queue = deque()
+        self._event = os.eventfd(0, os.EFD_NONBLOCK)
+        self._host.udp = self
+
+    def fileno(self):
+        return self._event
+
+    def close(self):
+        self._host.udp = None
+        os.close(self._event)
+
+    def sendto(self, data, address):
+        network, target = self._network, self._network.hosts[address[0]]
+        if not network.fails(self._host, target, "udp"):
+            arrives_at = network.clock.now + network.delay(self._host, target)
+            network.clock.call_at(arrives_at, self._arrive, target, bytes(data))
+
+    def _arrive(self, target, data):
+        if (udp := target.udp) is not None:
+            if not udp._queue:
+                os.eventfd_write(udp._event, 1)
+            udp._queue.append((data, (self._host.ip, self._port)))
+
+    def recvfrom(self, _size):
+        if not self._queue:
+            raise BlockingIOError
+        if len(self._queue) == 1:
+            os.eventfd_read(self._event)
+        return self._queue.popleft()

@@ -1,0 +1,297 @@
+"""The model of a pull through containerd's CRI plugin. `tests/e2e/test_model.py` holds it to the real one."""
+
+import itertools
+import json
+import math
+from collections import defaultdict
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
+
+import trio
+
+from simulation.content import UNPACK_RATE, DigestMismatchError, Record, chain_of
+from simulation.messages import Connection, Request, UnexpectedEofError
+from simulation.network import MemoryEnd
+from simulation.registry import LOGIN, MANIFEST, Built
+
+SLOTS = 3
+WRITE_BYTES = 1 << 20
+MAX_ATTEMPTS = 5
+MAX_EMPTY_RESPONSES = 3
+DIAL_TIMEOUT = 30
+DISK_SECONDS = 0.005
+"""The time for opening or committing a blob, each of which syncs the disk."""
+
+
+class PullError(Exception):
+    def __init__(self, text, rank=1):
+        """A failed resolve reports its first error of the highest `rank`."""
+        super().__init__(text)
+        self.rank = rank
+
+
+class Puller:
+    def __init__(self, containerd, network, mirror, trace):
+        """`mirror` is the address that hosts.toml lists before each registry, if any."""
+        self.containerd, self.network, self.mirror, self.trace = containerd, network, mirror, trace
+        self.locks = defaultdict(trio.Lock)
+        self.started = set()
+        """The digests whose download has begun."""
+        self._numbers = itertools.count()
+        self._shared_slots = trio.Semaphore(SLOTS)
+
+    async def pull(self, name, *, has_login=False, on_resolved=lambda _host: None):
+        """Return the digest of the image's manifest, or raise `PullError`."""
+        containerd, lease = self.containerd, f"pull-{next(self._numbers)}"
+        await containerd.wait_until_thawed()
+        # Discarding layers makes CRI bypass the transfer service, whose slots serve all pulls.
+        uses_transfer_service = containerd.release >= (2, 1) and not containerd.discards_layers
+        slots = self._shared_slots if uses_transfer_service else trio.Semaphore(SLOTS)
+        containerd.leases[lease] = set()  # A cancelled pull keeps its lease, and so its ingests.
+        failure = None
+        try:
+            with closing(_Pull(self, name, lease, slots, has_login)) as pull:
+                digest = await pull.run(on_resolved)
+        except* (PullError, DigestMismatchError) as group:
+            failure = group
+        while isinstance(failure, ExceptionGroup):
+            failure = failure.exceptions[0]
+        self.network.clock.call_at(trio.current_time() + 0.1, containerd.delete_lease, lease)
+        if failure is not None:
+            raise PullError(str(failure))
+        return digest
+
+
+class _Pull:
+    def __init__(self, puller, name, lease, slots, has_login):
+        self._puller, self._containerd = puller, puller.containerd
+        self._name, self._lease, self._has_login = name, lease, has_login
+        self._registry, _, path = name.partition("/")
+        self._repository, _, self._tag = path.partition(":")
+        self._hosts = [host for host in (puller.mirror, (self._registry, 80)) if host]
+        release = self._containerd.release
+        # From 2.1 a slot covers one request, and before that a whole blob.
+        self._request_slots, self._blob_slots = (slots, None) if release >= (2, 1) else (None, slots)
+        self._response_timeout = 30 if release >= (2, 3) else math.inf
+        self._idle = defaultdict(list)
+        self._token = None
+        self._extraction = None
+
+    def close(self):
+        self._containerd.snapshots.pop(self._extraction, None)
+        for connection in itertools.chain(*self._idle.values()):
+            connection.end.close()
+
+    async def run(self, on_resolved):
+        containerd, manifest = self._containerd, await self._resolve(on_resolved)
+        await self._fetch(manifest, "manifest")
+        document = json.loads(containerd.catalog.blobs[manifest["digest"]])
+        built = Built(manifest, document["config"], document["layers"])
+        containerd.label_manifest(built)
+        await self._fetch(built.config, "config")
+        chain = chain_of(built.layers)
+        containerd.leases[self._lease].update(chain)
+        first = next((at for at, key in enumerate(chain) if key not in containerd.snapshots), len(chain))
+        arrived = {layer["digest"]: trio.Event() for layer in built.layers[first:]}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._fetch_layers, built.layers[first:], arrived)
+            for at, layer in list(enumerate(built.layers))[first:]:
+                self._extraction = f"extract-{self._lease} {chain[at]}"
+                containerd.leases[self._lease].add(self._extraction)
+                containerd.snapshots[self._extraction] = Record(containerd.wall_clock())
+                await arrived[layer["digest"]].wait()
+                await trio.sleep(layer["size"] / UNPACK_RATE)
+                del containerd.snapshots[self._extraction]
+                parent = chain[at - 1] if at else ""
+                containerd.snapshots[chain[at]] = Record(
+                    containerd.wall_clock(), layer["size"], parent=parent
+                )
+        await containerd.wait_until_thawed()
+        containerd.name_image(self._name, built)
+        return manifest["digest"]
+
+    async def _resolve(self, on_resolved):
+        errors = []
+        for host in self._hosts:
+            try:
+                async with self._request(host, "HEAD", f"manifests/{self._tag}") as (response, _):
+                    digest, size = (
+                        response.headers["docker-content-digest"],
+                        response.headers["content-length"],
+                    )
+                    on_resolved(host)
+                    return {"mediaType": MANIFEST, "digest": digest, "size": int(size)}
+            except PullError as error:
+                errors.append(error)
+        raise max(errors, key=lambda error: error.rank)
+
+    async def _fetch_layers(self, layers, arrived):
+        async def fetch(layer):
+            try:
+                await self._fetch(layer, "layer")
+            finally:
+                if self._blob_slots:
+                    self._blob_slots.release()
+            arrived[layer["digest"]].set()
+
+        async with trio.open_nursery() as nursery:
+            for layer in layers:
+                if self._blob_slots:
+                    await self._blob_slots.acquire()
+                nursery.start_soon(fetch, layer)
+
+    async def _fetch(self, blob, kind):
+        containerd, digest = self._containerd, blob["digest"]
+        containerd.leases[self._lease].add(digest)
+        async with self._puller.locks[digest]:
+            await containerd.wait_until_thawed()
+            if digest not in containerd.blobs:
+                ingest = containerd.open_ingest(f"{kind}-{digest}", digest, blob["size"], self._lease)
+                self._puller.started.add(digest)
+                with closing(ingest):
+                    await trio.sleep(DISK_SECONDS)
+                    await self._download(ingest, f"{'manifests' if kind == 'manifest' else 'blobs'}/{digest}")
+                    await trio.sleep(DISK_SECONDS)
+                    ingest.commit(self._lease)
+                self._puller.trace(f"has {containerd.catalog.labels[digest]}")
+        containerd.label_source(digest, self._name)
+
+    async def _download(self, ingest, path):
+        buffer, empty_responses = _WriteBuffer(ingest), 0
+        while (offset := buffer.offset) < ingest.total:
+            await self._read_from_first_host(path, buffer)
+            # The end of a response that delivered bytes counts as the first empty read.
+            empty_responses = empty_responses + 1 if buffer.offset == offset else 1
+            if empty_responses > MAX_EMPTY_RESPONSES and buffer.offset < ingest.total:
+                raise PullError(f"short read: expected {ingest.total} bytes but got {offset}")
+
+    async def _read_from_first_host(self, path, buffer):
+        errors = []
+        for host in self._hosts:
+            try:
+                async with (
+                    self._request_slots or nullcontext(),
+                    self._request(host, "GET", path, buffer.offset) as (response, connection),
+                ):
+                    skipped = buffer.offset * (response.status == 200)
+                    while data := await connection.read():
+                        await self._containerd.wait_until_thawed()
+                        buffer.add(data[skipped:])
+                        skipped = max(0, skipped - len(data))
+            except UnexpectedEofError:
+                return
+            except ConnectionResetError as error:
+                raise PullError("connection reset by peer") from error
+            except PullError as error:
+                errors.append(error)
+            else:
+                if buffer.offset < buffer.ingest.total:
+                    raise PullError("short read: the response is complete, but the blob is not")
+                return
+        raise errors[0]
+
+    @asynccontextmanager
+    async def _request(self, host, method, path, offset=0):
+        """Yield a successful response and its connection, after the retries that containerd makes."""
+        is_last, statuses = host == self._hosts[-1], []
+        is_patient = is_last and self._containerd.release >= (2, 3)
+        target = f"/v2/{self._repository}/{path}{'' if is_last else f'?ns={self._registry}'}"
+        what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
+        what += f" from byte {offset}" * bool(offset) + f" at the {'registry' if is_last else 'mirror'}"
+        while True:
+            headers = {"accept": f"{MANIFEST}, */*"} | ({"range": f"bytes={offset}-"} if offset else {})
+            if is_last and self._token:
+                headers["authorization"] = f"Bearer {self._token}"
+            try:
+                response, connection = await self._round_trip(host, Request(method, target, headers))
+            except (OSError, trio.TooSlowError) as error:
+                self._puller.trace(f"{what}: {str(error) or 'timeout'}")
+                statuses.append(0)
+                is_transient = isinstance(error, trio.TooSlowError | UnexpectedEofError)
+                if not (is_patient and is_transient and len(statuses) < MAX_ATTEMPTS):
+                    raise PullError(f"failed to do request: {str(error) or 'timeout'}") from error
+                await trio.sleep(0.05)
+                continue
+            self._puller.trace(f"{what}: {response.status}")
+            try:
+                if response.status < 300:
+                    yield response, connection
+                    return
+                await _read_all(connection)
+            finally:
+                self._release(host, connection)
+            status, is_repeated = response.status, statuses[-1:] == [response.status]
+            statuses.append(status)
+            if status == 401 and is_last and not is_repeated:
+                await self._log_in(host)
+            elif status == 401:
+                raise PullError("pull access denied")
+            elif len(statuses) >= MAX_ATTEMPTS or not (
+                status in {408, 429} or (status in {500, 503, 504} and is_patient and not is_repeated)
+            ):
+                raise PullError("not found", 2) if status == 404 else PullError(f"status {status}", 3)
+
+    async def _log_in(self, host):
+        request = Request("GET", "/token", {"authorization": LOGIN} if self._has_login else {})
+        try:
+            response, connection = await self._round_trip(host, request)
+        except (OSError, trio.TooSlowError) as error:
+            raise PullError("failed to fetch a token") from error
+        try:
+            body = await _read_all(connection)
+        finally:
+            self._release(host, connection)
+        if response.status != 200:
+            raise PullError(f"failed to fetch a token: status {response.status}")
+        self._token = json.loads(body)["token"]
+
+    async def _round_trip(self, host, request):
+        request.headers |= {
+            "host": f"{host[0]}:{host[1]}",
+            "user-agent": f"containerd/v{self._containerd.version}",
+        }
+        await self._containerd.wait_until_thawed()
+        while True:
+            if is_reused := bool(self._idle[host]):
+                connection = self._idle[host].pop()
+            else:
+                with trio.fail_after(DIAL_TIMEOUT):
+                    connection = Connection(await self._puller.network.connect(*host, MemoryEnd))
+            try:
+                with trio.fail_after(self._response_timeout):
+                    return await connection.request(request), connection
+            except BaseException as error:
+                connection.end.close()
+                if not (is_reused and isinstance(error, ConnectionError)):
+                    raise
+
+    def _release(self, host, connection):
+        if connection.is_reusable:
+            self._idle[host].append(connection)
+        else:
+            connection.end.close()
+
+
+class _WriteBuffer:
+    """containerd writes a blob in steps of 1 MiB."""
+
+    def __init__(self, ingest):
+        self.ingest, self.offset = ingest, ingest.offset
+        self._chunks = []
+
+    def add(self, data):
+        while data:
+            room = self.ingest.offset + WRITE_BYTES - self.offset
+            self._chunks.append(data[:room])
+            self.offset += len(self._chunks[-1])
+            if len(data) >= room or self.offset >= self.ingest.total:
+                self.ingest.write(self._chunks)
+                self._chunks = []
+            data = data[room:]
+
+
+async def _read_all(connection):
+    body = b""
+    with suppress(ConnectionError):
+        while data := await connection.read():
+            body += data
+    return body

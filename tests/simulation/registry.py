@@ -1,0 +1,129 @@
+"""Images as bytes, and the model of a registry that serves them."""
+
+import hashlib
+import json
+import random
+import re
+from dataclasses import dataclass
+
+import trio
+
+from simulation.messages import Response
+from spegel_gossip.node.resolution import _own_platform
+
+MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+CONFIG = "application/vnd.oci.image.config.v1+json"
+LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
+LOGIN = "Basic dXNlcjpwYXNzd29yZA=="
+
+_PATH = re.compile(r"/v2/(.+)/(manifests|blobs)/([^/]+)")
+
+
+def digest_of(data):
+    return f"sha256:{hashlib.sha256(data).hexdigest()}"
+
+
+def diff_id_of(digest):
+    return digest_of(digest.encode())
+
+
+@dataclass(frozen=True)
+class Built:
+    manifest: dict
+    config: dict
+    layers: list
+
+
+class Catalog:
+    """The bytes of every blob in a scenario, which are made once for both runs."""
+
+    def __init__(self):
+        self.blobs = {}
+        self.labels = {}
+        """A short name for each digest, for the timeline."""
+        self._layers = {}
+
+    def layer(self, layer):
+        if layer not in self._layers:
+            # The period is prime, so bytes from a wrong offset differ.
+            pattern = random.Random(repr(layer)).randbytes(4099)
+            data = pattern * (layer.size // len(pattern)) + pattern[: layer.size % len(pattern)]
+            self._layers[layer] = self._add(data, LAYER, layer.name)
+        return self._layers[layer]
+
+    def build(self, image):
+        parts, platform = [self.layer(layer) for layer in image.layers], _own_platform()
+        rootfs = {"type": "layers", "diff_ids": [diff_id_of(part["digest"]) for part in parts]}
+        document = {
+            "os": "linux",
+            "architecture": platform.architecture,
+            "rootfs": rootfs,
+            "name": image.name,
+        }
+        config = self._add(json.dumps(document).encode(), CONFIG, "config")
+        document = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": parts}
+        return Built(self._add(json.dumps(document).encode(), MANIFEST, "manifest"), config, parts)
+
+    def _add(self, data, media_type, label):
+        digest = digest_of(data)
+        self.blobs[digest], self.labels[digest] = data, label
+        return {"mediaType": media_type, "digest": digest, "size": len(data)}
+
+
+class RegistryModel:
+    def __init__(self, settings, catalog):
+        self._settings, self._catalog = settings, catalog
+        self._tags = {}
+        self._contents = {}
+        self._private = set()
+        self.faults = {}
+        """For each active `RegistryFault`: the host that it affects, or None for all."""
+
+    def push(self, image):
+        built = self._catalog.build(image)
+        repository, _, tag = image.name.partition("/")[2].partition(":")
+        self._tags[repository, tag] = built.manifest["digest"]
+        parts = (built.manifest, built.config, *built.layers)
+        self._contents.setdefault(repository, set()).update(part["digest"] for part in parts)
+        if image.is_private:
+            self._private.add(repository)
+
+    async def respond(self, request, client):
+        match = _PATH.fullmatch(request.path)
+        is_user = request.headers.get("authorization") in {LOGIN, "Bearer user"}
+        kinds = {"all", match and match[2], "anonymous" if match and not is_user else None}
+        faults = [
+            one for one, host in self.faults.items() if host in {None, client} and one.requests in kinds
+        ]
+        if delay := self._settings.hesitation + sum(fault.delay for fault in faults):
+            await trio.sleep(delay)
+        for fault in faults:
+            if fault.kind == "silent":
+                await trio.sleep_forever()
+        if request.path == "/token":
+            response = Response(200, {}, b'{"token": "user"}' if is_user else b'{"token": "anonymous"}')
+        elif self._settings.has_logins and "authorization" not in request.headers:
+            response = self._challenge()
+            faults = [fault for fault in faults if fault.requests == "all"]
+        elif match is None:
+            is_html = self._settings.has_html_root
+            response = Response(200, {"content-type": "text/html"}) if is_html else Response(200, {}, b"{}")
+        elif match[1] in self._private and not is_user:
+            response = self._challenge(',error="insufficient_scope"')
+        else:
+            response = self._content(request, *match.groups())
+        return next((Response(fault.kind) for fault in faults if isinstance(fault.kind, int)), response)
+
+    def _challenge(self, more=""):
+        host = self._settings.host
+        return Response(
+            401, {"www-authenticate": f'Bearer realm="http://{host}/token",service="{host}"{more}'}
+        )
+
+    def _content(self, request, repository, kind, reference):
+        digest = self._tags.get((repository, reference), reference)
+        if digest not in self._contents.get(repository, ()):
+            return Response(404)
+        media_type = MANIFEST if kind == "manifests" else "application/octet-stream"
+        headers = {"content-type": media_type, "docker-content-digest": digest}
+        return Response(200, headers, self._catalog.blobs[digest]).for_range(request)

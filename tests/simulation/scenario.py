@@ -1,0 +1,201 @@
+"""What happens in a simulated cluster. The `repr` of a scenario is Python that rebuilds it.
+
+Times are seconds after the cluster has settled, rates are Mbit/s, and nodes are positions in `nodes`:
+
+    app = Image("registry.test/app:v1", layers("app", 8 * MB))
+    slow_route = Scenario(
+        nodes=(Node(route=2), Node(), Node()),
+        images=(app,),
+        events=(Pull(0, 0, app.name), Pull(1, 1, app.name)),
+    )
+"""
+
+from dataclasses import MISSING, dataclass, fields
+from math import inf
+from typing import Literal
+
+MB = 1_000_000
+REGISTRY = "registry.test"
+
+
+class _Value:
+    def __repr__(self):
+        given = (
+            repr(value) if field.default is MISSING else f"{field.name}={value!r}"
+            for field in fields(self)
+            if (value := getattr(self, field.name)) != field.default
+        )
+        return f"{type(self).__name__}({', '.join(given)})"
+
+
+value = dataclass(frozen=True, repr=False)
+
+
+@value
+class Node(_Value):
+    down: float = 1000
+    up: float | None = None
+    """None means the same as `down`."""
+    route: float | None = None
+    """A limit on what this node receives from registries."""
+    latency: float = 0.0001
+    """Seconds from this node to the switch."""
+    zone: str = ""
+    cpu: float | None = None
+    """The mirror's CPU limit in cores."""
+    clock: float = 0
+    """Seconds by which this node's wall clock is ahead."""
+    containerd: str = "2.4.3"
+    discards_layers: bool = False
+
+
+@value
+class Registry(_Value):
+    host: str = REGISTRY
+    rate: float = 1000
+    per_connection: float | None = None
+    latency: float = 0.01
+    hesitation: float = 0
+    """Seconds before each response."""
+    has_logins: bool = False
+    """Whether requests need a bearer token, if only an anonymous one."""
+    has_html_root: bool = False
+    """Whether `/v2/` is an empty page of type text/html, as on registry.k8s.io."""
+
+
+@value
+class Layer(_Value):
+    """Equal values are the same blob."""
+
+    name: str
+    size: int
+
+
+def layers(name, *sizes):
+    return tuple(Layer(f"{name}{number}", int(size)) for number, size in enumerate(sizes))
+
+
+@value
+class Image(_Value):
+    name: str
+    layers: tuple[Layer, ...]
+    is_private: bool = False
+    held_by: tuple[int, ...] = ()
+    """The nodes that pulled the image before their mirrors started."""
+
+    @property
+    def registry(self):
+        return self.name.partition("/")[0]
+
+
+@value
+class Pull(_Value):
+    """A pod needs an image. The kubelet retries a failed pull after 10 s, and again after 20 s."""
+
+    at: float
+    node: int
+    name: str
+    has_login: bool = False
+    cancel_after: float = inf
+
+
+@value
+class Push(_Value):
+    """The registry gets a new image, which may move a tag."""
+
+    at: float
+    image: Image
+
+
+@value
+class Import(_Value):
+    at: float
+    node: int
+    image: Image
+
+
+@value
+class Remove(_Value):
+    at: float
+    node: int
+    name: str
+
+
+@value
+class Corrupt(_Value):
+    """Bytes flip in a node's copy of a layer, if it has one."""
+
+    at: float
+    node: int
+    layer: Layer
+
+
+@value
+class StepClock(_Value):
+    at: float
+    node: int
+    seconds: float
+
+
+@value
+class DeclareOutage(_Value):
+    at: float
+    node: int
+    duration: float
+    registry: str = REGISTRY
+
+
+@value
+class NodeFault(_Value):
+    """What dies or stops is started again after `duration`. Only a mirror that stops says goodbye."""
+
+    at: float
+    node: int
+    kind: Literal[
+        "node dies",
+        "mirror dies",
+        "mirror stops",
+        "mirror hangs",
+        "containerd dies",
+        "containerd hangs",
+        "tcp blocked",
+        "udp blocked",
+    ]
+    duration: float = inf
+
+
+@value
+class Partition(_Value):
+    """The `nodes` reach each other and the registries, but no other node."""
+
+    at: float
+    nodes: tuple[int, ...]
+    duration: float = inf
+
+
+@value
+class RegistryFault(_Value):
+    """A registry responds with the status `kind`, responds `delay` late, or fails in a named way."""
+
+    at: float
+    kind: int | Literal["late", "silent", "refuses", "unreachable", "no such host"]
+    duration: float = inf
+    requests: Literal["all", "blobs", "manifests", "anonymous"] = "all"
+    node: int | None = None
+    """The only node that is affected."""
+    delay: float = 0
+    registry: str = REGISTRY
+
+
+@value
+class Scenario(_Value):
+    nodes: tuple[Node, ...]
+    images: tuple[Image, ...]
+    events: tuple
+    registries: tuple[Registry, ...] = (Registry(),)
+    settings: tuple[tuple[str, str], ...] = ()
+    """The mirrors' flags without dashes, such as `("min-copies", "2")`."""
+    age: float = 5
+    """Seconds for which the mirrors run before time 0."""
+    seed: int = 0
+    """Seeds the nodes' randomness and the order in which tasks run."""
