@@ -45,7 +45,7 @@ _DEFAULT_GROUP = "nodes"
 
 
 def print_health(health: HealthShape) -> None:
-    """Print the result of `doctor --cluster`: the checks by group, the problems, and a summary line."""
+    """Print the result of `doctor --cluster`: the checks by group, the problems, the speed and a summary."""
     versions = format_names(
         [f"{version or 'unknown'} on {count:,}" for version, count in health["versions"].items()]
     )
@@ -62,6 +62,8 @@ def print_health(health: HealthShape) -> None:
         print_line()
         _print_problems(health["findings"])
     print_line()
+    if speed := health.get("speed"):  # A node of an earlier release does not report it.
+        print_line(speed["verdict"])
     levels = Counter(finding["level"] for finding in health["findings"])
     warnings = format_count(levels["warn"], "warning")
     if levels["fail"]:

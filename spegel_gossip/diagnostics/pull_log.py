@@ -19,7 +19,7 @@ from spegel_gossip.interfaces.content import (
     local_manifest,
     walk_local,
 )
-from spegel_gossip.ledger.downloads import Downloads, Origin
+from spegel_gossip.ledger.downloads import Downloads, SourceKind
 from spegel_gossip.ledger.pulls import Ledger, Manifests, Pull
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
@@ -37,28 +37,31 @@ _MEGA: Final = 1_000_000
 
 
 def make_ledger(store: ContentStore) -> Ledger:
-    downloads = Downloads(lambda origin, count: metrics.ARRIVED_BYTES.labels(origin.value).inc(count))
+    downloads = Downloads(lambda kind, count: metrics.ARRIVED_BYTES.labels(kind.value).inc(count))
     ledger = Ledger(store.blobs(), store.partials(), downloads)
     ledger.on_pulled.append(_log_pull)
     return ledger
 
 
 def _log_pull(name: Reference, pull: Pull, layers: int) -> None:
-    if not layers:
+    if not (layers or pull.copied):
         return
-    origins = sum((download.origins for download in pull.downloads.values()), Counter[Origin]())
-    seconds = pull.downloaded_at - pull.started_at
+    kinds = sum((download.kinds for download in pull.downloads.values()), Counter[SourceKind]())
+    seconds, warm = pull.downloaded_at - pull.started_at, pull.copied.total()
     message = (
-        f"image pulled: {format_count(layers, 'layer')}, {origins.total() / _MEGA:.1f} MB: "
+        f"image pulled: {format_count(layers, 'layer')}, {kinds.total() / _MEGA:.1f} MB: "
         f"upstream {pull.from_registry / _MEGA:.1f}, peers {pull.from_peers / _MEGA:.1f}, {seconds:.1f} s"
     )
+    if warm:
+        message += f"; {warm / _MEGA:.1f} MB were warm"
     log.info(
         message,
         image=str(name),
         layers=layers,
-        bytes=origins.total(),
-        **{origin.value: origins[origin] for origin in Origin},
+        bytes=kinds.total(),
+        **{kind.value: kinds[kind] for kind in SourceKind},
         seconds=round(seconds, 3),
+        **({"warm": warm} if warm else {}),
         **({"failed_peers": pull.failures} if pull.failures else {}),
     )
 
@@ -82,6 +85,8 @@ class PullLog:
             ):
                 if (manifest := await local_manifest(self.store, digest)) is not None:
                     ledger.manifest_read(digest, manifest, trio.current_time())
+            case ImageChanged(name, digest, is_spare=True):
+                ledger.copy_stored(name, digest)
             case ImageChanged(name, digest):
                 manifests = await self._manifests(name, digest)
                 is_unseen = ledger.image_stored(name, digest, manifests, trio.current_time())
@@ -91,7 +96,7 @@ class PullLog:
             case TagChanged(tag, target):
                 # A pull that only restores missing layers leaves the image's record unchanged.
                 name = Reference(tag.registry, tag.repository, tag.tag, None)
-                if ledger.images.get(name) == target.digest:
+                if ledger.images.get(name) == target.digest and not ledger.is_copy(target.digest):
                     manifests = await self._manifests(name, target.digest)
                     ledger.image_stored(name, target.digest, manifests, trio.current_time())
             case _:

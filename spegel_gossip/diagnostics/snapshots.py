@@ -37,7 +37,7 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.content import TagChanged, walk_local
 from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.interfaces.routing import parse_key
-from spegel_gossip.ledger.downloads import REGISTRY, Origin
+from spegel_gossip.ledger.downloads import REGISTRY, SourceKind
 from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -178,10 +178,10 @@ class Snapshots:
     def _received_bytes(self) -> ArrivedShape:
         totals = self._parts.ledger.downloads.totals
         return {
-            "upstream": totals[Origin.UPSTREAM],
-            "complete": totals[Origin.COMPLETE],
-            "partial": totals[Origin.PARTIAL],
-            "saved": totals[Origin.COMPLETE] + totals[Origin.PARTIAL],
+            "upstream": totals[SourceKind.UPSTREAM],
+            "complete": totals[SourceKind.COMPLETE],
+            "partial": totals[SourceKind.PARTIAL],
+            "saved": totals[SourceKind.COMPLETE] + totals[SourceKind.PARTIAL],
         }
 
     async def status(self, _query: Mapping[str, str]) -> StatusShape:
@@ -253,6 +253,7 @@ class Snapshots:
             "moving": transfers[:MAX_SHOWN],
             "more": max(0, len(transfers) - MAX_SHOWN),
             "saved": {"seconds": seconds, "upstream": own.upstream, "peers": own.peers},
+            "sources": self._parts.ledger.downloads.by_source(),
             "answers": requests_by_outcome(),
         }
 

@@ -35,7 +35,7 @@ RATE_WINDOW: Final = 3.0
 """The time constant, in seconds, of the moving average of a source's rate."""
 
 
-class Origin(StrEnum):
+class SourceKind(StrEnum):
     UPSTREAM = "upstream"
     COMPLETE = "complete"
     """A peer that had the whole blob."""
@@ -60,6 +60,9 @@ class Download:
     requested_at: float | None = None
     """The time of the latest request. Bytes are counted only for requested blobs, which excludes imports."""
 
+    started_at: float = math.inf
+    """The time of the first request."""
+
     updated_at: float = -math.inf
     is_manifest: bool = False
     offset: int = 0
@@ -71,7 +74,7 @@ class Download:
     """Whether a finished pull includes this download. A blob that images share is counted for the first."""
 
     sources: Counter[str] = field(default_factory=Counter)
-    origins: Counter[Origin] = field(default_factory=Counter)
+    kinds: Counter[SourceKind] = field(default_factory=Counter)
     latest_source: str | None = None
     failures: dict[str, str] = field(default_factory=dict)
     """Why each peer failed, by name."""
@@ -80,7 +83,7 @@ class Download:
     unnamed: int = 0
     """Relayed bytes that are written, but that no transfer has reported yet."""
 
-    unwritten: Counter[tuple[str, Origin]] = field(default_factory=Counter)
+    unwritten: Counter[tuple[str, SourceKind]] = field(default_factory=Counter)
     """Bytes that transfers have reported, but that are not written yet."""
 
     @property
@@ -106,6 +109,7 @@ class Download:
 class Meter:
     """Measures the rate of one source, excluding the idle time between downloads."""
 
+    total: int = 0
     recent_bytes: float = 0.0
     recent_seconds: float = 0.0
     updated_at: float = -math.inf
@@ -115,6 +119,7 @@ class Meter:
         weight = math.exp(-elapsed / RATE_WINDOW)
         self.recent_bytes = self.recent_bytes * weight + count
         self.recent_seconds = self.recent_seconds * weight + elapsed
+        self.total += count
         self.updated_at = now
 
     @property
@@ -127,12 +132,15 @@ class Meter:
 
 
 class Downloads:
-    def __init__(self, on_counted: Callable[[Origin, int], None] = lambda _origin, _count: None) -> None:
+    def __init__(self, on_counted: Callable[[SourceKind, int], None] = lambda _kind, _count: None) -> None:
         self._on_counted = on_counted
         self._downloads: BoundedTable[Digest, Download] = BoundedTable(MAX_DOWNLOADS)
         self._meters: BoundedTable[str, Meter] = BoundedTable(MAX_SOURCES)
-        self.totals: Counter[Origin] = Counter()
+        self.totals: Counter[SourceKind] = Counter()
         """The bytes counted since startup."""
+
+        self.on_received: list[Callable[[str, int], None]] = []
+        """Called with a peer's name and the bytes that it sent, whether or not the store writes them."""
 
     def get(self, digest: Digest) -> Download | None:
         """Return the latest download of a blob, if the blob was requested."""
@@ -142,11 +150,28 @@ class Downloads:
     def meter(self, source: str) -> Meter:
         return self._meters.get(source) or Meter()
 
+    def by_source(self) -> dict[str, int]:
+        """Return the bytes of blobs other than manifests since startup, by the name of their source."""
+        return {source: meter.total for source, meter in self._meters.items()}
+
     def received(self, digest: Digest, peer: str, count: int, now: float, *, is_partial: bool) -> None:
         """Record bytes from a peer, before or after they are written, but before their response ends."""
         download = self._entry(digest)
-        download.unwritten[peer, Origin.PARTIAL if is_partial else Origin.COMPLETE] += count
+        download.unwritten[peer, SourceKind.PARTIAL if is_partial else SourceKind.COMPLETE] += count
         self._name_senders(download, now)
+        for callback in self.on_received:
+            callback(peer, count)
+
+    def take_unwritten(self, digest: Digest, size: int) -> Counter[str]:
+        """Forget a blob, and return up to `size` bytes that peers sent for it without a request, by peer."""
+        senders: Counter[str] = Counter()
+        for (peer, _), count in self._downloads.pop(digest, Download(digest)).unwritten.items():
+            senders[peer] += min(count, size - senders.total())
+        return senders
+
+    def add_to_totals(self, kind: SourceKind, count: int) -> None:
+        self.totals[kind] += count
+        self._on_counted(kind, count)
 
     def failed(self, digest: Digest, peer: str, reason: str) -> None:
         failures = self._entry(digest).failures
@@ -159,7 +184,7 @@ class Downloads:
             self.removed(digest)
         download = self._entry(digest)
         if download.requested_at is None:
-            download.offset = start
+            download.offset, download.started_at = start, now
         elif not is_writing:
             download.offset = min(download.offset, start)
         if download.requested_at is not None:
@@ -186,7 +211,7 @@ class Downloads:
         if offset > download.offset:
             relayed = download.relayed_bytes(download.offset, offset)
             download.unnamed += relayed
-            self._count(download, REGISTRY, Origin.UPSTREAM, offset - download.offset - relayed, now)
+            self._count(download, REGISTRY, SourceKind.UPSTREAM, offset - download.offset - relayed, now)
             download.updated_at = now
         download.offset, download.size, download.is_stored = offset, size, is_stored
         self._name_senders(download, now)
@@ -202,21 +227,20 @@ class Downloads:
         if not download.unnamed:
             return
         if download.is_stored and not download.is_relayed:
-            download.unwritten[UNNAMED_PEER, Origin.COMPLETE] = download.unnamed
-        for (peer, origin), reported in download.unwritten.items():
+            download.unwritten[UNNAMED_PEER, SourceKind.COMPLETE] = download.unnamed
+        for (peer, kind), reported in download.unwritten.items():
             count = min(reported, download.unnamed)
-            download.unwritten[peer, origin] -= count
+            download.unwritten[peer, kind] -= count
             download.unnamed -= count
-            self._count(download, peer, origin, count, now)
+            self._count(download, peer, kind, count, now)
 
-    def _count(self, download: Download, source: str, origin: Origin, count: int, now: float) -> None:
+    def _count(self, download: Download, source: str, kind: SourceKind, count: int, now: float) -> None:
         if not count:
             return
         download.sources[source] += count
-        download.origins[origin] += count
+        download.kinds[kind] += count
         download.latest_source = source
-        self.totals[origin] += count
-        self._on_counted(origin, count)
+        self.add_to_totals(kind, count)
         if not download.is_manifest and download.requested_at is not None:
             meter = self._meters[source] = self.meter(source)
             meter.add(count, since=download.requested_at, now=now)

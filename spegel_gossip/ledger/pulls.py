@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final
 
 from spegel_gossip.interfaces.content import (
@@ -20,7 +21,7 @@ from spegel_gossip.interfaces.content import (
     ImageRemoved,
     PartialChanged,
 )
-from spegel_gossip.ledger.downloads import REGISTRY, UNNAMED_PEER, Download, Downloads, Relay
+from spegel_gossip.ledger.downloads import REGISTRY, UNNAMED_PEER, Download, Downloads, Relay, SourceKind
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import Reference
@@ -53,6 +54,13 @@ Manifests = Mapping[Digest, Manifest]
 """The stored manifests of one image."""
 
 
+class MainSource(StrEnum):
+    REGISTRY = "registry"
+    PEERS = "peers"
+    WARM = "warm"
+    """A warm image or a spare, which was on the node before the pull."""
+
+
 @dataclass(slots=True, eq=False)
 class Pull:
     name: Reference
@@ -69,6 +77,9 @@ class Pull:
     """Whether the client downloaded the root manifest by tag, so that no request names its digest."""
 
     downloads: dict[Digest, Download] = field(default_factory=dict)
+    copied: Counter[str] = field(default_factory=Counter)
+    """The bytes that the pull found in a warm image or a spare, by the peer that had sent them."""
+
     stored_at: float | None = None
     samples: int = 0
     is_registry_bound: bool = False
@@ -108,6 +119,21 @@ class Pull:
         return sum((download.sources for download in self.blobs), Counter[str]())
 
     @property
+    def main_source(self) -> MainSource:
+        shares = {
+            MainSource.REGISTRY: self.from_registry,
+            MainSource.PEERS: self.from_peers,
+            MainSource.WARM: self.copied.total(),
+        }
+        return max(shares, key=shares.__getitem__)
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the mirror saw the pull begin, and none of its bytes arrived before that."""
+        is_named = self.name.tag is not None or self.name.digest is not None
+        return is_named and all(download.started_at >= self.started_at for download in self.blobs)
+
+    @property
     def senders(self) -> list[str]:
         return [source for source in self.sources if source not in {REGISTRY, UNNAMED_PEER}]
 
@@ -135,6 +161,9 @@ class Ledger:
         self._blobs = blobs
         self._partials = partials
         self.downloads = downloads
+        self.background = Downloads()
+        """What peers send for warm images and spares. It counts as pulled once a pull uses the copy."""
+
         self.on_pulled: list[Callable[[Reference, Pull, int], None]] = []
         """Called with an image's name, its pull and its number of new layers, once these are final."""
 
@@ -145,7 +174,10 @@ class Ledger:
         self.observing_since = 0.0
         self._pulls: BoundedTable[Reference, Pull] = BoundedTable(MAX_PULLS)
         self._finished: BoundedTable[Digest, Pull] = BoundedTable(MAX_PULLS)
-        """The latest pull that downloaded blobs, by image digest."""
+        """The latest pull that downloaded blobs or used a copy, by image digest."""
+
+        self._copies: BoundedTable[Digest, None] = BoundedTable(MAX_UNREQUESTED)
+        """The images that arrived as a warm image or a spare, and have not been pulled since."""
 
         self._manifests: BoundedTable[Digest, Manifest] = BoundedTable(MAX_MANIFESTS)
         self._unsettled: BoundedTable[Pull, tuple[Reference, int]] = BoundedTable(MAX_PULLS)
@@ -254,6 +286,15 @@ class Ledger:
         """Return whether a stored image may end a pull, so that its manifests are worth reading."""
         return self._arrived_at(digest) >= self.observing_since or bool(self._pulls_of(name, digest))
 
+    def copy_stored(self, name: Reference, digest: Digest) -> None:
+        """Record a warm image or a spare, which ends no pull."""
+        if digest not in self.images.values():
+            self._copies[digest] = None
+        self.images[name] = digest
+
+    def is_copy(self, digest: Digest) -> bool:
+        return digest in self._copies
+
     def image_stored(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> bool:
         """End the pulls of an image. Return True if the image is new, and the mirror saw no pull of it."""
         arrived_at, was_stored = self._arrived_at(digest), self.images.get(name) == digest
@@ -316,11 +357,19 @@ class Ledger:
             for other in self._pulls.values():
                 if other.stored_at is None:
                     other.downloads = {key: one for key, one in other.downloads.items() if not one.is_claimed}
-        if pull.blobs:
+        if root in self._copies:
+            self._use_copy(pull, root, {key: size for key, size in parts.items() if key not in manifests})
+        if pull.blobs or pull.copied:
             layers = {layer.digest for manifest in manifests.values() for layer in manifest.layers}
             self._finished[root] = pull
             self._unsettled[pull] = name, len(layers & pull.downloads.keys())
             self._report_settled()
+
+    def _use_copy(self, pull: Pull, root: Digest, blobs: Mapping[Digest, int]) -> None:
+        del self._copies[root]
+        for digest, size in blobs.items():
+            pull.copied += self.background.take_unwritten(digest, 0 if digest in pull.downloads else size)
+        self.downloads.add_to_totals(SourceKind.COMPLETE, pull.copied.total())
 
     def _report_settled(self) -> None:
         for pull in list(self._unsettled):
@@ -335,7 +384,7 @@ class Ledger:
         return self._pulls.get(name)
 
     def finished(self, root: Digest) -> Pull | None:
-        """Return the latest finished pull that downloaded blobs of an image."""
+        """Return the latest finished pull that downloaded blobs of an image, or used a copy of it."""
         return self._finished.get(root)
 
     def recently_finished(self, now: float) -> list[Pull]:
@@ -344,7 +393,8 @@ class Ledger:
     def is_unfinished(self, pull: Pull) -> bool:
         """Return whether a pull is running or has failed. Pulling a present image changes nothing."""
         stored = self.images.get(pull.name)
-        is_present = stored is not None and pull.root in {None, stored} and not pull.pending
+        is_pulled = stored is not None and not self.is_copy(stored)
+        is_present = is_pulled and pull.root in {None, stored} and not pull.pending
         return pull.stored_at is None and not is_present
 
     def unfinished(self, now: float) -> Iterator[Pull]:

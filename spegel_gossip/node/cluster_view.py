@@ -6,8 +6,14 @@ import trio
 
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
-from spegel_gossip.diagnostics.cluster.progress import pull_progress
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
+from spegel_gossip.diagnostics.cluster.progress import pull_progress, warm_progress
+from spegel_gossip.diagnostics.cluster.reports import (
+    PullProgress,
+    ReportedFinding,
+    StatusReport,
+    milliseconds,
+)
+from spegel_gossip.diagnostics.cluster.speed import PullTimes
 from spegel_gossip.diagnostics.cluster.traffic import TRAFFIC_PATH, Traffic
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.messages import encode
@@ -29,18 +35,27 @@ class Reporter:
             parts.ledger,
             parts.config.state_dir,
             now_ms=int(parts.machine.wall_clock() * 1000),
+            is_remote=self._is_remote,
+            pulls=self._pulls,
         )
+        self._times = PullTimes()
+        parts.ledger.on_pulled.append(self._times.add)
         parts.peer_server.route(TRAFFIC_PATH, self.traffic.serve)
 
     async def status(self) -> bytes:
-        parts = self._parts
+        parts, now = self._parts, trio.current_time()
+        live = {member.name for member in parts.gossip.members() if member.is_live}
+        probe_age = parts.resolver.upstreams.last_probe_age()
         report = StatusReport(
             findings=tuple(map(_reported, parts.diagnosis.findings())),
             registry_bytes=self.traffic.own.upstream,
             peer_bytes=self.traffic.own.peers,
             registries_down=tuple(parts.resolver.upstreams.considered_down()),
-            pulls=pull_progress(parts.ledger, parts.config.content_filter, trio.current_time()),
+            pulls=warm_progress(self.inventory.spares(), parts.machine.wall_clock()) + self._pulls(),
             traffic=self.traffic.copies(),
+            timed_pulls=self._times.report(now),
+            witnessed_pulls=self.traffic.orphaned_pulls(live, now),
+            probe_age_ms=None if probe_age is None else milliseconds(probe_age),
         )
         return encode(report)
 
@@ -52,6 +67,13 @@ class Reporter:
     async def images(self) -> bytes | None:
         images = await self.inventory.images()
         return None if images is None else encode(images)
+
+    def _pulls(self) -> tuple[PullProgress, ...]:
+        return pull_progress(self._parts.ledger, self._parts.config.content_filter, trio.current_time())
+
+    def _is_remote(self, peer: str) -> bool:
+        zone, member = self._parts.config.zone, self._parts.gossip.get(peer)
+        return bool(zone) and member is not None and member.record.zone not in {"", zone}
 
 
 def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
@@ -65,5 +87,7 @@ def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
 
 
 def _reported(finding: Finding) -> ReportedFinding:
-    texts = () if finding.level is Level.OK else (finding.cause, finding.summary, finding.remedy)
-    return ReportedFinding(finding.check.value, finding.level.value, *texts)
+    details = (
+        () if finding.level is Level.OK else (finding.cause, finding.summary, finding.remedy, finding.about)
+    )
+    return ReportedFinding(finding.check.value, finding.level.value, *details)

@@ -124,6 +124,9 @@ class Finding:
     Empty if the summary itself has no such details.
     """
 
+    about: tuple[str, ...] = ()
+    """The other nodes that have the problem, if this node only observes it."""
+
     diff: str = ""
     """The suggested fix as a unified diff, or "" if the fix is not an edit to a file."""
 

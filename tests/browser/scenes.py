@@ -77,12 +77,15 @@ def member(number: int, state: str = "alive", **other: object) -> dict[str, Any]
     }
 
 
-def pull(number: int, seconds: float, *, fan_out: int) -> PullProgress:
-    """Node 1 reads from the registry, and the others form a tree below it. The link to node 3 is slow."""
-    source = REGISTRY if number == 1 else f"node-{(number - 2) // fan_out + 1}"
-    rate = MB if number == 3 else 8 * MB
-    link = Link(source, int(min(199 * MB, 20 * MB + seconds * rate)), rate, is_active=True)
-    return PullProgress(LONG_NAME, "pulling", 200 * MB, (link,))
+def pull(number: int, seconds: float) -> PullProgress:
+    """Node 1 reads from the registry, node 3 is slow, node 5 is warm, and the others read from many peers."""
+    if number == 5:
+        return PullProgress(LONG_NAME, "warm", 0, ())
+    seconds = min(seconds + 20, 99)
+    sources = [REGISTRY] if number == 1 else [f"node-{other}" for other in range(1, number)]
+    rate = (MB // 4 if number == 3 else 2 * MB) // len(sources)
+    links = tuple(Link(source, int(seconds * rate), rate, is_active=True) for source in sources)
+    return PullProgress(LONG_NAME, "pulling", 200 * MB, links, *[int(seconds * 1000)] * 3)
 
 
 async def start_members(scene: str, cluster: ReportingMembers) -> None:
@@ -103,11 +106,11 @@ async def start_members(scene: str, cluster: ReportingMembers) -> None:
         cluster.members[1].images, cluster.members[2].images = encode(images), encode(images[:-1])
 
 
-async def roll_out(cluster: ReportingMembers, *, fan_out: int) -> None:
+async def roll_out(cluster: ReportingMembers) -> None:
     began_at = time.monotonic()
     while True:
         for number, node in enumerate(cluster.members, start=1):
-            pulls = (pull(number, time.monotonic() - began_at, fan_out=fan_out), FINISHED)
+            pulls = (pull(number, time.monotonic() - began_at), FINISHED)
             node.status = encode(StatusReport(registry_bytes=60 * MB, peer_bytes=420 * MB, pulls=pulls))
         await trio.sleep(0.5)
 
@@ -158,7 +161,7 @@ async def run(scene: str, port: int) -> None:
                 dead_seed.bind(("127.0.0.1", 0))
                 cluster.seeds = [Address(*dead_seed.getsockname())]
             if scene in {"busy", "thousand"}:
-                nursery.start_soon(partial(roll_out, cluster, fan_out=2 if scene == "busy" else 1))
+                nursery.start_soon(roll_out, cluster)
             view = cluster.view(min_copies=2 if scene == "thousand" else 1)
             routes = {name: partial(take, name) for name in snapshots(scene, began_at)}
             routes |= {"cluster": view.page_overview, "cluster-images": view.page_images}

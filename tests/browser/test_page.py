@@ -1,7 +1,6 @@
 """The status page in a real Chromium, with nodes in every state. `PICTURES=DIR` saves screenshots."""
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -12,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from browser.rollouts import pull_rows
 from browser.scenes import HOSTILE_NAME, LONG_NAME
-from browser.webdriver import Browser
-from lab.absent import not_run
+from browser.webdriver import Browser, chromium
 from lab.ports import free_port
 from lab.process import wait_until
 from spegel_gossip.diagnostics.status.app import MAX_VIEWERS
@@ -56,13 +55,6 @@ return [...document.querySelectorAll(".row > *")]
 """
 """Finds the cells that are too narrow for their content."""
 
-TREE = """
-return [...document.querySelectorAll(".branch")]
-  .filter((branch) => branch.checkVisibility())
-  .map((branch) => [branch.querySelectorAll(".guide").length, branch.innerText.trim()]);
-"""
-"""Returns the indentation and label of each row of a roll-out tree."""
-
 
 class Stage:
     """Serves the status page for successive cluster states at the same address."""
@@ -99,8 +91,7 @@ class Stage:
             return False
 
     def text(self, id_: str) -> str:
-        found: str = self.browser.run(f"return document.getElementById({id_!r}).innerText")
-        return found
+        return self.browser.text(id_)
 
     def wait_for(self, id_: str, text: str) -> None:
         wait_until(lambda: text in self.text(id_), what=f"{text!r} in #{id_}", timeout=WAIT_TIMEOUT)
@@ -117,27 +108,8 @@ class Stage:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    driver = shutil.which("chromedriver")
-    if driver is None:
-        not_run("chromedriver is not here: scripts/test-browser installs it")
-    port = free_port()
-    process = subprocess.Popen([driver, f"--port={port}"], stdout=subprocess.DEVNULL)
-
-    def listens() -> bool:
-        try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=1):
-                return True
-        except OSError:
-            return False
-
-    try:
-        wait_until(listens, what="chromedriver", timeout=WAIT_TIMEOUT)
-        page = Browser(port)
+    with chromium() as page:
         yield page
-        page.quit()
-    finally:
-        process.terminate()
-        process.wait()
 
 
 @pytest.fixture
@@ -148,20 +120,20 @@ def stage(browser: Browser) -> Iterator[Stage]:
     stage.end()
 
 
-def test_a_roll_out_is_drawn_live_as_a_tree(stage: Stage) -> None:
+def test_a_roll_out_is_drawn_live_with_a_row_for_each_node(stage: Stage) -> None:
     stage.show("busy")
-    before = stage.text("rollouts")
 
-    assert before.startswith(LONG_NAME)
-    assert stage.browser.run(TREE) == [
-        [0, "registry"],
-        [1, "node-1 8.0 MB/s"],
-        [2, "node-2 8.0 MB/s"],
-        [3, "node-4 8.0 MB/s"],
-        [3, "node-5 8.0 MB/s"],
-        [2, "node-3 1.0 MB/s slowest link"],
+    rows = pull_rows(stage.browser, LONG_NAME)
+    assert [(row["label"], len(row["sources"])) for row in rows] == [
+        ("node-1", 1),
+        ("node-2", 1),
+        ("node-3 slow", 2),
+        ("node-4", 3),
+        ("node-5", 0),
     ]
-    assert "% of 200.0 MB" in before
+    assert "% of 200.0 MB" in rows[0]["progress"]
+    assert rows[4]["progress"] == "warm"
+    assert [stage.text(id_) for id_ in ("down", "down-note")] == ["unknown", "none has been checked"]
     assert "single copy, on node-2" in stage.text("images")
     assert [stage.text(id_) for id_ in ("verdict", "healthy", "saved")] == ["healthy", "5 of 5", "2.1 GB"]
     stage.browser.run("document.querySelector('#rollouts summary').click()")
@@ -189,7 +161,7 @@ def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) ->
     assert stage.text("rows").count("runs 0.0.9") == 1
     assert stage.browser.run("return document.images.length") == 0
     headings = stage.browser.run("return [...document.querySelectorAll('h2')].map(one => one.innerText)")
-    assert headings[4:7] == ["Problems", "Roll-outs", "Images in the cluster"]
+    assert headings[5:8] == ["Problems", "Is it faster?", "Roll-outs"]
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])

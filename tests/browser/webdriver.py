@@ -3,13 +3,22 @@
 import base64
 import http.client
 import json
+import shutil
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+from lab.absent import not_run
+from lab.ports import free_port
+from lab.process import wait_until
 
 ARGUMENTS = [
     "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
     "--disable-background-networking", "--disable-component-update", "--disable-sync",
-    "--disable-dev-shm-usage",
+    "--disable-dev-shm-usage", "--hide-scrollbars",
 ]  # fmt: skip
 TIMEOUT = 60.0
 
@@ -36,6 +45,10 @@ class Browser:
         """Run a JavaScript function body and return its result."""
         return self._request(f"{self._session}/execute/sync", script=script, args=[])
 
+    def text(self, id_: str) -> str:
+        """Return the visible text of an element."""
+        return str(self.run(f"return document.getElementById({id_!r}).innerText"))
+
     def emulate(self, *, width: int, height: int = 900, is_dark: bool = False) -> None:
         """Emulate a screen size and colour scheme."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
@@ -47,9 +60,9 @@ class Browser:
         """Return the console messages since the last call."""
         return [entry["message"] for entry in self._request(f"{self._session}/se/log", type="browser")]
 
-    def save(self, path: Path) -> None:
-        """Save a screenshot of the whole page."""
-        wanted = {"captureBeyondViewport": True}
+    def save(self, path: Path, *, is_whole: bool = True) -> None:
+        """Save a screenshot of the whole page, or of the part on the screen."""
+        wanted = {"captureBeyondViewport": is_whole}
         path.write_bytes(base64.b64decode(self._command("Page.captureScreenshot", wanted)["data"]))
 
     def quit(self) -> None:
@@ -68,3 +81,31 @@ class Browser:
         if isinstance(value, dict) and "error" in value:
             raise RuntimeError(value["message"])
         return value
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    """Run a Chromium in this thread's network namespace."""
+    driver = shutil.which("chromedriver")
+    if driver is None:
+        not_run("chromedriver is not here: scripts/test-browser installs it")
+    port = free_port()
+    process = subprocess.Popen([driver, f"--port={port}"], stdout=subprocess.DEVNULL)
+
+    def listens() -> bool:
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=1):
+                return True
+        except OSError:
+            return False
+
+    try:
+        wait_until(listens, what="chromedriver", timeout=TIMEOUT)
+        page = Browser(port)
+        try:
+            yield page
+        finally:
+            page.quit()
+    finally:
+        process.terminate()
+        process.wait()

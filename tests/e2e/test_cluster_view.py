@@ -1,4 +1,4 @@
-"""`doctor --cluster`, `images` and roll-out trees on real containerds."""
+"""`doctor --cluster`, `images` and roll-outs on real containerds."""
 
 from e2e import herds
 from e2e.herds import Herd, Links

@@ -89,3 +89,12 @@ class Runtime:
         await self.begin(tag, image)
         await self.download(*image.blobs, peer=peer)
         await self.record(f":{tag}", image)
+
+    async def warm(self, tag, image, *, peer):
+        """Copy an image from a peer without any request, as the mirror does for a warm image."""
+        for blob in (image.root, *image.blobs):
+            self.ledger.background.received(
+                digest_of(blob), peer, blob.size, trio.current_time(), is_partial=False
+            )
+            await self.add(blob)
+        await self.record(f":{tag}", image, is_spare=True)

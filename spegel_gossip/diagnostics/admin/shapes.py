@@ -351,6 +351,9 @@ class ActivityShape(TypedDict):
     """Number of transfers omitted from the list."""
 
     saved: SavedShape
+    sources: dict[str, int]
+    """The bytes of layers and configs since the start, by the node that sent them. "" is the registry."""
+
     answers: dict[str, int]
     """Responses to containerd since the start, by outcome: `local`, `peer`, `miss`, `filtered`, `error`."""
 

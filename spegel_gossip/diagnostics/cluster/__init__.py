@@ -7,7 +7,8 @@ traffic     keeps the byte totals across restarts and departures
 collector   serves this node's reports and requests those of other members
 health      merges the members' health checks into one result
 catalog     merges the members' image lists
-rollouts    shows which node downloads from which, for each image being pulled
+rollouts    lists the nodes that pull each image, with their bytes by source
+speed       times this node's pulls, and compares the cluster's by source
 view        builds the data for `doctor --cluster`, `images` and the status page
 shapes      the JSON types of that data
 """

@@ -10,7 +10,7 @@ from typing import Final
 
 from spegel_gossip.diagnostics.cluster.collector import MissingReports
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding
-from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape
+from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape, SpeedShape
 from spegel_gossip.util.findings import format_count, format_names
 
 DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
@@ -45,7 +45,9 @@ class HealthSummary:
     def add(self, node: str, findings: Iterable[ReportedFinding]) -> None:
         for finding in findings:
             levels = self._levels[finding.check]
-            levels[node] = _worst([levels.get(node, "ok"), finding.level])
+            levels.setdefault(node, "ok")
+            for affected in finding.about or [node]:
+                levels[affected] = _worst([levels.get(affected, "ok"), finding.level])
             if finding.level != "ok":
                 # Counts and ages differ between nodes that have the same problem.
                 cause = finding.cause or _QUANTITY.sub("#", finding.summary)
@@ -59,6 +61,7 @@ class HealthSummary:
         versions: Mapping[str, str],
         gaps: MissingReports,
         seed_check: SeedCheck,
+        speed: SpeedShape,
     ) -> HealthShape:
         """Add the cluster-wide checks and return the merged report. `node` is the node that collected it.
 
@@ -85,6 +88,7 @@ class HealthSummary:
             "versions": dict(Counter(versions.values()).most_common()),
             "checks": [_count(check, levels.values()) for check, levels in sorted(self._levels.items())],
             "findings": problems,
+            "speed": speed,
         }
 
 
@@ -106,11 +110,16 @@ def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
     nodes = sorted(group, key=natural_order)
     first = group[nodes[0]]
     where = f"{len(nodes):,} of {format_count(total, 'node')}: {format_names(nodes)}"
+    if first.about:
+        title = f"{first.summary} (seen by {format_count(len(nodes), 'node')})"
+    else:
+        title = f"{first.cause} on {where}" if first.cause else f"{first.summary} (on {where})"
     return {
         "check": first.check,
         "level": first.level,
-        "title": f"{first.cause} on {where}" if first.cause else f"{first.summary} (on {where})",
+        "title": title,
         "nodes": nodes,
+        "about": sorted({name for finding in group.values() for name in finding.about}, key=natural_order),
         "summary": first.summary,
         "remedy": first.remedy,
         "link": f"{DOCS}/operations.md#{first.check}",

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
-from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
-from spegel_gossip.ledger.pulls import Ledger, Pull
+from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress, milliseconds
+from spegel_gossip.interfaces.spares import Image
+from spegel_gossip.ledger.pulls import PULL_TTL, Ledger, MainSource, Pull
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import MAX_SIZE
 from spegel_gossip.oci.reference import repository_of
@@ -19,7 +20,7 @@ def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[P
 
     def is_shown(pull: Pull) -> bool:
         # A build, or a pull into another containerd namespace, never writes to the store.
-        has_begun = bool(pull.sources) or ledger.is_writing(pull)
+        has_begun = bool(pull.sources or pull.copied) or ledger.is_writing(pull)
         return has_begun and filters.allows_image(pull.name)
 
     groups = [[pull] for pull in ledger.recently_finished(now) if is_shown(pull)]
@@ -35,6 +36,12 @@ def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[P
     return tuple(_progress(ledger, image, pull, now) for image, pull in latest.items())
 
 
+def warm_progress(copies: Iterable[Image], unix_now: float) -> tuple[PullProgress, ...]:
+    """Return the images that are warm on this node, and that another node has recently pulled."""
+    recent = [str(one.name) for one in copies if one.is_warm and unix_now - one.updated_at < PULL_TTL]
+    return tuple(PullProgress(image, "warm", 0, ()) for image in recent[:MAX_PULLS])
+
+
 def _image(pulls: list[Pull]) -> str:
     repository = repository_of(pulls[0].name)
     return repository + ", ".join(sorted(str(pull.name).removeprefix(repository) for pull in pulls))
@@ -44,11 +51,21 @@ def _progress(ledger: Ledger, image: str, pull: Pull, now: float) -> PullProgres
     links = tuple(_links(ledger, pull, now))
     remaining = ledger.remaining_bytes(pull) + sum(download.unnamed for download in pull.blobs)
     state = "done" if not remaining else "pulling" if pull.is_active(now) else "stalled"
-    return PullProgress(image, state, min(sum(link.received for link in links) + remaining, MAX_SIZE), links)
+    downloaded_at = now if remaining else pull.downloaded_at
+    return PullProgress(
+        image,
+        state,
+        min(sum(link.received for link in links) + remaining, MAX_SIZE),
+        links,
+        age_ms=milliseconds(now - pull.started_at),
+        download_ms=milliseconds(downloaded_at - pull.started_at),
+        duration_ms=milliseconds((pull.stored_at or downloaded_at) - pull.started_at),
+        is_warm=pull.main_source is MainSource.WARM,
+    )
 
 
 def _links(ledger: Ledger, pull: Pull, now: float) -> Iterator[Link]:
-    for source, received in pull.sources.items():
+    for source, received in (pull.sources + pull.copied).items():
         meter = ledger.downloads.meter(source)
         is_recent = meter.is_recent(now)
         is_active = any(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import force_setattr
 
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted
+from spegel_gossip.ledger.downloads import REGISTRY
 
 
 class ReportedFinding(WireStruct, frozen=True):
@@ -18,6 +19,7 @@ class ReportedFinding(WireStruct, frozen=True):
     cause: str = ""
     summary: str = ""
     remedy: str = ""
+    about: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.level not in {"ok", "fail"}:
@@ -40,12 +42,40 @@ class Link(WireStruct, frozen=True):
 class PullProgress(WireStruct, frozen=True):
     image: str
     state: str
-    """`pulling`, `stalled` or `done`."""
+    """`pulling`, `stalled` or `done`; or `warm` if the node has unpacked the image, but not pulled it."""
 
     total: Unsigned
     """Bytes to download; blobs that the node already had do not count."""
 
     links: tuple[Link, ...]
+
+    age_ms: Unsigned = 0
+    """The time since the pull began. Releases before 0.5.0 send no times."""
+
+    download_ms: Unsigned = 0
+    duration_ms: Unsigned | None = None
+    """The time that the pull has taken, including unpacking."""
+
+    is_warm: bool = False
+    """Whether most of the bytes in `links` arrived before the pull, for a warm image or a spare."""
+
+    @property
+    def received(self) -> int:
+        return sum(link.received for link in self.links)
+
+    @property
+    def from_registry(self) -> int:
+        return sum(link.received for link in self.links if link.source == REGISTRY)
+
+
+class TimedPulls(WireStruct, frozen=True):
+    """The totals of a node's recent pulls that have one main source and size class."""
+
+    source: str
+    size: str
+    pulls: Unsigned
+    received: Unsigned
+    duration_ms: Unsigned
 
 
 class NodeTraffic(WireStruct, frozen=True):
@@ -57,10 +87,19 @@ class NodeTraffic(WireStruct, frozen=True):
 
     upstream: Unsigned
     peers: Unsigned
+    cross_zone: Unsigned = 0
+    """The bytes from peers in other zones, including those for warm images and spares."""
 
     @property
-    def total(self) -> int:
-        return self.upstream + self.peers
+    def version(self) -> int:
+        """A number that grows with every change."""
+        return self.upstream + self.peers + self.cross_zone
+
+
+class TrafficUpdate(NodeTraffic, frozen=True):
+    """What a node sends to its witnesses."""
+
+    pulls: tuple[PullProgress, ...] = ()
 
 
 class StatusReport(WireStruct, frozen=True):
@@ -71,6 +110,13 @@ class StatusReport(WireStruct, frozen=True):
     pulls: tuple[PullProgress, ...] = ()
     traffic: tuple[NodeTraffic, ...] = ()
     """See `traffic.py`. Releases before 0.4.0 send only `registry_bytes` and `peer_bytes`."""
+
+    timed_pulls: tuple[TimedPulls, ...] = ()
+    witnessed_pulls: tuple[tuple[str, PullProgress], ...] = ()
+    """The recent pulls of other nodes that can no longer report them, each after its node's name."""
+
+    probe_age_ms: Unsigned | None = None
+    """The time since the member last probed a registry."""
 
 
 class ReportedImage(WireStruct, frozen=True):
@@ -89,6 +135,10 @@ class ReportedImage(WireStruct, frozen=True):
     """The platforms for which the node has every blob. Empty for non-image artifacts."""
 
     is_warm: bool = False
+
+
+def milliseconds(seconds: float) -> int:
+    return max(0, round(seconds * 1000))
 
 
 def decode_status_untrusted(data: bytes) -> StatusReport:

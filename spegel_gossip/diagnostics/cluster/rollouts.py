@@ -1,142 +1,127 @@
-"""Builds the status page's tree of how an image spreads from the registry through the nodes.
-
-Pieces come from several sources, so an image's transfers form a graph that may have cycles. The page
-shows a spanning tree of that graph, which prefers active transfers and then the largest ones.
-"""
+"""Builds the status page's table of one image's pulls: a row for each node, with its bytes by source."""
 
 from __future__ import annotations
 
-import heapq
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Container, Mapping
+from statistics import median
 from typing import Final
 
 from spegel_gossip.diagnostics.cluster.health import natural_order
-from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
+from spegel_gossip.diagnostics.cluster.reports import PullProgress
 from spegel_gossip.diagnostics.cluster.shapes import RolloutShape, TreeNodeShape
 from spegel_gossip.ledger.downloads import REGISTRY
 
 MAX_ROWS: Final = 40
-"""Maximum number of nodes shown per roll-out tree. The path to the slowest transfer is always added."""
+"""Maximum number of pulling nodes listed per roll-out. Those that need attention come first."""
 
-MIN_SHARE: Final = 0.02
-"""A finished transfer is hidden if it carried less than this fraction of the pull's bytes.
+MAX_HOLDERS: Final = 8
+"""Maximum number of listed nodes that only sent the image, the largest senders first."""
 
-Such a transfer is too short for a meaningful rate.
-"""
+MAX_LINKS: Final = 16
+"""Maximum number of sources listed per node, the largest first. The registry is always listed."""
 
-RATE_TOLERANCE: Final = 1.25
-"""When looking for the slowest transfer, rates up to this multiple of the lowest count as equally slow."""
+SLOW_FACTOR: Final = 2.0
+SLOW_MARGIN_MS: Final = 5_000
+"""A download is an outlier if it takes this many times as long as expected, and this much longer."""
 
-_Links = Mapping[str, list[Link]]
-"""Maps each node's name to its incoming transfers."""
+MIN_OTHERS: Final = 2
+"""Number of other downloads from which a download's time can be expected."""
+
+MIN_REGISTRY_SHARE: Final = 0.02
+"""The fraction of a node's bytes above which the registry sets its pace. A config blob alone does not."""
 
 
-def rollout(image: str, pulls: Mapping[str, PullProgress]) -> RolloutShape:
-    """Build the tree that shows which node downloads an image from which. `pulls` is keyed by node name."""
-    links = {
-        node: [link for link in pull.links if link.is_active or link.received >= MIN_SHARE * pull.total]
-        for node, pull in pulls.items()
-    }
-    parents = _spanning_tree(links)
-    slowest = _slowest_link(links)
-    rows = list(_depth_first(parents))
-    shown = {name for name, _ in sorted(rows, key=lambda row: row[1])[:MAX_ROWS]}
-    ancestor = None if slowest is None else slowest[1]
-    while ancestor is not None:
-        shown.add(ancestor)
-        ancestor = parents[ancestor]
+def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[str]) -> RolloutShape:
+    """Describe the pulls of an image, which are keyed by node name. `live` has the live members' names."""
+    sent: Counter[str] = Counter()
+    for pull in pulls.values():
+        sent.update({link.source: link.received for link in pull.links})
+    slow = _outliers(pulls)
 
-    def row(name: str, depth: int) -> TreeNodeShape:
+    def row(name: str) -> TreeNodeShape:
         pull = pulls.get(name, PullProgress(image, "source", 0, ()))
-        inbound = sorted(links.get(name, ()), key=lambda link: (link.source != parents[name], -link.received))
+        links = sorted(pull.links, key=lambda link: -link.received)
         return {
             "name": name,
-            "depth": depth,
+            "depth": 0,
             "state": pull.state,
-            "received": sum(link.received for link in pull.links),
+            "received": pull.received,
             "total": pull.total,
+            "sent": sent[name],
+            "seconds": None if pull.duration_ms is None else pull.duration_ms / 1000,
+            "warm": pull.is_warm,
+            "slow": name in slow,
+            "gone": name != REGISTRY and name not in live,
             "links": [
                 {
                     "source": link.source,
                     "received": link.received,
                     "rate": link.rate,
                     "active": link.is_active,
-                    "slowest": (link.source, name) == slowest,
+                    "slowest": name in slow and rank == 0,
                 }
-                for link in inbound
+                for rank, link in enumerate(links)
+                if rank < MAX_LINKS or link.source == REGISTRY
             ],
         }
 
-    all_links = [link for pull in pulls.values() for link in pull.links]
+    def attention(name: str) -> tuple[bool, bool, bool, bool, str]:
+        pull = pulls[name]
+        is_usual = pull.state != "stalled" and name not in slow
+        return (
+            is_usual,
+            not pull.from_registry,
+            pull.state != "pulling",
+            pull.state == "warm",
+            natural_order(name),
+        )
+
+    shown = sorted(sorted(pulls, key=attention)[:MAX_ROWS], key=natural_order)
+    holders = [name for name, _ in sent.most_common() if name not in pulls and name != REGISTRY]
+    states = Counter(pull.state for pull in pulls.values())
     return {
         "image": image,
         "nodes": len(pulls),
-        "done": sum(pull.state == "done" for pull in pulls.values()),
-        "upstream": sum(link.received for link in all_links if link.source == REGISTRY),
-        "peers": sum(link.received for link in all_links if link.source != REGISTRY),
-        "tree": [row(name, depth) for name, depth in rows if name in shown],
-        "more": len(rows) - len(shown),
+        "done": states["done"],
+        "warm": states["warm"],
+        "upstream": sent[REGISTRY],
+        "peers": sent.total() - sent[REGISTRY],
+        "tree": [row(name) for name in [REGISTRY] * (REGISTRY in sent) + holders[:MAX_HOLDERS] + shown],
+        "more": len(pulls) - len(shown),
     }
 
 
-def _spanning_tree(links: _Links) -> dict[str, str | None]:
-    """Return each node's parent in a spanning tree of the transfers (Prim's algorithm).
+def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:
+    """Return the nodes that download from peers much more slowly than the others.
 
-    Roots have the parent None. They include the registry and the nodes that only upload.
+    A node that downloads beside one that reads from the registry cannot be faster than that one, so the
+    registry's pace is no fault of its own.
     """
-    outbound = defaultdict(list)
-    for node, inbound in links.items():
-        for link in inbound:
-            outbound[link.source].append((not link.is_active, -link.received, node, link.source))
-    parents: dict[str, str | None] = {}
-    frontier: list[tuple[bool, int, str, str]] = []
+    downloads = {
+        name: pull for name, pull in pulls.items() if pull.download_ms and pull.received and not pull.is_warm
+    }
+    if len(downloads) <= MIN_OTHERS:
+        return set()
+    paces = {name: pull.download_ms / pull.received for name, pull in downloads.items()}
+    usual = median(paces.values())
+    origins = [
+        name for name, pull in downloads.items() if pull.from_registry > MIN_REGISTRY_SHARE * pull.received
+    ]
 
-    def attach(node: str, parent: str | None) -> None:
-        if node not in parents:
-            parents[node] = parent
-            for edge in outbound.get(node, ()):
-                heapq.heappush(frontier, edge)
+    def is_slower(pull: PullProgress, pace: float) -> bool:
+        expected = pace * pull.received
+        return pull.download_ms > max(SLOW_FACTOR * expected, expected + SLOW_MARGIN_MS)
 
-    for root in sorted(source for source in outbound if not links.get(source)):
-        attach(root, None)
-    for node in sorted(links, key=natural_order):
-        while frontier:
-            attach(*heapq.heappop(frontier)[2:])
-        attach(node, None)  # No root leads here: it is waiting for a source, or part of a closed cycle.
-    return parents
-
-
-def _depth_first(parents: Mapping[str, str | None]) -> Iterator[tuple[str, int]]:
-    children = defaultdict(list)
-    for node in sorted(parents, key=natural_order, reverse=True):
-        children[parents[node]].append(node)
-    stack = [(root, 0) for root in children[None]]
-    while stack:
-        node, depth = stack.pop()
-        yield node, depth
-        stack += [(child, depth + 1) for child in children[node]]
+    return {
+        name
+        for name, pull in downloads.items()
+        if is_slower(pull, usual) and 2 * pull.from_registry < pull.received
+        if all(
+            is_slower(pull, paces[one]) for one in origins if one != name and _overlap(pull, downloads[one])
+        )
+    }
 
 
-def _slowest_link(links: _Links) -> tuple[str, str] | None:
-    """Return the node that downloads most slowly, after its main source. Active downloads are preferred.
-
-    One link's rate says little, because a node spreads its requests over all of its sources.
-    """
-    edges = [(_combine(inbound), node) for node, inbound in links.items() if inbound]
-    if len(edges) <= 1:
-        return None
-    edges = [(link, node) for link, node in edges if link.is_active] or edges
-    limit = RATE_TOLERANCE * min(link.rate for link, _ in edges)
-    slow = [(link, node) for link, node in edges if link.rate <= limit]
-    # A node cannot forward faster than it receives, so the first slow link of a chain is the cause.
-    starved = {node for _, node in slow}
-    link, node = min(slow, key=lambda edge: (edge[0].source in starved, edge[0].rate, edge[1]))
-    return link.source, node
-
-
-def _combine(inbound: list[Link]) -> Link:
-    """Return a node's main link, with the total rate of the links in use."""
-    in_use = [link for link in inbound if link.is_active] or inbound
-    main = max(in_use, key=lambda link: link.received)
-    return Link(main.source, main.received, sum(link.rate for link in in_use), main.is_active)
+def _overlap(one: PullProgress, other: PullProgress) -> bool:
+    return one.age_ms - one.download_ms <= other.age_ms and other.age_ms - other.download_ms <= one.age_ms

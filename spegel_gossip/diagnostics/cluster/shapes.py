@@ -12,6 +12,9 @@ class ProblemShape(TypedDict):
     level: str
     title: str
     nodes: list[str]
+    about: list[str]
+    """The nodes that have the problem, if these are not the nodes that report it."""
+
     summary: str
     remedy: str
     link: str
@@ -24,6 +27,26 @@ class CheckShape(TypedDict):
     ok: int
     warn: int
     fail: int
+
+
+class TimedPullsShape(TypedDict):
+    """The totals of some pulls. `seconds` includes unpacking."""
+
+    pulls: int
+    bytes: int
+    seconds: float
+
+
+class SpeedShape(TypedDict):
+    """The recent pulls of the members that responded, by main source."""
+
+    verdict: str
+    measured: bool
+    """Whether there are enough pulls to compare. `peers` and `registry` then have only the compared ones."""
+
+    peers: TimedPullsShape
+    registry: TimedPullsShape
+    warm: TimedPullsShape
 
 
 class HealthShape(TypedDict):
@@ -45,6 +68,7 @@ class HealthShape(TypedDict):
 
     checks: list[CheckShape]
     findings: list[ProblemShape]
+    speed: SpeedShape
 
 
 class ClusterImageShape(TypedDict):
@@ -88,20 +112,38 @@ class LinkShape(TypedDict):
     rate: int
     active: bool
     slowest: bool
+    """Whether this is the largest source of a `slow` node."""
 
 
 class TreeNodeShape(TypedDict):
-    """One node in an image's distribution tree. `links` lists its download sources, its tree parent first."""
+    """One node of a roll-out. `links` lists its download sources, the largest first."""
 
     name: str
     """Empty for the registry."""
 
     depth: int
+    """Always 0."""
+
     state: str
-    """`source`, `pulling`, `stalled` or `done`."""
+    """`source` (it only sent), `warm` (unpacked, but not pulled), `pulling`, `stalled` or `done`."""
 
     received: int
     total: int
+    sent: int
+    """The bytes that the roll-out's nodes received from this one."""
+
+    seconds: float | None
+    """The time that the pull has taken, including unpacking."""
+
+    warm: bool
+    """Whether the pull found the image on the node, as a warm image or a spare."""
+
+    slow: bool
+    """Whether the node's download is an outlier."""
+
+    gone: bool
+    """Whether the node is no longer a live member."""
+
     links: list[LinkShape]
 
 
@@ -109,6 +151,9 @@ class RolloutShape(TypedDict):
     image: str
     nodes: int
     done: int
+    warm: int
+    """The number of nodes that have unpacked the image, but not pulled it."""
+
     upstream: int
     peers: int
     tree: list[TreeNodeShape]
@@ -121,6 +166,15 @@ class OverviewShape(TypedDict):
     health: HealthShape
     upstream: int
     peers: int
+    cross_zone: int
+    """The bytes that peers sent across zones, including those for warm images and spares."""
+
+    zoneless: int
+    """The number of live members without a zone, whose traffic `cross_zone` omits."""
+
     registries_down: dict[str, int]
+    probe_age_s: float | None
+    """The time since a member last probed a registry, or null if none has. Only pulls cause probes."""
+
     rollouts: list[RolloutShape]
     more: int

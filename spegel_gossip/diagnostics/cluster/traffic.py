@@ -2,27 +2,30 @@
 
 A node saves its totals in its state directory, and sends them to a few other members, its *witnesses*. Each
 status report carries the member's own totals and those that it witnessed. Totals only grow, so the largest
-copy is the newest (a grow-only counter).
+copy is the newest (a grow-only counter). Witnesses also keep the node's recent pulls, so that a roll-out
+still adds up after one of its nodes has died or restarted.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, astuple, replace
+from prometheus_client import Counter
 
 from spegel_gossip.diagnostics.cluster.collector import REQUEST_TIMEOUT
-from spegel_gossip.diagnostics.cluster.reports import NodeTraffic
+from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, PullProgress, TrafficUpdate, milliseconds
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Peer
-from spegel_gossip.ledger.downloads import Origin
-from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.ledger.downloads import SourceKind
+from spegel_gossip.ledger.pulls import PULL_TTL, Ledger
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
@@ -39,19 +42,56 @@ WITNESSES: Final = 3
 MAX_WITNESSED: Final = 64
 """Maximum number of other nodes' totals that a node keeps. Those that changed longest ago are dropped."""
 
+MAX_WITNESSED_PULLS: Final = 128
+
 SYNC_INTERVAL: Final = 5.0
 """Seconds between saving and sending changed totals. The end of a pull triggers both at once."""
 
+CROSS_ZONE_BYTES = Counter(
+    "spegel_gossip_cross_zone_bytes",
+    "Bytes that this node received from peers in other zones, including warm images and spares. "
+    "It stays 0 while nodes have no zone.",
+)
 
-def cluster_totals(copies: Iterable[NodeTraffic]) -> tuple[int, int]:
-    """Return the bytes from registries and from peers, counting each node's newest totals once."""
-    newest = {(copy.node, copy.since_ms): copy for copy in sorted(copies, key=lambda copy: copy.total)}
-    return sum(copy.upstream for copy in newest.values()), sum(copy.peers for copy in newest.values())
+
+def cluster_totals(copies: Iterable[NodeTraffic]) -> tuple[int, int, int]:
+    """Return the bytes from registries, from peers and across zones, by each node's newest totals."""
+    newest = {(one.node, one.since_ms): one for one in sorted(copies, key=lambda one: one.version)}.values()
+    return (
+        sum(one.upstream for one in newest),
+        sum(one.peers for one in newest),
+        sum(one.cross_zone for one in newest),
+    )
+
+
+@dataclass(slots=True)
+class _WitnessedPull:
+    pull: PullProgress
+    received_at: float
+    is_forgotten: bool = False
+    """Whether the node's latest update lacks the pull, as after a restart."""
+
+    def at(self, now: float) -> PullProgress:
+        age_ms = min(self.pull.age_ms + milliseconds(now - self.received_at), 2**63)
+        return replace(self.pull, state="done" if self.pull.state == "done" else "stalled", age_ms=age_ms)
 
 
 class Traffic:
-    def __init__(self, node: str, ledger: Ledger, state_dir: Path, *, now_ms: int) -> None:
+    def __init__(
+        self,
+        node: str,
+        ledger: Ledger,
+        state_dir: Path,
+        *,
+        now_ms: int,
+        is_remote: Callable[[str], bool],
+        pulls: Callable[[], tuple[PullProgress, ...]],
+    ) -> None:
+        """`is_remote` returns whether a peer is in another zone. `pulls` returns this node's recent pulls."""
         self._totals = ledger.downloads.totals
+        self._is_remote = is_remote
+        self._pulls = pulls
+        self._cross_zone = 0
         loss = "after a restart, this node counts its registry traffic from zero"
         self._file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_FILE_BYTES, loss=loss)
         saved = self._file.read(_parse_untrusted) or []
@@ -60,27 +100,52 @@ class Traffic:
             saved.pop(0) if saved and saved[0].node == node else NodeTraffic(node, now_ms, 0, 0)
         )
         self._witnessed: BoundedTable[tuple[str, int], NodeTraffic] = BoundedTable(MAX_WITNESSED)
+        self._witnessed_pulls: BoundedTable[tuple[str, str], _WitnessedPull] = BoundedTable(
+            MAX_WITNESSED_PULLS
+        )
         for copy in saved:
             self._witness(copy)
         self._saved = self.copies()
         self._sent: dict[str, NodeTraffic] = {}
         self._is_due = trio.Event()
-        ledger.on_pulled.append(lambda *_: self._is_due.set())
+        ledger.on_pulled.append(lambda *_: self._on_pulled())
+        for downloads in (ledger.downloads, ledger.background):
+            downloads.on_received.append(self._on_received)
 
     @property
     def own(self) -> NodeTraffic:
-        upstream, before = self._totals[Origin.UPSTREAM], self._at_startup
+        upstream, before = self._totals[SourceKind.UPSTREAM], self._at_startup
         peers = self._totals.total() - upstream
-        return replace(before, upstream=before.upstream + upstream, peers=before.peers + peers)
+        return replace(
+            before,
+            upstream=before.upstream + upstream,
+            peers=before.peers + peers,
+            cross_zone=before.cross_zone + self._cross_zone,
+        )
 
     def copies(self) -> tuple[NodeTraffic, ...]:
         """Return this node's totals, followed by those that it witnessed."""
         return (self.own, *self._witnessed.values())
 
+    def orphaned_pulls(self, live: Container[str], now: float) -> tuple[tuple[str, PullProgress], ...]:
+        """Return the recent witnessed pulls that their own nodes no longer report."""
+        orphans = (
+            (node, one.at(now))
+            for (node, _), one in self._witnessed_pulls.items()
+            if one.is_forgotten or node not in live
+        )
+        return tuple(
+            (node, pull) for node, pull in orphans if pull.age_ms - pull.download_ms < milliseconds(PULL_TTL)
+        )
+
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        copy = decode_untrusted(request.body, NodeTraffic, what="traffic totals")
-        if copy.node == request.sender:
-            self._witness(copy)
+        update = decode_untrusted(request.body, TrafficUpdate, what="traffic totals")
+        if update.node == request.sender:
+            self._witness(NodeTraffic(*astuple(update)[:-1]))
+            for (node, _), known in self._witnessed_pulls.items():
+                known.is_forgotten |= node == update.node
+            for pull in update.pulls:
+                self._witnessed_pulls[update.node, pull.image] = _WitnessedPull(pull, trio.current_time())
         await exchange.respond(200, sealed=True)
 
     async def run(self, client: PeerClient, other_members: Callable[[], Sequence[Peer]]) -> None:
@@ -90,7 +155,7 @@ class Traffic:
                     await self._is_due.wait()
                 self._is_due = trio.Event()
                 async with trio.open_nursery() as nursery:
-                    if (own := self.own).total:
+                    if (own := self.own).version:
                         for witness in self._witnesses(other_members()):
                             if self._sent.get(witness.name) != own:
                                 nursery.start_soon(self._send, client, witness, own)
@@ -100,6 +165,15 @@ class Traffic:
             if (copies := self.copies()) != self._saved:
                 self._save(copies)
 
+    def _on_pulled(self) -> None:
+        self._sent = {}  # The pull's state has changed, even if the totals have not.
+        self._is_due.set()
+
+    def _on_received(self, peer: str, count: int) -> None:
+        if self._is_remote(peer):
+            self._cross_zone += count
+            CROSS_ZONE_BYTES.inc(count)
+
     def _witnesses(self, members: Sequence[Peer]) -> list[Peer]:
         node = self._at_startup.node
         chosen = heapq.nsmallest(WITNESSES, members, key=lambda peer: name_hash(f"{node}/{peer.name}"))
@@ -108,13 +182,14 @@ class Traffic:
 
     async def _send(self, client: PeerClient, witness: Peer, own: NodeTraffic) -> None:
         # Any response counts: a release without this route cannot be a witness, however often it is asked.
+        body, sent = encode(TrafficUpdate(**asdict(own), pulls=self._pulls())), self._sent
         with suppress(WireError):
-            await client.call(witness, "POST", TRAFFIC_PATH, body=encode(own), timeout=REQUEST_TIMEOUT)
-            self._sent[witness.name] = own
+            await client.call(witness, "POST", TRAFFIC_PATH, body=body, timeout=REQUEST_TIMEOUT)
+            sent[witness.name] = own
 
     def _witness(self, copy: NodeTraffic) -> None:
         key = copy.node, copy.since_ms
-        if key not in self._witnessed or copy.total > self._witnessed[key].total:
+        if key not in self._witnessed or copy.version > self._witnessed[key].version:
             self._witnessed[key] = copy
 
     def _save(self, copies: tuple[NodeTraffic, ...]) -> None:

@@ -29,6 +29,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
 )
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
+from spegel_gossip.diagnostics.cluster.speed import speed
 from spegel_gossip.diagnostics.cluster.traffic import cluster_totals
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.routing import Peer
@@ -175,26 +176,27 @@ class ClusterView:
             versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
             seed_check=seed_check,
+            speed=speed(group for report in reports.values() for group in report.timed_pulls),
         )
         return health, reports
 
     async def _poll_overview(self) -> OverviewShape:
         health, reports = await self._poll_status(STATUS_PATH, self._seed_check.get)
-        pulls: defaultdict[str, dict[str, PullProgress]] = defaultdict(dict)
-        for node, report in reports.items():
-            for pull in report.pulls:
-                pulls[pull.image][node] = pull
+        pulls = _pulls_by_image(reports)
+        zones = {detail.member.name: detail.member.record.zone for detail in self._live()}
 
         def priority(image: str) -> tuple[bool, bool, int, str]:
             states = [pull.state for pull in pulls[image].values()]
-            return "pulling" not in states, "stalled" not in states, -len(states), image
+            ages = [pull.age_ms for pull in pulls[image].values() if pull.state != "warm"]
+            return "pulling" not in states, "stalled" not in states, min(ages), image
 
         rollouts = []
         for image in heapq.nsmallest(MAX_ROLLOUTS, pulls, key=priority):
             await trio.lowlevel.checkpoint()
-            rollouts.append(rollout(image, pulls[image]))
+            rollouts.append(rollout(image, pulls[image], live=zones))
         down = Counter(registry for report in reports.values() for registry in report.registries_down)
-        upstream, peers = cluster_totals(
+        probe_ages = [one.probe_age_ms / 1000 for one in reports.values() if one.probe_age_ms is not None]
+        upstream, peers, cross_zone = cluster_totals(
             copy
             for node, report in reports.items()
             for copy in report.traffic or [NodeTraffic(node, 0, report.registry_bytes, report.peer_bytes)]
@@ -203,7 +205,10 @@ class ClusterView:
             "health": health,
             "upstream": upstream,
             "peers": peers,
+            "cross_zone": cross_zone,
+            "zoneless": sum(not zone for zone in zones.values()),
             "registries_down": dict(sorted(down.items())),
+            "probe_age_s": min(probe_ages, default=None),
             "rollouts": rollouts,
             "more": len(pulls) - len(rollouts),
         }
@@ -263,3 +268,16 @@ class ClusterView:
             absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
             lists_all_nodes=self._config.discovers_all_nodes,
         )
+
+
+def _pulls_by_image(reports: Mapping[str, StatusReport]) -> dict[str, dict[str, PullProgress]]:
+    """Return each node's pull of each image that some node has pulled. A node's own report comes first."""
+    witnessed = [pair for report in reports.values() for pair in report.witnessed_pulls]
+    witnessed.sort(key=lambda pair: (pair[1].received, pair[1].state == "done"))
+    own = [(node, pull) for node, report in reports.items() for pull in report.pulls]
+    pulls: defaultdict[str, dict[str, PullProgress]] = defaultdict(dict)
+    for node, pull in witnessed + own:
+        pulls[pull.image][node] = pull
+    return {
+        image: nodes for image, nodes in pulls.items() if any(one.state != "warm" for one in nodes.values())
+    }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 from statistics import median, median_high, median_low
 
@@ -23,6 +24,7 @@ The warning expires because nodes are often removed from a cluster without annou
 """
 
 MAX_TCP_FINDINGS = 8
+MAX_NAMED_DEAD = 32
 
 REJECTION_INTERVAL = 600.0
 """Seconds for which `doctor` warns about a peer that was rejected for its cluster key or cluster name."""
@@ -129,12 +131,13 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
             f"{_ok_summary(live, 'are alive')}; nodes that stopped responding hours ago: "
             f"{format_names(_names(dead))}"
         )
-    return Check.MEMBERS.warn(
+    warning = Check.MEMBERS.warn(
         f"{format_names(recent)} stopped responding",
         f"check that the node is running, and that UDP and TCP are open to {latest.address}; ignore this if "
         "the node was removed",
         age=latest.state_age,
     )
+    return replace(warning, about=tuple(recent[:MAX_NAMED_DEAD]))
 
 
 def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding:

@@ -10,7 +10,7 @@ from fakes.runtime import APP, Runtime, digest_of
 from lab import images
 from spegel_gossip.diagnostics.pull_log import MAX_SAMPLES
 from spegel_gossip.interfaces.content import AvailabilityChanged, BlobRemoved, ImageRemoved
-from spegel_gossip.ledger.downloads import Origin
+from spegel_gossip.ledger.downloads import SourceKind
 from spegel_gossip.ledger.pulls import PULL_TTL, RESPONSE_TIMEOUT
 from spegel_gossip.oci.reference import Reference
 
@@ -178,7 +178,7 @@ async def test_a_bypass_counts_as_registry_traffic_and_lasts_until_its_registry_
     await store_unrequested(runtime, "v2", V2)
     runtime.request("HEAD", "manifests/v1", "other.lab")
     assert bypasses(runtime) == ["v2"]
-    assert runtime.ledger.downloads.totals[Origin.UPSTREAM] == size_of(V1.root, V2.root, *V2.blobs)
+    assert runtime.ledger.downloads.totals[SourceKind.UPSTREAM] == size_of(V1.root, V2.root, *V2.blobs)
 
     await runtime.begin("v3", V3)
     assert bypasses(runtime) == []

@@ -2,7 +2,7 @@
 
 import pytest
 
-from spegel_gossip.ledger.downloads import MAX_DOWNLOADS, REGISTRY, UNNAMED_PEER, Downloads, Origin
+from spegel_gossip.ledger.downloads import MAX_DOWNLOADS, REGISTRY, UNNAMED_PEER, Downloads, SourceKind
 from spegel_gossip.oci.digest import Digest
 
 LAYER, SIZE = Digest.of(b"layer"), 100
@@ -33,7 +33,7 @@ def test_registry_bytes_are_counted_while_they_arrive():
     blob = Blob()
 
     assert blob.write(40) == {REGISTRY: 40}
-    assert blob.downloads.totals == {Origin.UPSTREAM: 40}
+    assert blob.downloads.totals == {SourceKind.UPSTREAM: 40}
 
 
 @pytest.mark.parametrize("is_written_first", [False, True])
@@ -47,7 +47,7 @@ def test_pieces_from_several_peers_may_be_reported_before_or_after_they_are_writ
     blob.downloads.close_relay(relay, SIZE, 0.0)
 
     assert blob.write(SIZE) == {"a": 30, "b": 70}
-    assert blob.downloads.totals == {Origin.COMPLETE: 30, Origin.PARTIAL: 70}
+    assert blob.downloads.totals == {SourceKind.COMPLETE: 30, SourceKind.PARTIAL: 70}
     assert blob.download.is_settled
 
 
@@ -112,7 +112,7 @@ def test_a_blob_that_is_pulled_again_counts_again():
     blob.download = blob.request(0)
     blob.write(SIZE)
 
-    assert blob.downloads.totals == {Origin.UPSTREAM: 2 * SIZE}
+    assert blob.downloads.totals == {SourceKind.UPSTREAM: 2 * SIZE}
 
 
 def test_the_oldest_download_is_evicted():

@@ -9,7 +9,7 @@ import trio
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, TimedPulls
 from spegel_gossip.diagnostics.cluster.view import SharedPoll
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.messages import encode
@@ -62,6 +62,31 @@ async def test_a_healthy_node_reports_the_failures_of_others_as_one_group(cluste
     assert "\x1b" not in out
 
 
+async def test_a_dead_node_is_one_problem_and_not_one_of_each_observer(cluster, cli):
+    finding = ReportedFinding("members", "warn", "", "n9 stopped responding", "fix it", about=("n9",))
+    for name in ("n2", "n3"):
+        await cluster.add(name, status=encode(StatusReport((finding,))))
+
+    _, out, _ = await cli("doctor", "--cluster")
+
+    assert "members (2/3 ok)" in out
+    assert "n9 stopped responding (seen by 2 nodes)" in out
+
+
+async def test_the_verdict_adds_up_the_pulls_of_all_members(cluster, cli):
+    assert "Too few pulls" in (await cli("doctor", "--cluster"))[1]
+    timed = (
+        TimedPulls("peers", "1GB+", 2, 4 * 10**9, 10_000),
+        TimedPulls("registry", "1GB+", 2, 10**9, 400_000),
+    )
+    for name in ("n2", "n3"):
+        await cluster.add(name, status=encode(StatusReport(timed_pulls=timed)))
+
+    _, out, _ = await cli("doctor", "--cluster")
+
+    assert "peers ran at 400 MB/s (4 pulls), and from the registry at 2.5 MB/s (4 pulls)." in out
+
+
 async def test_findings_that_differ_only_in_quantities_are_grouped(cluster):
     for name, registry, age in [("n2", "10.0.0.1", 3), ("n3", "10.0.0.1", 41), ("n4", "10.0.0.2", 3)]:
         await cluster.add(name, status=reporting("registry", "warn", f"{registry} is down ({age} s ago)"))
@@ -109,7 +134,7 @@ async def test_many_different_problems_fit_a_screen_and_hide_no_check(cluster, c
 
     _, out, _ = await cli("doctor", "--cluster")
 
-    assert len(out.splitlines()) <= 33
+    assert len(out.splitlines()) <= 34
     assert "something new (on 1 of 62 nodes: late)" in out
 
 

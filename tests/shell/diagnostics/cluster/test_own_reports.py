@@ -9,7 +9,7 @@ from fakes.memory_store import MemoryStore
 from fakes.runtime import APP, Runtime
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import CONCURRENT_READS, ImageInventory
-from spegel_gossip.diagnostics.cluster.progress import pull_progress
+from spegel_gossip.diagnostics.cluster.progress import pull_progress, warm_progress
 from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
 from spegel_gossip.interfaces.content import (
     ImageChanged,
@@ -112,7 +112,7 @@ async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, suffix):
 
     links = Link(REGISTRY, 1000, 1000, is_active=False), Link("b", 5000, 1000, is_active=True)
     total = sum(blob.size for blob in IMAGE.blobs)
-    assert progress(runtime) == (PullProgress(APP + suffix, "pulling", total, links),)
+    assert progress(runtime) == (PullProgress(APP + suffix, "pulling", total, links, 5000, 5000, 5000),)
     assert progress(runtime, ContentFilter.make(["app"])) == ()
 
     # containerd skips the layers that it has already unpacked.
@@ -146,3 +146,28 @@ async def test_an_abandoned_pull_stalls_and_is_forgotten(autojump_clock):
     assert [(pull.state, pull.links[0].rate) for pull in progress(runtime)] == [("stalled", 0)]
     await trio.sleep(PULL_TTL)
     assert progress(runtime) == ()
+
+
+async def test_a_pull_that_finds_its_image_warm_reports_who_sent_it(autojump_clock):
+    runtime = Runtime()
+    await runtime.warm("v1", IMAGE, peer="b")
+    assert progress(runtime) == ()
+
+    runtime.request("HEAD", "manifests/v1")
+    await trio.sleep(0.25)
+    await runtime.record(":v1", IMAGE)
+
+    (pull,) = progress(runtime)
+    assert (pull.state, pull.is_warm, pull.duration_ms) == ("done", True, 250)
+    assert [(link.source, link.received) for link in pull.links] == [
+        ("b", sum(one.size for one in IMAGE.blobs))
+    ]
+
+
+def test_only_recently_pulled_warm_images_belong_to_a_roll_out():
+    copies = [
+        SimpleNamespace(name=name, is_warm=name != "spare", updated_at=0.0 if name == "old" else PULL_TTL)
+        for name in ("old", "spare", "new")
+    ]
+
+    assert [pull.image for pull in warm_progress(copies, PULL_TTL + 1)] == ["new"]

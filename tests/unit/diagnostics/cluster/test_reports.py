@@ -7,16 +7,26 @@ from hypothesis import strategies as st
 
 from spegel_gossip.diagnostics.cluster import reports
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
 
 LINK = reports.Link(source="b", received=4, rate=5, is_active=True)
+PULL = reports.PullProgress(
+    image="app", state="done", total=3, links=(LINK,), age_ms=10, download_ms=11, duration_ms=12, is_warm=True
+)
 STATUS = reports.StatusReport(
-    findings=(reports.ReportedFinding(check="clock", level="warn", cause="c", summary="s", remedy="r"),),
+    findings=(
+        reports.ReportedFinding(
+            check="clock", level="warn", cause="c", summary="s", remedy="r", about=("x",)
+        ),
+    ),
     registry_bytes=1,
     peer_bytes=2,
     registries_down=("down",),
-    pulls=(reports.PullProgress(image="app", state="done", total=3, links=(LINK,)),),
-    traffic=(reports.NodeTraffic(node="a", since_ms=6, upstream=7, peers=8),),
+    pulls=(PULL,),
+    traffic=(reports.NodeTraffic(node="a", since_ms=6, upstream=7, peers=8, cross_zone=9),),
+    timed_pulls=(reports.TimedPulls(source="peers", size="1GB+", pulls=13, received=14, duration_ms=15),),
+    witnessed_pulls=(("c", PULL),),
+    probe_age_ms=16,
 )
 IMAGES = [
     reports.ReportedImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))
@@ -24,14 +34,17 @@ IMAGES = [
 
 
 def wire_forms(*extra):
-    pull = ["app", "done", 3, [["b", 4, 5, True, *extra]], *extra]
+    pull = ["app", "done", 3, [["b", 4, 5, True, *extra]], 10, 11, 12, True, *extra]
     status = [
-        [["clock", "warn", "c", "s", "r", *extra]],
+        [["clock", "warn", "c", "s", "r", ["x"], *extra]],
         1,
         2,
         ["down"],
         [pull],
-        [["a", 6, 7, 8, *extra]],
+        [["a", 6, 7, 8, 9, *extra]],
+        [["peers", "1GB+", 13, 14, 15, *extra]],
+        [["c", pull]],
+        16,
         *extra,
     ]
     return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], False, *extra]])
@@ -47,6 +60,24 @@ def test_appended_fields_are_ignored(extra):
 
     assert reports.decode_status_untrusted(status) == STATUS
     assert reports.decode_images_untrusted(images) == IMAGES
+
+
+def test_the_messages_of_release_0_4_0_are_understood():
+    totals = ["a", 6, 7, 8]
+    status = [
+        [["clock", "warn", "c", "s", "r"]],
+        1,
+        2,
+        [],
+        [["app", "done", 3, [["b", 4, 5, True]]]],
+        [totals],
+    ]
+
+    report = reports.decode_status_untrusted(msgpack.packb(status))
+    update = decode_untrusted(msgpack.packb(totals), reports.TrafficUpdate, what="totals")
+
+    assert (report.pulls[0].received, report.pulls[0].duration_ms, report.traffic[0].peers) == (4, None, 8)
+    assert (update.peers, update.pulls) == (8, ())
 
 
 def test_a_file_name_that_is_not_utf_8_and_an_unknown_level_are_replaced():

@@ -1,81 +1,86 @@
-from hypothesis import given
-from hypothesis import strategies as st
+import pytest
 
 from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
-from spegel_gossip.diagnostics.cluster.rollouts import MAX_ROWS, rollout
+from spegel_gossip.diagnostics.cluster.rollouts import MAX_LINKS, MAX_ROWS, rollout
 from spegel_gossip.ledger.downloads import REGISTRY
 
 
-def link(source, received=500, rate=100, *, is_active=True):
-    return Link(source, received, rate, is_active)
+def pull(seconds=10.0, *, began=1000, state="done", **sources):
+    """Return a pull of 1,000 bytes that began `began` seconds ago."""
+    links = tuple(
+        Link(REGISTRY if name == "registry" else name, count, 1, is_active=False)
+        for name, count in (sources or {"holder": 1000}).items()
+    )
+    took = round(seconds * 1000)
+    return PullProgress("app", state, 1000, links, began * 1000, took, took)
 
 
-def build(**links):
-    return rollout(
-        "app", {node: PullProgress("app", "pulling", 1000, tuple(of)) for node, of in links.items()}
+def build(**pulls):
+    return rollout("app", pulls, live=pulls)
+
+
+def slow(shape):
+    return [row["name"] for row in shape["tree"] if row["slow"]]
+
+
+def test_each_node_has_one_row_and_the_bytes_add_up():
+    shape = build(
+        a=pull(registry=300, b=600, holder=100),
+        b=pull(registry=200, a=700, state="pulling"),
+        c=PullProgress("app", "warm", 0, ()),
     )
 
-
-def outline(shape):
-    return ["-" * row["depth"] + (row["name"] or "registry") for row in shape["tree"]]
-
-
-def slowest(shape):
-    return [(one["source"], row["name"]) for row in shape["tree"] for one in row["links"] if one["slowest"]]
-
-
-def test_nodes_that_exchange_layers_still_descend_from_the_registry():
-    shape = build(a=[link("b", 600), link(REGISTRY, 300)], b=[link(REGISTRY, 200), link("a", 700)])
-
-    assert outline(shape) == ["registry", "-a", "--b"]
-    assert (shape["upstream"], shape["peers"]) == (500, 1300)
+    assert [
+        (row["name"], row["state"], row["received"], row["sent"], row["gone"]) for row in shape["tree"]
+    ] == [
+        (REGISTRY, "source", 0, 500, False),
+        ("holder", "source", 0, 100, True),
+        ("a", "done", 1000, 700, False),
+        ("b", "pulling", 900, 600, False),
+        ("c", "warm", 0, 0, False),
+    ]
+    assert [shape[key] for key in ("nodes", "done", "warm", "upstream", "peers")] == [3, 1, 1, 500, 1400]
 
 
-def test_a_node_that_switched_sources_moves_to_its_current_one():
-    shape = build(a=[link("former", 900, is_active=False), link("current", 10)])
-
-    assert outline(shape) == ["current", "-a", "former"]
-
-
-def test_a_holder_and_a_waiting_node_are_roots():
-    assert outline(build(a=[link("holder")], waiting=[])) == ["holder", "-a", "waiting"]
-
-
-def test_the_first_slow_link_of_a_chain_is_marked():
-    shape = build(a=[link(REGISTRY)], b=[link("a", rate=21)], c=[link("b", rate=20)], d=[link("a")])
-
-    assert slowest(shape) == [("a", "b")]
-
-
-def test_a_fast_node_s_least_used_source_is_not_marked():
-    shape = build(a=[link(REGISTRY)], b=[link("a", 900, 95), link("c", 50, 5)], c=[link("a", rate=30)])
-
-    assert slowest(shape) == [("a", "c")]
-
-
-def test_a_link_that_carried_only_the_config_is_not_the_slowest():
-    config = link("b", received=1, rate=1, is_active=False)
-    shape = build(a=[link(REGISTRY, is_active=False), config], b=[link("a", rate=900, is_active=False)])
-
-    assert slowest(shape) == [(REGISTRY, "a")]
-
-
-def test_a_large_tree_is_cut_but_keeps_its_slowest_link():
-    links = {f"n{n}": [link(f"n{n // 2}" if n > 1 else REGISTRY)] for n in range(1, 1000)}
-    shape = build(**links, n1000=[link("n500", rate=1)])
-
-    assert slowest(shape) == [("n500", "n1000")]
-    assert len(shape["tree"]) == 1001 - shape["more"] <= MAX_ROWS + 10
-
-
-@given(
-    st.dictionaries(st.sampled_from("abcdef"), st.lists(st.sampled_from([REGISTRY, *"abcdefg"]), unique=True))
+@pytest.mark.parametrize(
+    "pulls",
+    [
+        pytest.param([pull(9), pull(10), pull(15)], id="the usual spread"),
+        pytest.param([pull(0.2), pull(0.2), pull(3)], id="a short delay"),
+        pytest.param([pull(1), pull(60)], id="too few to compare"),
+        pytest.param([pull(60, registry=1000), pull(2, began=900), pull(2, began=800)], id="the first pull"),
+        pytest.param(
+            [pull(60, registry=1000), pull(61, n0=1000), *[pull(2, began=900)] * 3], id="the registry's pace"
+        ),
+        pytest.param([pull(10), pull(10), pull(100, state="pulling", holder=10_000)], id="more new layers"),
+    ],
 )
-def test_any_graph_yields_each_node_once_below_one_of_its_sources(graph):
-    tree = build(**{node: map(link, sources) for node, sources in graph.items()})["tree"]
+def test_a_healthy_roll_out_marks_no_node(pulls):
+    shape = build(**{f"n{number}": one for number, one in enumerate(pulls)})
 
-    assert sorted(row["name"] for row in tree) == sorted(set(graph).union(*graph.values()))
-    path = []
-    for row in tree:
-        path[row["depth"] :] = [row["name"]]
-        assert row["depth"] == 0 or row["links"][0]["source"] == path[-2]
+    assert slow(shape) == []
+    assert not any(link["slowest"] for row in shape["tree"] for link in row["links"])
+
+
+@pytest.mark.parametrize(
+    "outlier", [pull(40), pull(10, state="pulling", holder=200)], ids=["done", "pulling"]
+)
+def test_a_node_far_behind_the_others_is_marked(outlier):
+    assert slow(build(a=pull(registry=1000), b=pull(11), c=outlier)) == ["c"]
+
+
+def test_an_earlier_slow_pull_from_the_registry_excuses_no_node():
+    assert slow(build(a=pull(90, began=2000, registry=1000), b=pull(), c=pull(), d=pull(), e=pull(60))) == [
+        "e"
+    ]
+
+
+def test_a_large_roll_out_is_cut_but_keeps_the_nodes_that_matter():
+    many = pull(registry=1, **{f"n{number}": 9 for number in range(111)})
+    shape = build(
+        **{f"n{number}": pull() for number in range(1000)}, x=pull(60), y=pull(state="stalled"), z=many
+    )
+
+    *_, x, y, z = shape["tree"]
+    assert (x["name"], y["name"], shape["more"]) == ("x", "y", 1003 - MAX_ROWS)
+    assert (len(z["links"]), z["links"][-1]["source"], z["received"]) == (MAX_LINKS + 1, REGISTRY, 1000)
