@@ -29,7 +29,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.credentials import Anonymous
 from spegel_gossip.client.endpoint import endpoints_of
-from spegel_gossip.client.progress import Progress
 from spegel_gossip.client.pull import Puller
 from spegel_gossip.client.session import Session
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
@@ -74,6 +73,15 @@ class DemoError(SpegelGossipError):
     """The demo cannot run on this machine."""
 
 
+class _NoProgress:
+    """Ignores a pull's progress. The client sees only its mirror, so the node reports the sources."""
+
+    def _ignore(self, *_arguments: object, **_options: object) -> None:
+        pass
+
+    begin = move = restart = end = wait = pass_over = _ignore
+
+
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
     registry: Address
@@ -101,10 +109,10 @@ class DemoNode:
             return None
 
     async def metrics(self) -> Counter[tuple[str, str]]:
-        """Return the node's metrics, keyed by name and `kind` label."""
+        """Return the node's metrics, keyed by name and by the `kind` or `direction` label."""
         return await trio.to_thread.run_sync(_read_metrics, self.addresses.status, abandon_on_cancel=True)
 
-    async def pull(self, image: Reference, progress: Progress) -> None:
+    async def pull(self, image: Reference) -> None:
         """Pull an image through this node's mirror into its image layout, like `pull --mirror`."""
         writer = LayoutWriter(self.layout, time.time)
         await writer.create()
@@ -112,7 +120,7 @@ class DemoNode:
         config = ClientConfig()
         endpoints = endpoints_of(image.registry, mirrors=[f"http://{self.addresses.registry}"])
         async with Session(config, Anonymous()) as session:
-            await Puller(session, store, writer, config, progress, random.Random()).pull(
+            await Puller(session, store, writer, config, _NoProgress(), random.Random()).pull(
                 image, endpoints, None
             )
 
@@ -196,7 +204,8 @@ def _read_metrics(address: Address) -> Counter[tuple[str, str]]:
     counts: Counter[tuple[str, str]] = Counter()
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
-            counts[sample.name, sample.labels.get("kind", "")] += int(sample.value)
+            label = sample.labels.get("kind") or sample.labels.get("direction", "")
+            counts[sample.name, label] += int(sample.value)
     return counts
 
 

@@ -21,19 +21,19 @@ from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError
 from spegel_gossip.cli.demo.scenario import REPOSITORY, TAG, CheckError, Scenario, StepRunner
-from spegel_gossip.cli.demo.state import (
-    MAX_HIDDEN_REGISTRY_BYTES,
-    PEERS,
-    DemoState,
-    by_number,
-    megabytes,
-    poll_nodes,
+from spegel_gossip.cli.demo.state import DemoState, megabytes, poll_nodes
+from spegel_gossip.cli.demo.view import (
+    VIEW_WIDTH,
+    describe_sources,
+    draw_steps,
+    run_screen,
+    save_busiest_frame,
 )
-from spegel_gossip.cli.demo.view import VIEW_WIDTH, draw_steps, run_screen, save_busiest_frame
 from spegel_gossip.errors import one_failure
 
 PREFIX: Final = "spegel-gossip-demo-"
 MB: Final = 1_000_000
+MAX_SOURCES: Final = 5
 _WIDE: Final = 10_000
 _DISK_HEADROOM: Final = 100 * MB
 
@@ -119,17 +119,18 @@ def _summary_table(demo: DemoState) -> Table:
     pulls = [node for node in demo.nodes.values() if node.pull_seconds]
     registry, peers = demo.traffic_totals()
     table.add_column("pull", f"{len(pulls)} pulls")
-    table.add_column("from the registry", megabytes(registry), justify="right")
-    table.add_column("from other nodes", megabytes(peers), justify="right")
-    table.add_column("wall time", justify="right")
+    table.add_column("registry", megabytes(registry), justify="right")
+    table.add_column("peers", megabytes(peers), justify="right")
+    table.add_column("time", justify="right")
     table.add_column("sources", f"{peers / (registry + peers):.0%} of bytes from peers")
     for node in pulls:
-        sources = node.by_source
-        from_registry = sources[REGISTRY] if sources[REGISTRY] > MAX_HIDDEN_REGISTRY_BYTES else 0
-        senders = [REGISTRY] * bool(from_registry) + by_number(set(sources) - {REGISTRY, PEERS})
-        others = megabytes(sources.total() - sources[REGISTRY])
+        from_registry = node.by_source[REGISTRY]
         table.add_row(
-            node.name, megabytes(from_registry), others, f"{node.pull_seconds:.2f} s", ", ".join(senders)
+            node.name,
+            megabytes(from_registry),
+            megabytes(node.by_source.total() - from_registry),
+            f"{node.pull_seconds:.2f} s",
+            describe_sources(node, MAX_SOURCES),
         )
     return table
 

@@ -14,7 +14,15 @@ import trio
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError, DemoNode
 from spegel_gossip.cli.demo.image import DemoImage, invalid_blobs, make_image
-from spegel_gossip.cli.demo.state import PEERS, DemoState, NodeState, Step, StepState, by_number, megabytes
+from spegel_gossip.cli.demo.state import (
+    DemoState,
+    NodeState,
+    Step,
+    StepState,
+    by_number,
+    megabytes,
+    update_sources,
+)
 from spegel_gossip.errors import SpegelGossipError, one_failure
 from spegel_gossip.oci.reference import Reference, TagName
 
@@ -40,6 +48,7 @@ REPOSITORY: Final = "demo/app"
 TAG: Final = "v1"
 
 _SENT = "spegel_gossip_registry_sent_bytes_total"
+_UPLOADED = "spegel_gossip_transfer_bytes_total", "sent"
 _REQUESTS = "spegel_gossip_registry_requests_total"
 
 
@@ -180,7 +189,7 @@ class Scenario:
         registry.folder.mkdir()
         tag = TagName.make(str(registry.addresses.registry), REPOSITORY, TAG)
         image = await make_image(registry.layout, tag, self._size, self._rng)
-        self._demo.layers = image.layers
+        self._demo.size = sum(blob.size for blob in image.blobs)
         self._cluster.start(registry)
 
         async def count_blobs() -> object:
@@ -203,14 +212,14 @@ class Scenario:
             for node in initial_nodes:
                 nursery.start_soon(self._pull, node, image)
         count = await self._cluster.registry.metrics()
-        sent = count[_SENT, "blob"] + count[_SENT, "manifest"]
+        sent = count[_SENT, "blob"]
         # On a busy machine, the node that grants a blob's fetch lease may respond so late that a second node
         # also fetches the blob.
         again = count[_REQUESTS, "blob"] - len(image.blobs)
         how_often = (
             f"each blob once{f', {again} of them twice because the machine was busy' if again else ''}"
         )
-        for_all = f"{megabytes(count[_SENT, 'blob'])} for {len(initial_nodes)} nodes"
+        for_all = f"{megabytes(sent)} for {len(initial_nodes)} nodes"
         runner.check(
             f"the registry sent {for_all}: {how_often}",
             expected=True,
@@ -222,9 +231,10 @@ class Scenario:
         )
         runner.check(
             f"{megabytes(from_peers)} went from node to node",
-            expected=image.size * len(initial_nodes) - sent,
+            expected=self._demo.size * len(initial_nodes) - sent,
             seen=from_peers,
         )
+        await self._check_senders(initial_nodes, initial_nodes, Counter())
         await self._check_digests(initial_nodes, image)
         await self._check_holders(initial_nodes, image)
         self.results.append(
@@ -236,35 +246,55 @@ class Scenario:
         # Include the dead node in the seeds, as a static configuration would.
         self._start(newcomer, [victim, rest[0]])
         await self._check_members([*rest, newcomer])
+        before = await _uploaded(rest)
         await self._pull(newcomer, image)
         sources = self._sources(newcomer)
-        senders = [name for name in sources if name != PEERS]
         self._runner.check(
-            f"all {megabytes(image.size)} came from {_abbreviate(senders)}",
-            expected=(0, image.size),
-            seen=(sources[REGISTRY], sources.total()),
+            f"all {megabytes(sources.total())} came from {_abbreviate(list(sources))}, and none from "
+            f"{victim.name}, which was killed",
+            expected=self._demo.size,
+            seen=sum(sources[node.name] for node in rest),
         )
-        self._runner.check(
-            f"no bytes came from {victim.name}, which was killed", expected=0, seen=sources[victim.name]
-        )
+        await self._check_senders([newcomer], rest, before)
         await self._check_digests([newcomer], image)
 
     def _start(self, node: DemoNode, seeds: Sequence[DemoNode]) -> None:
-        names = {
-            str(self._cluster.registry.addresses.registry): REGISTRY,
-            str(node.addresses.registry): PEERS,
-        }
-        self._demo.nodes[node.name] = NodeState(node.name, names=names)
+        self._demo.nodes[node.name] = NodeState(node.name)
         self._cluster.start(node, seeds)
 
     async def _pull(self, node: DemoNode, image: DemoImage) -> None:
-        shown = self._demo.nodes[node.name]
-        shown.is_pulling, shown.pull_started_at = True, trio.current_time()
+        shown, started_at = self._demo.nodes[node.name], trio.current_time()
+        shown.is_pulling = True
         try:
-            await node.pull(Reference.parse(str(image.name)), shown)
+            await node.pull(Reference.parse(str(image.name)))
+            shown.pull_seconds = trio.current_time() - started_at
+            # The node learns of the last bytes from its store, a moment after the pull has ended.
+            with trio.move_on_after(ADVERTISE_TIMEOUT):
+                while shown.by_source.total() < self._demo.size:
+                    await trio.sleep(CHECK_INTERVAL)
+                    await update_sources(node, shown)
         finally:
             shown.is_pulling = False
-        shown.pull_seconds = trio.current_time() - shown.pull_started_at
+
+    async def _check_senders(
+        self, readers: Sequence[DemoNode], senders: Sequence[DemoNode], before: Counter[str]
+    ) -> None:
+        """Check the readers' sources against what each sender has written to its sockets since `before`.
+
+        A sender may have written more: a manifest, or a piece that another node delivered first.
+        """
+        credited = sum((self._sources(node) for node in readers), Counter[str]())
+        del credited[REGISTRY]
+
+        async def poll() -> object:
+            return dict(credited - (await _uploaded(senders) - before))
+
+        await self._runner.check_soon(
+            "each source's own counter confirms the bytes that are credited to it",
+            poll,
+            expected={},
+            within=ADVERTISE_TIMEOUT,
+        )
 
     def _sources(self, node: DemoNode) -> Counter[str]:
         return self._demo.nodes[node.name].by_source
@@ -311,6 +341,10 @@ class Scenario:
                 await trio.to_thread.run_sync(invalid_blobs, node.layout, image.descriptors) for node in nodes
             ],
         )
+
+
+async def _uploaded(nodes: Sequence[DemoNode]) -> Counter[str]:
+    return Counter({node.name: (await node.metrics())[_UPLOADED] for node in nodes})
 
 
 async def _seen_by(node: DemoNode) -> object:

@@ -1,6 +1,6 @@
-"""Renders the demo's live view: the steps, each node's layers and the traffic totals.
+"""Renders the demo's live view: the steps, each node's progress and the traffic totals.
 
-Every node and the registry has a colour. A layer is drawn in the colour of the source that sent most of it.
+Every node and the registry has a colour. A node's progress bar is divided by the sources of its bytes.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from rich.table import Table
 from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY
-from spegel_gossip.cli.demo.state import BlobState, DemoState, NodeState, Step, StepState, by_number
+from spegel_gossip.cli.demo.state import DemoState, NodeState, Step, StepState, by_number, megabytes
 
 COLOURS = ("cyan", "green", "magenta", "blue", "bright_red", "bright_cyan", "bright_green", "bright_magenta")
 REGISTRY_COLOUR = "yellow"
-TOTAL_WIDTH = 46
+TOTAL_WIDTH = 44
 
 MAX_CHECKS = 3
 """Maximum number of passed checks listed under the running step of the demo."""
@@ -53,7 +53,7 @@ def draw(demo: DemoState, now: float, width: int) -> RenderableType:
         Group(
             draw_steps(demo.steps, now),
             Text(),
-            _draw_nodes(demo, now, is_wide=width >= VIEW_WIDTH),
+            _draw_nodes(demo, is_wide=width >= VIEW_WIDTH),
             Text(),
             _draw_totals(demo),
         ),
@@ -89,30 +89,20 @@ def draw_steps(steps: Sequence[Step], now: float, *, with_all_checks: bool = Fal
     return table
 
 
-def _draw_nodes(demo: DemoState, now: float, *, is_wide: bool) -> RenderableType:
-    # Widths of the ring bar and of the layer bars, which are proportional to layer size.
-    ring, layers = (10, 24) if is_wide else (6, 16)
-    table = Table.grid(padding=(0, 1))
-    for _ in range(5):
-        table.add_column(no_wrap=True, overflow="ellipsis")
-    table.add_row(
-        *(Text(name, "dim") for name in ("node", "seen as", "ring share", "layers by sender", "receives"))
-    )
+def _draw_nodes(demo: DemoState, *, is_wide: bool) -> RenderableType:
+    width, named = (26, 2) if is_wide else (24, 1)
+    table = Table.grid(padding=(0, 2))
+    table.add_row(*(Text(name, "dim") for name in ("node", "seen as", "bytes by source", "largest sources")))
     for node in demo.nodes.values():
         table.add_row(
             Text(node.name, f"bold {_colour(node.name)}"),
             _state(node, demo.running_nodes),
-            _ring(node, ring),
-            _layers(node, demo, layers),
-            _receives(node, now),
+            _progress(node, demo.size, width),
+            describe_sources(node, named),
         )
-    is_up = demo.registry_state == "serves"
     table.add_row(
         Text(REGISTRY, f"bold {REGISTRY_COLOUR}"),
         Text(demo.registry_state, _STATES.get(demo.registry_state, "dim")),
-        "",
-        _bar_of_layers([(1.0, REGISTRY_COLOUR) for _ in demo.layers], demo, layers) if is_up else "",
-        "",
     )
     return table
 
@@ -125,49 +115,23 @@ def _state(node: NodeState, running_nodes: int) -> Text:
     return Text.assemble((node.state, _STATES.get(node.state, "dim")), (by, "dim"))
 
 
-def _ring(node: NodeState, width: int) -> Text:
-    # A full bar is half of the ring: with several nodes, no share is larger.
-    return Text.assemble(
-        (_bar(min(1.0, 2 * node.share), width), _colour(node.name)),
-        (f" {node.share:3.0%}" if node.share else "    ", "dim"),
-    )
+def _progress(node: NodeState, size: int, width: int) -> Text:
+    text, received = Text(), 0
+    for source in sorted(by_number(node.by_source), key=lambda name: name != REGISTRY):
+        received += node.by_source[source]
+        cells = round(width * min(1.0, received / size)) - len(text)
+        text.append("█" * cells, "bright_black" if node.is_killed else _colour(source))
+    return text.append("·" * (width - len(text)), "dim")
 
 
-def _layers(node: NodeState, demo: DemoState, width: int) -> Text:
-    parts = []
-    for layer in demo.layers:
-        blob = node.blobs.get(str(layer.digest), BlobState())
-        colour = _colour(blob.main_source)
-        # A layer is dim until it is advertised, because only then can other nodes find it.
-        is_known = node.name in demo.holders.get(layer.digest, ())
-        fraction = 1.0 if blob.is_complete else blob.received / layer.size
-        parts.append(
-            (fraction, "bright_black" if node.is_killed else colour if is_known else f"dim {colour}")
-        )
-    return _bar_of_layers(parts, demo, width)
-
-
-def _bar_of_layers(parts: Sequence[tuple[float, str]], demo: DemoState, columns: int) -> Text:
-    text = Text()
-    whole = sum(layer.size for layer in demo.layers)
-    for (fraction, style), layer in zip(parts, demo.layers, strict=True):
-        width = max(1, round(columns * layer.size / whole))
-        text.append(_bar(fraction, width), style).append(" ")
-    return text
-
-
-def _receives(node: NodeState, now: float) -> Text:
-    if not node.is_pulling:
-        return Text()
-    sources = by_number(node.active_sources)
-    if not sources:
-        return Text("   waiting…", "dim")
-    received = sum(blob.received for blob in node.blobs.values())
-    rate = received / max(now - node.pull_started_at, FRAME_INTERVAL)
-    text = Text.assemble(f"{rate / 1e6:4.0f} MB/s ", ("← ", "dim"))
-    for source in sources:
-        text.append(f"{source} ", _colour(source))
-    return text
+def describe_sources(node: NodeState, count: int) -> Text:
+    """Name a node's `count` largest sources with their bytes, and give the number of the others."""
+    parts = [
+        Text(f"{name} {megabytes(size)}", _colour(name)) for name, size in node.by_source.most_common(count)
+    ]
+    if (others := len(node.by_source) - count) > 0:
+        parts.append(Text(f"+{others}", "dim"))
+    return Text(", ").join(parts)
 
 
 def _draw_totals(demo: DemoState) -> RenderableType:
@@ -207,13 +171,12 @@ async def save_busiest_frame(demo: DemoState, path: Path) -> None:
     """Watch the demo until cancelled, and save the frame with the most concurrent transfers as an SVG."""
     best = 0
     while True:
-        view = draw(demo, trio.current_time(), VIEW_WIDTH)
-        transfers = sum(len(node.active_sources) for node in demo.nodes.values())
+        transfers = sum(len(node.by_source) for node in demo.nodes.values() if node.is_pulling)
         # Prefer the latest such frame, because little is visible early in a pull.
         if transfers >= max(best, 1):
             best = transfers
             console = Console(record=True, width=VIEW_WIDTH, file=io.StringIO(), force_terminal=True)
-            console.print(view)
+            console.print(draw(demo, trio.current_time(), VIEW_WIDTH))
             svg = console.export_svg(title="scripts/demo", unique_id="demo")
             # Remove web fonts, so that viewing the SVG makes no network requests.
             await trio.Path(path).write_text(_FONTS.sub("", svg))

@@ -7,13 +7,6 @@ from rich.console import Console
 from spegel_gossip.cli.demo.cluster import REGISTRY
 from spegel_gossip.cli.demo.state import DemoState, NodeState, Step, StepState
 from spegel_gossip.cli.demo.view import draw, draw_steps
-from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.oci.digest import Digest
-
-LAYERS = tuple(
-    Descriptor(Digest.of(bytes([number])), size * 1_000_000, "layer")
-    for number, size in enumerate((80, 40, 50, 20, 10, 40))
-)
 
 
 def picture_of_a_pull(nodes: int = 6) -> DemoState:
@@ -22,16 +15,11 @@ def picture_of_a_pull(nodes: int = 6) -> DemoState:
         Step("node-2 pulls", StepState.RUNNING, 11.5, 0.0, [f"check {n}" for n in range(5)]),
         *(Step(f"step {number}") for number in range(3, 7)),
     ]
-    picture = DemoState(steps=steps, layers=LAYERS, running_nodes=nodes - 1, registry_state="serves")
+    picture = DemoState(steps=steps, size=240_000_000, running_nodes=nodes - 1, registry_state="serves")
     for number in range(1, nodes + 1):
-        node = NodeState(f"node-{number}", "alive", nodes - 1, 1 / nodes)
-        picture.nodes[node.name] = node
-    for layer in LAYERS:
-        blob = picture.nodes["node-1"].blob(str(layer.digest))
-        blob.received, blob.is_complete, blob.by_source = layer.size, True, Counter({REGISTRY: layer.size})
-    picture.nodes["node-2"].is_pulling, picture.nodes["node-2"].pull_started_at = True, 11.0
-    half = picture.nodes["node-2"].blob(str(LAYERS[0].digest))
-    half.received, half.by_source = 40_000_000, Counter({"node-1": 30_000_000, "node-3": 10_000_000})
+        picture.nodes[f"node-{number}"] = NodeState(f"node-{number}", "alive", nodes - 1)
+    picture.nodes["node-1"].by_source = Counter({REGISTRY: 240_000_000})
+    picture.nodes["node-2"].by_source = Counter({"node-5": 612, "node-3": 20_000_000, "node-1": 100_000_000})
     return picture
 
 
@@ -49,18 +37,32 @@ def test_the_view_fits_a_terminal_of_24_lines(width: int) -> None:
     assert max(map(len, lines)) <= min(width, 98)
 
 
-def test_a_row_shows_sources_rate_and_progress() -> None:
+def test_a_row_shows_its_progress_and_its_largest_sources() -> None:
     (row,) = [line for line in drawn(picture_of_a_pull(), 98) if "node-2 " in line and "alive" in line]
 
-    assert "20 MB/s ← node-1" in row
-    assert "████     ···· ····· ·· · ····" in row
+    assert "█" * 13 + "·" * 13 + "  node-1 100 MB, node-3 20 MB, +1" in row
+
+
+@pytest.mark.parametrize("width", [80, 98])
+def test_no_cell_is_cut_off_or_wrapped(width: int) -> None:
+    picture = picture_of_a_pull(nodes=21)
+    height = len(drawn(picture, width))
+    picture.nodes["node-21"].state = "suspect"
+    picture.nodes["node-21"].by_source = Counter(
+        dict.fromkeys((REGISTRY, *reversed(picture.nodes)), 1000000000)
+    )
+
+    lines = drawn(picture, width)
+
+    assert len(lines) == height
+    assert "…" not in "".join(lines)
 
 
 def test_totals_separate_registry_and_peer_traffic() -> None:
     lines = drawn(picture_of_a_pull(), 98)
 
     assert any("from the registry" in line and "240 MB" in line for line in lines)
-    assert any("from other nodes" in line and " 40 MB" in line for line in lines)
+    assert any("from other nodes" in line and "120 MB" in line for line in lines)
 
 
 def test_a_killed_node_is_not_shown_as_alive() -> None:
