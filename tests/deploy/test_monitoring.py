@@ -72,6 +72,15 @@ def test_the_panel_queries_are_valid(
 
 
 A, B = {"node": "a", "instance": "a"}, {"node": "b", "instance": "b"}
+
+
+def pulls(source: str, size: str, *, seconds: int, every: int = 1) -> list[tuple[str, str, dict[str, str]]]:
+    """Return the series of one pull of 100 bytes every few minutes."""
+    steps = {"duration_seconds_count": 1, "duration_seconds_sum": seconds, "bytes_total": 100}
+    labels = {**A, "source": source, "size": size}
+    return [(f"spegel_gossip_pull_{name}", f"0+{step / every}x300", labels) for name, step in steps.items()]
+
+
 # For each alert, series that fire it for node a but not node b. An alert without a node label covers both.
 SERIES = {
     "SpegelGossipDown": [("up", "0x300", A), ("up", "1x300", B)],
@@ -108,6 +117,17 @@ SERIES = {
         ("spegel_gossip_under_replicated_images", "2x300", A),
         ("spegel_gossip_under_replicated_images", "0x300", B),
     ],
+    "SpegelGossipPeersSlower": [
+        *pulls("peers", "1GB+", seconds=20),
+        *pulls("registry", "1GB+", seconds=10, every=10),
+        # Within the margin, too few pulls from the registry, and too small:
+        *pulls("peers", "100MB-1GB", seconds=13),
+        *pulls("registry", "100MB-1GB", seconds=10),
+        *pulls("peers", "10MB-100MB", seconds=20),
+        *pulls("registry", "10MB-100MB", seconds=1, every=200),
+        *pulls("peers", "0-10MB", seconds=20),
+        *pulls("registry", "0-10MB", seconds=1),
+    ],
     "SpegelGossipSlow": [
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+9x300", {**A, "le": "0.5"}),
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+20x300", {**A, "le": "2"}),
@@ -117,6 +137,7 @@ SERIES = {
     ],
 }
 LABELS = {
+    "SpegelGossipPeersSlower": {"size": "1GB+"},
     "SpegelGossipRegistryFallback": {},
     "SpegelGossipSplit": {"node": "a"},
     "SpegelGossipMemberDead": {"member": "c"},
@@ -180,5 +201,56 @@ def test_each_alert_has_a_runbook_and_each_check_a_section() -> None:
     assert {
         alert for alert, (page, _, _) in runbooks.items() if not page.endswith("/docs/operations.md")
     } == set()
-    assert {anchor for _, _, anchor in runbooks.values()} <= headings
+    assert {anchor for _, _, anchor in runbooks.values()} <= {
+        one.lower().replace(" ", "-") for one in headings
+    }
     assert {check.value for check in Check} <= headings
+
+
+def test_the_manual_lists_each_alert() -> None:
+    listed = re.findall(r"^\| `(SpegelGossip\w+)`", OPERATIONS.read_text(), re.MULTILINE)
+
+    assert sorted(listed) == sorted(rule["alert"] for rule in rules())
+
+
+def test_the_panels_about_benefit_and_cost_compute_what_the_manual_defines(
+    promtool: Callable[..., subprocess.CompletedProcess[str]], tmp_path: Path
+) -> None:
+    kubelet = {"job": "kubelet", "image_size_in_bytes": "1GB-5GB"}
+    given = [
+        *pulls("peers", "1GB+", seconds=4),
+        ("spegel_gossip_pull_duration_seconds_bucket", "0x300", {**A, "source": "peers", "le": "2"}),
+        ("spegel_gossip_pull_duration_seconds_bucket", "0+1x300", {**A, "source": "peers", "le": "6"}),
+        ("spegel_gossip_pull_duration_seconds_bucket", "0+1x300", {**A, "source": "peers", "le": "+Inf"}),
+        ("spegel_gossip_transfer_arrived_bytes_total", "0+1x300", {**A, "origin": "upstream"}),
+        ("spegel_gossip_transfer_arrived_bytes_total", "0+10x300", {**A, "origin": "complete"}),
+        ("spegel_gossip_transfer_arrived_bytes_total", "0+100x300", {**A, "origin": "partial"}),
+        ("spegel_gossip_cross_zone_bytes_total", "0+5x300", A),
+        ("spegel_gossip_build_info", "1x300", A),
+        ("kubelet_image_pull_duration_seconds_sum", "0+3x300", A | kubelet),
+        ("kubelet_image_pull_duration_seconds_sum", "0+30x300", B | kubelet),
+        *(("kubelet_image_pull_duration_seconds_count", "0+1x300", node | kubelet) for node in (A, B)),
+    ]
+    expected = {
+        "Registry traffic saved": [6600],
+        "Cross-zone traffic": [300],
+        "Pull duration by main source and size": [4],
+        "Pull rate by main source and size": [25],
+        "Canary: pull duration with and without the mirror": [3, 30],
+    }
+    panels = {panel["title"]: panel["targets"] for panel in json.loads(DASHBOARD.read_text())["panels"]}
+    checks = [
+        {
+            "expr": f"round(sum({target['expr']}))".replace("$job", ".*").replace("$__range", "1h"),
+            "eval_time": "4h",
+            "exp_samples": [{"labels": "{}", "value": value}],
+        }
+        for title, values in expected.items()
+        for target, value in zip(panels[title], values, strict=True)
+    ]
+    test = {"interval": "1m", "input_series": [series(*item) for item in given], "promql_expr_test": checks}
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"tests": [test]}))
+
+    done = promtool("test", "rules", str(tmp_path / "tests.yaml"))
+
+    assert done.returncode == 0, done.stdout + done.stderr

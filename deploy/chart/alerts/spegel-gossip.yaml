@@ -206,3 +206,24 @@ groups:
             Losing a node during a registry outage could make them unavailable. `spegel-gossip images --at-risk` lists them.
             Free disk space on other nodes, or raise spegelGossip.spareBudget.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#copies
+      - alert: SpegelGossipPeersSlower
+        # Nodes that pull together wait for the one that reads from the registry, so peers get a margin.
+        # The smallest pulls mostly wait for round trips, and a few pulls prove nothing.
+        expr: >-
+          sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_sum{source="peers",size!="0-10MB"}[6h]))
+            / sum by (job, size) (increase(spegel_gossip_pull_bytes_total{source="peers"}[6h]))
+            / (
+              sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_sum{source="registry"}[6h]))
+              / sum by (job, size) (increase(spegel_gossip_pull_bytes_total{source="registry"}[6h]))
+            ) > 1.5
+          and sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_count{source="peers"}[6h])) >= 3
+          and sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_count{source="registry"}[6h])) >= 3
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Pulls of {{ $labels.size }} take {{ $value | printf "%.1f" }} times as long from peers as from the registry.'
+          description: >-
+            The mirror saves registry traffic, but delays pods. Look for slow nodes on the status page, and for mirrors that are
+            short of CPU. `spegel-gossip pause` sends all pulls to the registry.
+          runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#if-peers-are-slower
