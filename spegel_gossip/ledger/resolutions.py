@@ -26,6 +26,9 @@ MAX_UNCHANGED_PULL_MS: Final = 30_000
 MAX_COMMIT_MS: Final = 60_000
 """The longest that containerd is assumed to take to store a manifest that it has requested."""
 
+RETRY_AFTER: Final = 10.0
+"""Seconds that the kubelet waits at least before it retries. An earlier attempt is another pod's pull."""
+
 FAILING_AFTER: Final = 3
 """Unresolved pulls of one name at which they are reported as failing."""
 
@@ -49,6 +52,9 @@ class DeferredPull:
 
     was_probed: bool = False
     """Whether the registry answered a probe of this name just before the pull."""
+
+    is_overtaken: bool = False
+    """Whether another pull of the name has succeeded since this one began."""
 
     fetched: set[Digest] = field(default_factory=set)
     """The digests of the repository's manifests that the runtime has requested since this pull began."""
@@ -103,26 +109,37 @@ class Resolutions:
         return [one for one in pulls if digest in one.digests and now_ms - one.resolved_at_ms <= MAX_PULL_MS]
 
     def is_retry(self, name: Reference, now_ms: int) -> bool:
-        """Return whether containerd's last attempt to resolve `name` shows no sign of success.
+        """Return whether an attempt to resolve `name` has failed, long enough ago for the kubelet to retry.
 
         An attempt that followed an answered probe does not count, because a rate limit may have given the
         probe its turn. Otherwise every retry would fail in the same way.
         """
-        unresolved = self._unresolved(name, now_ms)
-        return bool(unresolved) and not unresolved[-1].was_probed
+        failed = self._failed(name, now_ms)
+        return bool(failed) and not failed[-1].was_probed
+
+    def is_under_way(self, name: Reference, now_ms: int) -> bool:
+        """Return whether the registry has recently resolved a pull of `name` that has not finished."""
+        return any(pull.fetched for pull in self._recent(name, now_ms))
 
     def failing(self, now_ms: int) -> Iterator[Reference]:
         """Yield the names that the cluster holds, and that containerd keeps failing to resolve."""
         for repository in self._repositories.values():
             for name in dict.fromkeys(pull.name for pull in repository.pulls if pull.is_held):
-                if len(self._unresolved(name, now_ms)) >= FAILING_AFTER:
+                if len(self._failed(name, now_ms)) >= FAILING_AFTER:
                     yield name
 
-    def _unresolved(self, name: Reference, now_ms: int) -> list[DeferredPull]:
+    def _failed(self, name: Reference, now_ms: int) -> list[DeferredPull]:
+        return [
+            pull
+            for pull in self._recent(name, now_ms)
+            if not pull.fetched and now_ms - pull.resolved_at_ms >= RETRY_AFTER * 1000
+        ]
+
+    def _recent(self, name: Reference, now_ms: int) -> list[DeferredPull]:
         return [
             pull
             for pull in self._get(name).pulls
-            if pull.name == name and not pull.fetched and now_ms - pull.resolved_at_ms < PULL_TTL * 1000
+            if pull.name == name and not pull.is_overtaken and now_ms - pull.resolved_at_ms < PULL_TTL * 1000
         ]
 
     def manifest_stored(self, digest: Digest, now_ms: int) -> Reference | None:
@@ -165,6 +182,8 @@ class Resolutions:
                 for pull in repository.pulls
                 if pull.name != name or pull.resolved_at_ms > best.resolved_at_ms
             ]
+            for pull in repository.pulls:
+                pull.is_overtaken |= pull.name == name and pull.resolved_at_ms <= stored_at_ms
         return best
 
     def _get(self, name: Reference) -> _Repository:

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import re
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from spegel_gossip.registry.resolve.decision import is_runtime
 
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
+
+_CONTAINERD: Final = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})")
 
 _SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
 """Matches the user agents of command-line tools, which must not be mistaken for lazy-loading snapshotters.
@@ -59,6 +61,27 @@ class Client(Enum):
         if has_location:
             return Client.STICKY_NO_RETRY if self is Client.OTHER else self
         return Client.STICKY_UNQUALIFIED if self.is_sticky else self
+
+
+class ContainerdRelease(NamedTuple):
+    major: int
+    minor: int
+
+    @classmethod
+    def of(cls, user_agent: str) -> Self | None:
+        """Return the release in containerd's User-Agent, or None for any other client."""
+        match = _CONTAINERD.match(user_agent)
+        return None if match is None else cls(int(match[1]), int(match[2]))
+
+    @property
+    def has_response_timeout(self) -> bool:
+        """Whether a pull from a silent registry fails, so that the kubelet retries it."""
+        return self >= (2, 3)
+
+    @property
+    def ranks_errors(self) -> bool:
+        """Whether a mirror's 404 can hide the registry's error when containerd resolves a name."""
+        return self >= (2, 0)
 
 
 def identify(user_agent: str) -> Client:

@@ -73,11 +73,18 @@ class Mirror:
         self._tags = Tags(store=store, router=router)
 
     async def respond(
-        self, request: DistributionRequest, *, is_head: bool, range_header: str | None, client: Client
+        self,
+        request: DistributionRequest,
+        *,
+        is_head: bool,
+        range_header: str | None,
+        client: Client,
+        may_hang: bool,
     ) -> RegistryResponse:
         """Return the response to a request. The caller sends it and closes its body.
 
-        The If-Range header is ignored, because a blob's content never changes.
+        The If-Range header is ignored, because a blob's content never changes. `may_hang` is whether the
+        client would wait forever for a silent registry.
 
         Raises:
             SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
@@ -100,12 +107,14 @@ class Mirror:
         elif client.is_sticky:
             manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
         else:
-            manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
+            manifest, why = await self._manifest_for_runtime(
+                request, resolver, is_head=is_head, may_hang=may_hang
+            )
         self._record_references(request, (manifest.digest, *manifest.children))
         return _manifest_response(manifest).with_decision(why)
 
     async def _manifest_for_runtime(
-        self, request: ManifestRequest, resolver: Resolver, *, is_head: bool
+        self, request: ManifestRequest, resolver: Resolver, *, is_head: bool, may_hang: bool
     ) -> tuple[VerifiedManifest, str]:
         """Return the manifest that a container runtime requested, and a short reason for serving it.
 
@@ -121,7 +130,7 @@ class Mirror:
             await resolver.resolved_by_cluster(name, manifest, "policy", why)
             return manifest, why
         try:
-            return await resolver.resolve(name, self._manifests)
+            return await resolver.resolve(name, self._manifests, may_hang=may_hang)
         except DeferredToRegistryError as deferred:
             # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
             self._record_references(request, () if deferred.known is None else (deferred.known,))

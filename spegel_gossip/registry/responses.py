@@ -240,6 +240,11 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
 _UNKNOWN_CODES = {Kind.MANIFEST: "MANIFEST_UNKNOWN", Kind.BLOB: "BLOB_UNKNOWN", Kind.OTHER: "UNSUPPORTED"}
 
 
+def reason_phrase(text: str) -> str:
+    """Escape `text` for a status line or a header."""
+    return quote(text, safe=" :()[],'/@")
+
+
 def error_response(failure: Exception, kind: Kind) -> RegistryResponse:
     """Return the error response for an exception. An unexpected one becomes a 500 that hides its message."""
     response = next(
@@ -258,5 +263,5 @@ def error_response(failure: Exception, kind: Kind) -> RegistryResponse:
     elif isinstance(failure, MethodNotAllowedError):
         headers["Allow"] = "GET, HEAD"
     body = json.dumps({"errors": [error]}).encode()
-    reason = quote(str(failure), safe=" :()[]") if isinstance(failure, RegistryDownError) else ""
+    reason = reason_phrase(str(failure)) if isinstance(failure, RegistryDownError) else ""
     return RegistryResponse(kind, response.status, headers, body, response.outcome, reason)

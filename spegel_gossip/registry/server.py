@@ -38,7 +38,7 @@ from spegel_gossip.oci.request import (
     parse_request_untrusted,
 )
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.clients import Client, identify, is_lazy_probe, split_location
+from spegel_gossip.registry.clients import Client, ContainerdRelease, identify, is_lazy_probe, split_location
 from spegel_gossip.registry.mirror import Mirror
 from spegel_gossip.registry.pause import PauseGate
 from spegel_gossip.registry.resolve.resolver import Resolver
@@ -115,6 +115,7 @@ class RegistryServer:
         self._pump = pump
         self._gate = PauseGate(is_paused)
         self._is_mirror = resolver is not None
+        self._causes = None if resolver is None else resolver.causes
         self._default_registry = config.default_registry
         self._tags_of = tags_of
         self._server = HttpServer(listener, self._serve)
@@ -191,7 +192,9 @@ class RegistryServer:
 
     async def _respond(self, request: Request, client: Client, until_sent: ExitStack) -> RegistryResponse:
         """Return the response to any request. An unexpected exception is logged and becomes a 500."""
-        kind = Kind.OTHER
+        kind, is_head = Kind.OTHER, request.method == "HEAD"
+        containerd = ContainerdRelease.of(request.headers.get("user-agent", ""))
+        parsed: DistributionRequest | None = None
         try:
             if request.method not in METHODS:
                 raise MethodNotAllowedError(f"method {request.method[:32]} is not allowed")  # noqa: TRY301
@@ -207,13 +210,16 @@ class RegistryServer:
                 _refuse_lazy_probe(request)
             if client in self._ledgers and not isinstance(parsed, ApiRequest):
                 _record(self._ledgers[client], parsed, request)
-            self._gate.admit(parsed, client, is_head=request.method == "HEAD")
+            if self._causes and containerd and is_head and isinstance(parsed, ManifestRequest):
+                self._causes.pull_began(parsed.name)
+            self._gate.admit(parsed, client, is_head=is_head)
             until_sent.enter_context(self._gate.serving(parsed))
             if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
                 await self.before_blob(parsed.digest)
             response = await self._mirror.respond(
                 parsed,
-                is_head=request.method == "HEAD",
+                is_head=is_head,
+                may_hang=containerd is not None and not containerd.has_response_timeout,
                 range_header=request.headers.get("range"),
                 client=client,
             )
@@ -221,8 +227,11 @@ class RegistryServer:
             response = error_response(exc, kind)
             if response.status == 500:
                 log.exception("unhandled exception in request handler", path=request.path)
+            is_miss = response.status == 404
+            if self._causes and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
+                return self._causes.explain(response, parsed, containerd, is_head=is_head)
         else:
-            self._gate.served(parsed, client, is_head=request.method == "HEAD")
+            self._gate.served(parsed, client, is_head=is_head)
         return response
 
     def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:

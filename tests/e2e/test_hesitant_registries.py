@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 import dns.message
@@ -19,7 +20,7 @@ import pytest
 from e2e.test_name_resolution import REFUSED, Scene, result
 from lab import node as lab_node
 from lab.front import WEB_PAGE, Front, delay, rate_limit
-from lab.kubelet import enable_cri, pull
+from lab.kubelet import back_off, enable_cri, pull
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
 from lab.registry import HOST, REGISTRY_PORT
@@ -90,6 +91,8 @@ class Bench(Scene):
         assert pull(self.control, self.name("v1"), LOGIN) == REFUSED
         outcomes = [REFUSED]
         while outcomes[-1] == REFUSED and len(outcomes) <= ATTEMPTS:
+            if len(outcomes) > 1:
+                back_off()
             outcomes.append(pull(self.puller, self.name("v1"), LOGIN))
         print(f"attempts: {len(outcomes) - 1}")  # noqa: T201
         assert outcomes[-1] == result(image), outcomes[-1].error
@@ -205,6 +208,33 @@ def test_429_for_anonymous_requests_only(bench):
 
     assert bench.compare("v1") == result(new)
     assert pull(bench.puller, bench.name("v1"), LOGIN) == result(new)
+
+
+def test_two_pods_pull_a_moved_tag_while_anonymous_requests_get_429(bench):
+    bench.make_public()
+    front = bench.front()
+    bench.start(front.url)
+    new = bench.hold_then_move()
+    bench.tokens.anonymous_failure = 429
+    front.rule = lambda request: time.sleep(1) if request.is_manifest else None  # noqa: TID251 - a distant registry
+
+    with ThreadPoolExecutor() as pods:
+        first = pods.submit(pull, bench.puller, bench.name("v1"), LOGIN)
+        time.sleep(0.6)  # noqa: TID251 - the second pod's delay is the test
+        assert [pull(bench.puller, bench.name("v1"), LOGIN), first.result()] == [result(new)] * 2
+
+
+def test_a_silent_registry(bench):
+    front, has_ended = bench.front(), threading.Event()
+    bench.start(front.url)
+    image = bench.hold("v1")
+    bench.wait_surveyed()
+    front.rule = lambda _request: has_ended.wait() and 503
+
+    try:
+        assert result(image) in (pull(bench.puller, bench.name("v1"), LOGIN) for _ in range(ATTEMPTS))
+    finally:
+        has_ended.set()
 
 
 def test_a_proxy_that_only_containerd_has(bench):

@@ -13,7 +13,7 @@ import pytest
 
 from lab import images
 from lab.containerd import BOTH
-from lab.kubelet import PullOutcome, enable_cri, pull
+from lab.kubelet import PullOutcome, back_off, enable_cri, pull
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
 from lab.registry import HOST, REGISTRY_PORT
@@ -199,7 +199,8 @@ def outage(scene, kind):
 
 
 @pytest.mark.parametrize(
-    "kind", ["refused", "token service", pytest.param("dropped", marks=pytest.mark.matrix)]
+    "kind",
+    ["refused", *(pytest.param(kind, marks=pytest.mark.matrix) for kind in ("token service", "dropped"))],
 )
 def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene, kind):
     old = scene.hold("latest")
@@ -210,6 +211,7 @@ def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene,
     with outage(scene, kind):
         if kind == "token service":  # a check does not see this, so containerd tries first
             assert pull(scene.puller, scene.name("latest"), LOGIN) == REFUSED
+            back_off()
         assert pull(scene.puller, scene.name("latest")) == result(new)
         assert pull(scene.puller, scene.name(pinned.root.digest)) == result(pinned)
         assert f"{HOST} is considered down" in scene.findings(scene.puller)

@@ -1,5 +1,6 @@
 """Image pulls through CRI, with the credentials that a kubelet takes from a pull secret."""
 
+import time
 from dataclasses import dataclass, field
 
 import grpc
@@ -57,6 +58,11 @@ def pull(node, reference, login=None):
     except grpc.RpcError as error:
         return PullOutcome(None, error.details())
     return PullOutcome(cri_pb2.PullImageResponse.FromString(response).image_ref)
+
+
+def back_off():
+    """Wait as long as the kubelet does before its first retry."""
+    time.sleep(10)  # the mirror tells a retry from a parallel pull by this pause
 
 
 def remove(node, reference):

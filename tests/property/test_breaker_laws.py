@@ -54,6 +54,13 @@ class Pull:
     path: Path = Path.OPEN
     has_login: bool = True
     after: float = 60.0
+    has_timeout: bool = True
+    """Whether containerd gives up on a silent registry."""
+
+    @property
+    def fails_slowly(self):
+        is_delayed = self.registry is Registry.TOKEN_ERROR and self.path is Path.LOST_DNS_PACKET
+        return self.registry in SLOW_FAILURES or is_delayed
 
 
 class Facts(dict):
@@ -79,14 +86,15 @@ class Node:
     async def probe(self, _name, depth=Depth.RESOLVE, **_):
         self.requests.append(depth)
         seconds, outcome, progress = self._respond(depth)
-        if depth.is_check and outcome is not Outcome.UNREACHABLE and seconds > CHECK_PATIENCE:
+        is_silent = self.current.registry is Registry.SILENT and depth is not Depth.CONNECT
+        if not depth.is_patient and outcome is not Outcome.UNREACHABLE and seconds > CHECK_PATIENCE:
             seconds, outcome, progress = (
                 CHECK_PATIENCE,
                 Outcome.INCONCLUSIVE,
                 min(progress, Progress.CONNECTED),
             )
         await trio.sleep(seconds)
-        result = ProbeResult(outcome, "test", progress)
+        result = ProbeResult(outcome, "test", progress, is_silent=is_silent)
         return replace(result, server=result)
 
     def _respond(self, depth):
@@ -122,7 +130,9 @@ class Node:
         await trio.sleep(pull.after)
         self.current, self.faults = pull, 2
         await self.upstreams.refresh(NAME.registry)
-        found = await self.upstreams.assess(NAME, is_retry=self.pulls.is_retry(NAME, now_ms()))
+        found = await self.upstreams.assess(
+            NAME, is_retry=self.pulls.is_retry(NAME, now_ms()), may_hang=not pull.has_timeout
+        )
         if decide(found.state, Origin.PULLED) in {Action.SERVE_OUTAGE, Action.SERVE_RATE_LIMIT}:
             self.pulls.resolved_by_cluster(NAME, ClusterPull(now_ms(), False, set()))
             return "cluster"
@@ -182,7 +192,7 @@ def is_exception(record, earlier, *, is_public):
         UNREACHABLE_INTERVAL + CONNECT_TIMEOUT, lambda one: one.pull.registry is Registry.DROPS
     )
     is_slow_after_silence = (pull.registry is Registry.SLOW or pull.path is Path.LOST_DNS_PACKET) and within(
-        MEMORY, lambda one: one.pull.registry in SLOW_FAILURES
+        MEMORY, lambda one: one.pull.fails_slowly
     )
     return is_rate_limited_retry or is_newly_blocked or has_just_returned or is_slow_after_silence
 
@@ -193,6 +203,7 @@ pulls = st.builds(
     st.sampled_from(Path),
     st.booleans(),
     st.sampled_from([1.0, 4.0, 10.0, 40.0, 300.0, 700.0]),
+    st.booleans(),
 )
 
 
@@ -221,6 +232,21 @@ def test_a_hard_outage_costs_no_failed_pull(outage):
 
     assert history[-1].resolver == "cluster"
     assert history[-1].ended_at - history[-1].began_at <= PROBE_WAIT
+
+
+@pytest.mark.parametrize("before", [[], [Pull(Registry.SLOW)], [Pull(Registry.REFUSES)]])
+def test_a_containerd_without_a_timeout_is_not_sent_to_a_silent_registry(before):
+    silent = Pull(Registry.SILENT, has_timeout=False)
+    history, _ = run([Pull(Registry.HEALTHY), *before, silent, silent])
+
+    assert [one.resolver for one in history[-2:]] == ["cluster"] * 2
+    assert history[-1].ended_at - history[-1].began_at <= PROBE_WAIT
+
+
+def test_a_containerd_without_a_timeout_waits_for_one_response_of_a_slow_registry():
+    history, requests = run([Pull(Registry.HEALTHY), Pull(Registry.SLOW, has_timeout=False)])
+
+    assert (history[-1].resolver, requests[2:]) == ("registry", [Depth.PATIENT_PING])
 
 
 def test_a_registry_that_was_slow_from_the_start_is_covered():

@@ -160,8 +160,12 @@ async def _look_up(host: str, root: Path) -> list[str]:
     The mounted copy of the node's configuration can be stale, so its failure alone must not look like an
     outage.
     """
-    with suppress(socket.gaierror):
+    try:
         return [str(socket.getaddrinfo(host, None, flags=socket.AI_NUMERICHOST)[0][4][0])]
+    except UnicodeError as exc:
+        raise socket.gaierror(socket.EAI_NONAME, "not a valid host name") from exc
+    except socket.gaierror:
+        pass  # not an address
     if root != OWN_ROOT and (
         addresses := await trio.to_thread.run_sync(_look_up_on_node, host, root, abandon_on_cancel=True)
     ):

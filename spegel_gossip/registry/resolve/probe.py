@@ -65,12 +65,15 @@ _SCHEME: Final = re.compile(r"([\w-]+)(?:\s+(?![\s=])|$)")
 
 
 class Depth(Enum):
-    """How much of a pull is tried. The first two are *checks*, which concern the registry as a whole."""
+    """How much of a pull is tried. The first three are *checks*, which concern the registry as a whole."""
 
     CONNECT = auto()
 
     PING = auto()
     """`GET /v2/`."""
+
+    PATIENT_PING = auto()
+    """The same, but silence is a failure: it waits as long as a probe."""
 
     RESOLVE = auto()
     """`HEAD` of the manifest, with an anonymous token if the registry asks for one."""
@@ -83,7 +86,11 @@ class Depth(Enum):
 
     @property
     def is_check(self) -> bool:
-        return self in {Depth.CONNECT, Depth.PING}
+        return self in {Depth.CONNECT, Depth.PING, Depth.PATIENT_PING}
+
+    @property
+    def is_patient(self) -> bool:
+        return self not in {Depth.CONNECT, Depth.PING}
 
 
 class Outcome(IntEnum):
@@ -136,6 +143,12 @@ class ProbeResult:
 
     has_bad_certificate: bool = False
     """Whether `detail` names a certificate error that is a likely reason for containerd to fail."""
+
+    status: int = 0
+    """The status of the last response, or 0 if there was none."""
+
+    is_silent: bool = False
+    """Whether the server accepted the connection, but did not respond in time."""
 
     round_trip: float = 0.0
     lookup_seconds: float = 0.0
@@ -233,7 +246,7 @@ class _Response:
     url: str
 
     @property
-    def is_web_page(self) -> bool:
+    def is_html(self) -> bool:
         is_html = self.headers.get("content-type", "").lower().startswith("text/html")
         return self.status == 200 and is_html and "docker-content-digest" not in self.headers
 
@@ -253,14 +266,16 @@ class _Exchange:
         self._name = name
         self._depth = depth
         self._verify = verify
-        self._patience = CHECK_PATIENCE if depth.is_check else PATIENCE
-        self._dialer = Dialer(view.root, self._patience, self._connected)
+        self._patience = PATIENCE if depth.is_patient else CHECK_PATIENCE
+        self._lookup_patience = CHECK_PATIENCE if depth.is_check else PATIENCE
+        self._dialer = Dialer(view.root, self._lookup_patience, self._connected)
         self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
         self._url = endpoint.url
         self._token = self._token_url = ""
         self._progress = Progress.NONE
         self._response_seconds = 0.0
+        self._status = 0
         self._digest: Digest | None = None
         self.certificate_error: ssl.SSLCertVerificationError | None = None
 
@@ -279,18 +294,20 @@ class _Exchange:
             f"{_host_of(self._url)}{through}: {detail}",
             self._progress,
             digest=self._digest,
+            status=self._status,
+            is_silent=self._deadline.cancelled_caught,
             round_trip=self._dialer.round_trip,
             lookup_seconds=self._dialer.lookup_seconds,
             response_seconds=self._response_seconds,
         )
 
     async def _classify(self) -> tuple[Outcome, str]:
-        timed_out = Outcome.INCONCLUSIVE if self._depth.is_check else Outcome.FAILED
         try:
             with self._deadline:
                 return await self._exchange()
         except SlowLookupError:
-            return timed_out, f"the DNS lookup takes over {self._patience:g} s"
+            outcome = Outcome.INCONCLUSIVE if self._depth.is_check else Outcome.FAILED
+            return outcome, f"the DNS lookup takes over {self._lookup_patience:g} s"
         except httpcore.ConnectTimeout:
             return Outcome.UNREACHABLE, "connection timed out"
         except _WebPageError:
@@ -307,7 +324,8 @@ class _Exchange:
             return Outcome.FAILED if str(exc).startswith("5") else Outcome.INCONCLUSIVE, f"proxy error {exc}"
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
             return Outcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
-        return timed_out, f"no response within {self._patience:g} s"
+        outcome = Outcome.FAILED if self._depth.is_patient else Outcome.INCONCLUSIVE
+        return outcome, f"no response within {self._patience:g} s"
 
     async def _exchange(self) -> tuple[Outcome, str]:
         if self._depth is Depth.CONNECT:
@@ -315,7 +333,7 @@ class _Exchange:
             port = target.port or (443 if target.scheme == "https" else 80)
             await (await self._dialer.connect_tcp(target.hostname or "", port)).aclose()
             return Outcome.INCONCLUSIVE, "connected"
-        if self._depth is Depth.PING:
+        if self._depth.is_check:
             status = (await self._call("GET", self._api_url(""))).status
         elif self._depth is Depth.BLOB:
             response = await self._authorized("GET", f"blobs/{self._name.digest}")
@@ -373,7 +391,8 @@ class _Exchange:
             target = urljoin(response.url, response.headers["location"])
             is_same_origin = urlsplit(target)[:2] == urlsplit(url)[:2]
             response = await self._request(method, target, token if is_same_origin else "")
-        if response.is_web_page and not response.body.lstrip().startswith(b"{"):
+        # Some healthy registries label an empty or a JSON body as HTML.
+        if response.is_html and (method == "HEAD" or response.body.lstrip()[:1] not in b"{"):
             raise _WebPageError
         return response
 
@@ -395,6 +414,7 @@ class _Exchange:
                     break
         self._deadline.deadline = math.inf
         self._response_seconds = max(self._response_seconds, trio.current_time() - began_at)
+        self._status = response.status
         fields: dict[str, str] = {}
         for key, value in response.headers:
             field, text = key.decode().lower(), value.decode("latin-1")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -35,6 +37,7 @@ from spegel_gossip.registry import metrics
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.catalog import Catalog, PullSources
+from spegel_gossip.registry.resolve.causes import Causes
 from spegel_gossip.registry.resolve.decision import (
     Action,
     Origin,
@@ -60,15 +63,13 @@ log = structlog.get_logger(__name__)
 
 BLOB_PROBE_TIMEOUT: Final = 5.0
 
+SCOPE_TIMEOUT: Final = 1.0
+"""Seconds after which a manifest whose repository is still unknown is left to the registry."""
+
 MAX_TRACKED_BLOBS: Final = 4_096
 
 BACKLOG_WORKERS: Final = 8
 """Images that are published concurrently at startup. Each takes a call to containerd."""
-
-RETRY_GRACE: Final = 0.5
-"""Seconds that an apparent retry waits for news of the earlier pull, which may be running or just done."""
-
-RETRY_POLL_INTERVAL: Final = 0.01
 
 _REASONS: Final = {
     Action.SERVE_IMPORT: "the image was imported on a node, and the registry is not known to have it",
@@ -123,6 +124,7 @@ class Resolver:
             started_at_ms=self._unix_ms(),
             pull_sources=pull_sources,
         )
+        self.causes = Causes(probe, self._may_probe)
         self._pulls = Resolutions()
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
@@ -139,10 +141,13 @@ class Resolver:
     def handles(self, name: Reference) -> bool:
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
-    async def resolve(self, name: Reference, manifests: Manifests) -> tuple[VerifiedManifest, str]:
+    async def resolve(
+        self, name: Reference, manifests: Manifests, *, may_hang: bool
+    ) -> tuple[VerifiedManifest, str]:
         """Resolve an image name to a manifest that is stored in the cluster.
 
         Return the manifest, and a message that says why the cluster answered instead of the registry.
+        `may_hang` is whether the runtime would wait forever for a silent registry.
 
         Raises:
             DeferredToRegistryError: the upstream registry must resolve the name.
@@ -155,10 +160,7 @@ class Resolver:
             nursery.start_soon(self.upstreams.refresh, name.registry)
             candidate = await self.catalog.find(name)
         origin = _origin_of(candidate)
-        if origin in {Origin.IMPORTED, Origin.RETAGGED}:
-            registry = await self.upstreams.assess_for_import(name)
-        else:
-            registry = await self.upstreams.assess(name, is_retry=await self._is_retry(name))
+        registry = await self._assess(name, candidate, may_hang=may_hang)
         is_held = (
             origin is Origin.PULLED
             and candidate is not None
@@ -169,7 +171,7 @@ class Resolver:
         action = decide(registry.state, origin)
         if candidate is not None and action in _REASONS:
             with suppress(RoutingError, NotAManifestError):
-                if name.tag is not None or await self.scope.allows(name, candidate.digest):
+                if await self._is_in_scope(name, candidate):
                     manifest = await manifests.get(candidate.digest, may_lease=False)
                     self.catalog.adopt(name, candidate)
                     await self.resolved_by_cluster(name, manifest, action.value, registry.detail)
@@ -281,9 +283,12 @@ class Resolver:
         manifest = await manifests.get(digest, may_lease=True)
         for pull in self._cluster_pulls(digest):
             pull.digests.update(manifest.children)
-        if self.handles(name) and not await self.scope.allows_with_retries(name, digest):
-            raise ForeignManifestError(name)
-        return manifest
+        if not self.handles(name):
+            return manifest
+        with trio.move_on_after(math.inf if self.lacks_registry(digest) else SCOPE_TIMEOUT):
+            if await self.scope.allows_with_retries(name, digest):
+                return manifest
+        raise ForeignManifestError(name)
 
     def admit_blob(self, name: Reference, digest: Digest, *, is_head: bool) -> None:
         """Record a runtime's request for a blob.
@@ -295,6 +300,18 @@ class Resolver:
         if is_head and self.handles(name):
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
         self._requested_as[digest] = name
+
+    def requested_as(self, digest: Digest) -> Reference | None:
+        """Return the name under which the runtime last requested a blob or manifest."""
+        return self._requested_as.get(digest)
+
+    async def fails_blob(self, digest: Digest) -> bool:
+        """Return whether the registry responds to a probe of a requested blob with a server error."""
+        name = self._requested_as.get(digest)
+        if name is None or not self._may_probe(name):
+            return False
+        result = await self._probe(name, Depth.BLOB)
+        return result.status >= 500
 
     def lacks_registry(self, digest: Digest) -> bool:
         """Return whether a requested blob or manifest belongs to a running pull that the cluster resolved.
@@ -335,15 +352,34 @@ class Resolver:
                 f"`spegel-gossip outage start {registry} --for 1h`",
             )
 
-    async def _is_retry(self, name: Reference) -> bool:
-        with trio.move_on_after(RETRY_GRACE):
-            while self._pulls.is_retry(name, self._unix_ms()):  # noqa: ASYNC110 - brief, and only for retries
-                await trio.sleep(RETRY_POLL_INTERVAL)
-            return False
-        return True
+    async def _assess(self, name: Reference, candidate: Candidate | None, *, may_hang: bool) -> Assessment:
+        origin = _origin_of(candidate)
+        if origin in {Origin.IMPORTED, Origin.RETAGGED}:
+            # An import is served in doubt, so it never waits at a silent registry.
+            return await self.upstreams.assess_for_import(
+                name, may_hang=may_hang and origin is Origin.RETAGGED
+            )
+        # Waiting helps only if the cluster can step in.
+        may_hang = may_hang and candidate is not None and await self._is_in_scope(name, candidate)
+        is_retry = self._pulls.is_retry(name, self._unix_ms())
+        registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
+        if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
+            return replace(
+                registry, state=RegistryState.UNDISCLOSED
+            )  # the limit does not apply to containerd
+        return registry
+
+    async def _is_in_scope(self, name: Reference, candidate: Candidate) -> bool:
+        return name.tag is not None or await self.scope.allows(name, candidate.digest)
+
+    def _may_probe(self, name: Reference) -> bool:
+        is_strict = effective_policy(name, self._config) is ResolvePolicy.REGISTRY
+        return self._filters.allows_image(name) and not is_strict
 
     def _defer(self, name: Reference, registry: Assessment, *, is_held: bool = False) -> None:
         state = registry.state
+        if registry.probe is not None:
+            self.causes.name_probed(name, registry.probe)
         self._pulls.deferred(
             DeferredPull(
                 name,
@@ -363,6 +399,7 @@ class Resolver:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.upstreams.run)
+            nursery.start_soon(self.causes.run)
             while True:
                 await self._has_backlog.wait()
                 self._has_backlog = trio.Event()
@@ -377,6 +414,7 @@ class Resolver:
             await trio.lowlevel.checkpoint()
 
     async def on_content(self, event: ContentEvent) -> None:
+        self.causes.on_content(event)
         match event:
             case BlobAdded(digest):
                 # Other nodes may be pulling the same image, so this does not wait for the layers.

@@ -43,6 +43,9 @@ NEAR: Final = 0.05
 PROBE_WAIT: Final = 4.5
 """Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
 
+PATIENT_WAIT: Final = PATIENCE + PROBE_WAIT
+"""The same for a pull that would hang at a silent registry, so that no retry would follow."""
+
 ATTEMPTS: Final = 3
 """Failures in a row after which a probe has failed, unless they would take longer than containerd waits."""
 
@@ -82,6 +85,9 @@ class Assessment:
 
     is_probed: bool = False
     """Whether a probe of this name has just used up one of the registry's responses."""
+
+    probe: ProbeResult | None = None
+    """The result of this pull's probe of the name, if it sent one."""
 
     cannot_connect: bool = False
     """Whether the latest probe got no connection. If containerd's pull succeeds, probes are blocked."""
@@ -144,8 +150,12 @@ class Upstreams:
         blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
         self._registry(registry).blocked_at_ms = 0 if blocked is None else blocked.version
 
-    async def assess(self, name: Reference, *, is_retry: bool) -> Assessment:
-        """Return the state of the registry for a pull that containerd can try by itself."""
+    async def assess(self, name: Reference, *, is_retry: bool, may_hang: bool = False) -> Assessment:
+        """Return the state of the registry for a pull that containerd can try by itself.
+
+        `may_hang` is whether containerd would wait forever for a silent registry, although the cluster could
+        serve the image. The pull then waits here instead, until the registry responds or has failed.
+        """
         if self._is_declared_down(name.registry):
             return _DECLARED
         registry, now = self._registry(name.registry), trio.current_time()
@@ -154,14 +164,18 @@ class Upstreams:
         if trusted is Trust.NONE or (trusted is Trust.AFTER_RETRY and step is Step.CHECK):
             self._start(name, Depth.PING)
             return self._assessment(name.registry, Step.DEFER)
+        may_hang = may_hang and await self._has_responded(name.registry)
         if step is Step.CHECK:
-            is_checked = now - registry.checked_at < CHECK_INTERVAL
+            is_checked = now - registry.checked_at < CHECK_INTERVAL and not (
+                may_hang and registry.result.is_silent
+            )
             if is_checked and registry.result.round_trip > NEAR:
                 return self._assessment(name.registry, Step.DEFER)
-            step, result = await self._await(name, Depth.CONNECT if is_checked else Depth.PING)
+            depth = Depth.CONNECT if is_checked else Depth.PATIENT_PING if may_hang else Depth.PING
+            step, result = await self._await(name, depth, may_hang=may_hang)
             if step is not Step.PROBE:
                 return self._assessment(name.registry, step, result)
-        assessment = await self.assess_exactly(name)
+        assessment = await self.assess_exactly(name, may_hang=may_hang)
         if assessment.state is RegistryState.RATE_LIMITED and not is_retry:
             # The limit may apply only to anonymous requests.
             return replace(assessment, state=RegistryState.UNDISCLOSED)
@@ -169,25 +183,30 @@ class Upstreams:
             await trio.sleep(RATE_WINDOW)
         return assessment
 
-    async def assess_exactly(self, name: Reference) -> Assessment:
+    async def assess_exactly(self, name: Reference, *, may_hang: bool = False) -> Assessment:
         """Return the state of the registry, and whether it has `name`."""
         if self._is_declared_down(name.registry):
             return _DECLARED
-        step, result = await self._await(name, Depth.RESOLVE)
+        step, result = await self._await(name, Depth.RESOLVE, may_hang=may_hang)
         if result.outcome is Outcome.THROTTLED and await self.is_public(name):
-            return Assessment(RegistryState.RATE_LIMITED, result.detail)
+            return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
         if result.outcome in _STATES:
-            return Assessment(_STATES[result.outcome], result.detail, result.digest, is_probed=True)
+            return Assessment(
+                _STATES[result.outcome], result.detail, result.digest, is_probed=True, probe=result
+            )
         return replace(
-            self._assessment(name.registry, step, result), is_probed=result.outcome is Outcome.DENIED
+            self._assessment(name.registry, step, result),
+            is_probed=result.outcome is Outcome.DENIED,
+            probe=result,
         )
 
-    async def assess_for_import(self, name: Reference) -> Assessment:
+    async def assess_for_import(self, name: Reference, *, may_hang: bool) -> Assessment:
         """Check whether the upstream registry also has `name`, an image that was imported on a node.
 
         If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
         """
-        assessment, key = await self.assess_exactly(name), FactKey(FactKind.LISTED, str(name))
+        assessment = await self.assess_exactly(name, may_hang=may_hang)
+        key = FactKey(FactKind.LISTED, str(name))
         if assessment.state is RegistryState.HAS_IMAGE:
             self._facts.publish(key, Fact(self._unix_ms()))
         elif assessment.state is RegistryState.LACKS_IMAGE:
@@ -303,7 +322,9 @@ class Upstreams:
             state = RegistryState.SUSPECT
         else:
             state = RegistryState.UNDISCLOSED
-        return Assessment(state, (result if is_failure else own).detail, cannot_connect=cannot_connect)
+        # While the pull's probe is pending, the check before it may show why.
+        is_telling = is_failure or (result is not _NO_RESULT and result.progress is Progress.NONE)
+        return Assessment(state, (result if is_telling else own).detail, cannot_connect=cannot_connect)
 
     def _trust(self, registry: str) -> Trust:
         known = self._registries.get(registry)
@@ -320,6 +341,12 @@ class Upstreams:
         fact = self._facts.own(FactKey(FactKind.PROGRESS, registry))
         return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
 
+    async def _has_responded(self, registry: str) -> bool:
+        """Return whether the registry has ever responded to a probe. Otherwise its silence proves nothing."""
+        if self._progress(registry) < Progress.RESPONDED:
+            await self._copy_progress(registry)
+        return self._progress(registry) >= Progress.RESPONDED
+
     def _registry(self, name: str) -> _Registry:
         registry = self._registries[name] = self._registries.get(name) or _Registry()
         return registry
@@ -332,14 +359,15 @@ class Upstreams:
 
     # -- probes ---------------------------------------------------------------------------------
 
-    async def _await(self, name: Reference, depth: Depth) -> tuple[Step, ProbeResult]:
+    async def _await(self, name: Reference, depth: Depth, *, may_hang: bool) -> tuple[Step, ProbeResult]:
         registry = self._registry(name.registry)
         is_recent = trio.current_time() - registry.ended_at < UNREACHABLE_INTERVAL
         probe = registry.latest
         if probe is None or not (is_recent and probe.result.outcome is Outcome.UNREACHABLE):
             probe = self._start(name, depth)
             probe.is_awaited = True
-            with trio.move_on_after(PROBE_WAIT):
+            is_stalled = registry.breaker.state(trio.current_time()) is State.STALLED
+            with trio.move_on_after(PATIENT_WAIT if may_hang and not is_stalled else PROBE_WAIT):
                 await probe.done.wait()
         return registry.breaker.handle(probe.event, probe.started_at), probe.result
 
@@ -371,6 +399,8 @@ class Upstreams:
         probe.result = result
         if not result.outcome.is_failure:
             probe.event = Event.RESPONSE
+        elif result.is_silent:
+            probe.event = Event.LATE_FAILURE
         elif probe.depth.is_check and result.outcome is not Outcome.UNREACHABLE:
             probe.event = Event.CHECK_FAILED
         else:
@@ -417,7 +447,7 @@ class Upstreams:
             registry.latest, registry.ended_at = probe, now
             if probe.result.outcome.is_failure or probe.result.has_bad_certificate:
                 registry.checked_at = -math.inf
-            elif probe.depth is Depth.PING:
+            elif probe.depth in {Depth.PING, Depth.PATIENT_PING}:
                 registry.checked_at = now
         is_closed = registry.breaker.state(now) is State.CLOSED
         if was_closed and not is_closed:

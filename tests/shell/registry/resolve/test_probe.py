@@ -245,3 +245,12 @@ async def test_a_stalled_mirror_does_not_report_an_outage(serve, mock_clock, fre
     url, _ = await serve(*[freeze] * freezes, response(200))
 
     assert (await probe(url)).outcome is outcome
+
+
+@pytest.mark.parametrize(
+    ("body", "outcome"), [("", Outcome.FOUND), ("{}", Outcome.FOUND), ("<p>", Outcome.FAILED)]
+)
+async def test_a_check_takes_only_markup_for_a_web_page(serve, body, outcome):
+    url, _ = await serve(response(200, "Content-Type: text/html", body=body))
+
+    assert (await probe(url, depth=Depth.PING)).outcome == outcome

@@ -17,6 +17,7 @@ from shell.net.wire.endpoints import make_keyring
 from shell.routing.lookup.nodes import Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.interfaces.facts import FactKey, FactKind
+from spegel_gossip.ledger.resolutions import RETRY_AFTER
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.descriptor import Descriptor
@@ -27,7 +28,7 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
-from spegel_gossip.registry.resolve import resolver, upstreams
+from spegel_gossip.registry.resolve import upstreams
 from spegel_gossip.registry.resolve.breaker import Progress
 from spegel_gossip.registry.resolve.probe import Depth, Outcome, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
@@ -43,7 +44,6 @@ ARM = images.image(3, architecture="arm64")
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch):
-    monkeypatch.setattr(resolver, "RETRY_GRACE", 0.001)
     monkeypatch.setattr(upstreams, "ATTEMPT_INTERVAL", 0)
     monkeypatch.setattr(upstreams, "RATE_WINDOW", 0)
 
@@ -107,9 +107,13 @@ class Mirror:
         reply = await self.request("HEAD", f"manifests/{reference}", **options)
         return reply.headers.get("docker-content-digest", reply.status)
 
+    async def retry(self, reference="v1", **options):
+        self.clock_offset += RETRY_AFTER
+        return await self.resolve(reference, **options)
+
     async def eventually_resolves(self, expected, reference="v1"):
         with trio.fail_after(20):
-            while await self.resolve(reference) != expected:  # noqa: ASYNC110
+            while await self.retry(reference) != expected:  # noqa: ASYNC110
                 await trio.sleep(0.01)
 
     async def add(self, image, *sources):
@@ -180,8 +184,22 @@ async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
         mirror.outcome = visibility
         await mirror.pull(OLD)
         mirror.outcome = Outcome.THROTTLED
-        assert [await mirror.resolve(), await mirror.resolve()] == [404, expected]
+        assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
         mirror.clock_offset += 3601
+
+
+async def test_another_pods_pull_is_not_a_retry(start):
+    mirror = await start()
+    mirror.outcome = Outcome.FOUND
+    await mirror.pull(OLD)
+    mirror.outcome = Outcome.THROTTLED
+
+    assert [await mirror.resolve(), await mirror.resolve()] == [404, 404]
+    await mirror.request("GET", f"manifests/{NEW.root.digest}")
+    # These pods join a long download, and request no manifest of their own.
+    assert [await mirror.retry() for _ in range(5)] == [404] * 5
+    await mirror.add(NEW, SOURCE)
+    assert await mirror.retry() == 404
 
 
 async def test_a_manifest_stays_in_its_repository_and_a_layer_does_not(start):
@@ -310,7 +328,7 @@ async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reac
     await mirror.pull(OLD)
     mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.FAILED
 
-    assert [await mirror.resolve(), await mirror.resolve()] == [404, expected]
+    assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
 
 
 async def test_images_of_an_older_release_are_served_in_an_outage(start):
@@ -351,7 +369,7 @@ async def test_newly_blocked_probes_are_no_outage_until_the_evidence_expires(sta
     assert [await mirror.resolve() for _ in range(3)] == [404] * 3
 
     mirror.clock_offset = 601
-    assert OLD.root.digest in [await mirror.resolve(), await mirror.resolve()]
+    assert OLD.root.digest in [await mirror.resolve(), await mirror.retry()]
 
 
 async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired(start, tmp_path):
@@ -364,7 +382,7 @@ async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired
     await mirror.add(OLD, SOURCE)
     await wait_all_tasks_blocked()
 
-    assert [await mirror.resolve(), await mirror.resolve()] == [404, OLD.root.digest]
+    assert [await mirror.resolve(), await mirror.retry()] == [404, OLD.root.digest]
 
 
 @pytest.mark.parametrize(("rules", "expected"), [([], OLD.root.digest), (["app=registry"], 404)])
@@ -386,6 +404,7 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
     for expected in (False, False, True):
         await mirror.resolve()
         await mirror.resolve("missing")
+        mirror.clock_offset += RETRY_AFTER
         assert is_suggested() == expected
     await mirror.pull(OLD)
     assert not is_suggested()
