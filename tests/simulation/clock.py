@@ -18,10 +18,10 @@ from trio._core import _run as scheduler
 
 PROCESS = contextvars.ContextVar("process", default=None)
 
-STEP_SECONDS = 150e-6
+STEP_SECONDS = 200e-6
 """The CPU time that a mirror is charged each time that one of its tasks runs."""
 
-BYTE_SECONDS = 4e-9
+BYTE_SECONDS = 10e-9
 """The CPU time that a mirror is charged for each byte that it sends or receives."""
 
 QUOTA_PERIOD = 0.1

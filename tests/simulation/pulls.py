@@ -15,11 +15,10 @@ from simulation.registry import LOGIN, MANIFEST, Built
 
 SLOTS = 3
 WRITE_BYTES = 1 << 20
-MAX_ATTEMPTS = 5
 MAX_EMPTY_RESPONSES = 3
 DIAL_TIMEOUT = 30
-DISK_SECONDS = 0.005
-"""The time for opening or committing a blob, each of which syncs the disk."""
+DISK_SECONDS = 0.003
+"""The time for opening or committing a blob, which containerd's database does one at a time."""
 
 
 class PullError(Exception):
@@ -36,8 +35,13 @@ class Puller:
         self.locks = defaultdict(trio.Lock)
         self.started = set()
         """The digests whose download has begun."""
+        self._synced_at = 0
         self._numbers = itertools.count()
         self._shared_slots = trio.Semaphore(SLOTS)
+
+    async def sync_disk(self):
+        self._synced_at = max(self._synced_at, trio.current_time()) + DISK_SECONDS
+        await trio.sleep_until(self._synced_at)
 
     async def pull(self, name, *, has_login=False, on_resolved=lambda _host: None):
         """Return the digest of the image's manifest, or raise `PullError`."""
@@ -145,12 +149,12 @@ class _Pull:
         async with self._puller.locks[digest]:
             await containerd.wait_until_thawed()
             if digest not in containerd.blobs:
+                await self._puller.sync_disk()
                 ingest = containerd.open_ingest(f"{kind}-{digest}", digest, blob["size"], self._lease)
                 self._puller.started.add(digest)
                 with closing(ingest):
-                    await trio.sleep(DISK_SECONDS)
                     await self._download(ingest, f"{'manifests' if kind == 'manifest' else 'blobs'}/{digest}")
-                    await trio.sleep(DISK_SECONDS)
+                    await self._puller.sync_disk()
                     ingest.commit(self._lease)
                 self._puller.trace(f"has {containerd.catalog.labels[digest]}")
         containerd.label_source(digest, self._name)
@@ -194,6 +198,7 @@ class _Pull:
         """Yield a successful response and its connection, after the retries that containerd makes."""
         is_last, statuses = host == self._hosts[-1], []
         is_patient = is_last and self._containerd.release >= (2, 3)
+        attempts = 5 if self._containerd.release >= (2, 3) else 6
         target = f"/v2/{self._repository}/{path}{'' if is_last else f'?ns={self._registry}'}"
         what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
         what += f" from byte {offset}" * bool(offset) + f" at the {'registry' if is_last else 'mirror'}"
@@ -207,7 +212,7 @@ class _Pull:
                 self._puller.trace(f"{what}: {str(error) or 'timeout'}")
                 statuses.append(0)
                 is_transient = isinstance(error, trio.TooSlowError | UnexpectedEofError)
-                if not (is_patient and is_transient and len(statuses) < MAX_ATTEMPTS):
+                if not (is_patient and is_transient and len(statuses) < attempts):
                     raise PullError(f"failed to do request: {str(error) or 'timeout'}") from error
                 await trio.sleep(0.05)
                 continue
@@ -225,7 +230,7 @@ class _Pull:
                 await self._log_in(host)
             elif status == 401:
                 raise PullError("pull access denied")
-            elif len(statuses) >= MAX_ATTEMPTS or not (
+            elif len(statuses) >= attempts or not (
                 status in {408, 429} or (status in {500, 503, 504} and is_patient and not is_repeated)
             ):
                 raise PullError("not found", 2) if status == 404 else PullError(f"status {status}", 3)
