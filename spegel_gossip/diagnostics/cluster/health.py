@@ -74,7 +74,9 @@ class HealthSummary:
             self.add(name, [ReportedFinding("joined", "ok")])
         for name, finding in _not_joined(seed_check, node):
             self.add(name, [finding])
-        total = len(versions) + len(seed_check.absent)
+        dead = {name for group in self._groups.values() for one in group.values() for name in one.about}
+        failed = {name for levels in self._levels.values() for name in levels if levels[name] == "fail"}
+        total = len({*versions, *seed_check.absent, *dead})
         problems = [_problem(group, total) for group in self._groups.values()]
         problems.sort(
             key=lambda problem: (-_SEVERITY[problem["level"]], -len(problem["nodes"]), problem["title"])
@@ -84,6 +86,8 @@ class HealthSummary:
             "node": node,
             "level": _worst(problem["level"] for problem in problems),
             "members": len(versions),
+            "nodes": total,
+            "failing": len({*failed, *seed_check.absent, *dead}),
             "responded": len(versions) - len(gaps.failed) - len(gaps.unsupported),
             "versions": dict(Counter(versions.values()).most_common()),
             "checks": [_count(check, levels.values()) for check, levels in sorted(self._levels.items())],

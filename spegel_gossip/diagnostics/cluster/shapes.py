@@ -62,6 +62,12 @@ class HealthShape(TypedDict):
     members: int
     """Number of live members."""
 
+    nodes: int
+    """Number of live members, recently dead members, and nodes that should be members."""
+
+    failing: int
+    """Number of these nodes that are not members, or fail a check."""
+
     responded: int
     versions: dict[str, int]
     """Number of members by release."""

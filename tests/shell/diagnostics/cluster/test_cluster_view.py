@@ -71,6 +71,8 @@ async def test_a_dead_node_is_one_problem_and_not_one_of_each_observer(cluster, 
 
     assert "members (2/3 ok)" in out
     assert "n9 stopped responding (seen by 2 nodes)" in out
+    health = await cluster.view().findings({})
+    assert (health["nodes"], health["failing"]) == (4, 1)
 
 
 async def test_the_verdict_adds_up_the_pulls_of_all_members(cluster, cli):
