@@ -306,6 +306,7 @@ class Ledger:
                 self._finish(pull, name, digest, manifests, now)
                 # containerd resolves, but does not fetch, a manifest that another namespace holds.
                 is_unseen &= arrived_at - pull.requested_at >= RESPONSE_TIMEOUT
+        self._copies.pop(digest, None)
         return is_unseen
 
     def bypassed(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> None:
@@ -357,16 +358,15 @@ class Ledger:
             for other in self._pulls.values():
                 if other.stored_at is None:
                     other.downloads = {key: one for key, one in other.downloads.items() if not one.is_claimed}
-        if root in self._copies:
-            self._use_copy(pull, root, {key: size for key, size in parts.items() if key not in manifests})
+        if self.is_copy(root):
+            self._use_copy(pull, {key: size for key, size in parts.items() if key not in manifests})
         if pull.blobs or pull.copied:
             layers = {layer.digest for manifest in manifests.values() for layer in manifest.layers}
             self._finished[root] = pull
             self._unsettled[pull] = name, len(layers & pull.downloads.keys())
             self._report_settled()
 
-    def _use_copy(self, pull: Pull, root: Digest, blobs: Mapping[Digest, int]) -> None:
-        del self._copies[root]
+    def _use_copy(self, pull: Pull, blobs: Mapping[Digest, int]) -> None:
         for digest, size in blobs.items():
             pull.copied += self.background.take_unwritten(digest, 0 if digest in pull.downloads else size)
         self.downloads.add_to_totals(SourceKind.COMPLETE, pull.copied.total())

@@ -1,5 +1,7 @@
 """`doctor --cluster`, `images` and roll-outs on real containerds."""
 
+import pytest
+
 from e2e import herds
 from e2e.herds import Herd, Links
 from lab import images
@@ -45,6 +47,23 @@ def test_a_roll_out_is_named_while_it_runs_and_its_copies_are_listed(running_lab
     assert (listed["name"], listed["size"], listed["platforms"]) == (reference, size, {"linux/amd64": 2})
     observer.wait_holders(reference, "a", "b")
     assert observer.cli("holders", reference).count("16.8 MB") == 2
+
+
+@pytest.mark.matrix
+def test_only_a_node_behind_a_slow_link_is_marked(running_lab: Lab) -> None:
+    a, _, c = running_lab.nodes
+    reference = running_lab.registry.push(images.image(3503, [8 * images.MIB] * 2), "view/slow", "v1")
+    c.namespace.limit_bandwidth(8)
+    for node in running_lab.nodes:
+        node.containerd.fetch(reference)
+        a.wait_holders(reference, node.name)
+    c.namespace.lift_bandwidth_limit()
+
+    def marked():
+        rows = [row for one in a.admin("/cluster")["rollouts"] for row in one["tree"]]
+        return [row["name"] for row in rows if row["slow"]]
+
+    wait_until(lambda: marked() == ["c"], what="node c to be marked")
 
 
 def test_a_healthy_node_reports_the_faults_of_the_others(running_lab: Lab) -> None:

@@ -36,3 +36,9 @@ def test_the_traffic_totals_equal_the_registrys_count_and_outlive_nodes(lab: Lab
     b.restart()
     wait_until(lambda: is_exact(b), what="the totals to include the stopped node", logs=[b.log])
     assert b.admin("/activity")["saved"] | {"seconds": 0} == totals | {"seconds": 0}
+
+    def has_whole_roll_out() -> bool:
+        found = [(one["done"], one["upstream"] + one["peers"]) for one in b.admin("/cluster")["rollouts"]]
+        return found == [(3, 3 * sum(blob.size for blob in image.blobs))]
+
+    wait_until(has_whole_roll_out, what="the pulls of the stopped and the restarted node", logs=[c.log])

@@ -261,3 +261,12 @@ async def test_a_long_download_samples_the_directory_a_few_times(
 
     assert runtime.ledger.latest(name("v1")).is_registry_bound is not is_complete_elsewhere
     assert 1 <= runtime.surveys <= MAX_SAMPLES
+
+
+async def test_a_warm_image_that_was_pulled_past_the_mirror_is_present(autojump_clock, runtime):
+    await runtime.warm("v1", V1, peer="b")
+    await runtime.record(":v1", V1)
+
+    runtime.request("HEAD", "manifests/v1")
+
+    assert await stalled_after(runtime, 60) == []
