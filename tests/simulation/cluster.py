@@ -33,10 +33,10 @@ from spegel_gossip.node.machine import Machine
 
 EPOCH = 1_800_000_000
 MIRROR = (LOOPBACK, 29500)
-BACKOFFS = (10, 20)
-"""Seconds that the kubelet waits before each retry."""
+BACKOFF = 10
+"""Seconds that the kubelet waits before the first retry. Each further wait is twice as long."""
 
-PATIENCE = 150
+PATIENCE = 130
 """Seconds after which a pull, with its retries, is given up."""
 
 
@@ -244,6 +244,7 @@ class SimulatedNode:
                     listener.accept()[0].close()
 
         listener.bind(f"{self._directory}/containerd.sock")
+        os.utime(listener.getsockname(), (self._wall_clock(),) * 2)  # containerd's start time
         listener.listen()
         listener.setblocking(False)
         self._cluster.clock.watch(listener, accept_all)
@@ -251,16 +252,16 @@ class SimulatedNode:
     async def run_pod(self, pull, attempts):
         HOST.set(self.host)
         with trio.move_on_after(min(pull.cancel_after, PATIENCE)):
-            for backoff in (*BACKOFFS, None):
+            for retry in range(1 + pull.retries):
+                await trio.sleep(retry and BACKOFF * 2 ** (retry - 1))
                 attempts.append(attempt := Attempt(self._cluster.now()))
                 await self._attempt(pull, attempt)
                 attempt.ended_at = self._cluster.now()
                 took = attempt.ended_at - attempt.started_at
                 result = f"fails ({attempt.error})" if attempt.error else f"gets {attempt.digest[7:15]}"
                 self._cluster.trace(self.number, f"{pull.name} {result} after {took:.2f} s")
-                if attempt.digest or backoff is None:
+                if attempt.digest or not self.containerd.is_running:
                     return
-                await trio.sleep(backoff)
 
     async def _attempt(self, pull, attempt):
         def on_resolved(host):

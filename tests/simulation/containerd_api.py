@@ -29,7 +29,8 @@ from spegel_gossip.stores.containerd.api import (
 )
 
 Code = grpc.StatusCode
-_SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs"
+_SNAPSHOTS = "/dev/null/io.containerd.snapshotter.v1.overlayfs"
+"""A directory that cannot exist, so that no mirror measures or syncs a real disk."""
 
 
 @grpc.Call.register

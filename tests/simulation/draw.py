@@ -1,7 +1,11 @@
 """Draws a scenario from a seed. A fault that was found some other way becomes a new dimension here.
 
-Every dimension is ordinary most of the time, so that a scenario combines a few oddities. Images are small,
-because real bytes move; slow links make their pulls long enough for every timer to matter.
+A scenario is a few rounds. Each has an image, a pattern of pulls, and faults around their start. Any of them
+can meet any other, but two things make the meetings that matter common. A theme weights the choices towards
+transfers or towards names. Node 0 is the usual suspect: it is most often the odd one, the first to pull, the
+holder and the victim.
+
+Images are small, because real bytes move. Slow links make their pulls long enough for every timer to matter.
 """
 
 import math
@@ -27,9 +31,46 @@ from simulation.scenario import (
     layers,
 )
 
-BYTES_PER_WAVE = 40 * MB
-LONGEST_PULL = 10
-"""Seconds that a wave of pulls should take without mirrors."""
+BYTES_PER_ROUND = 40 * MB
+BLOBS_PER_ROUND = 60
+SECONDS_PER_ROUND = 12
+"""How long the pulls of one image should take at most without mirrors."""
+
+# Each option has its weight in the theme of transfers, and then in the theme of names.
+_NODES = {2: (4, 4), 3: (7, 6), 4: (5, 2), 5: (2, 0.3), 6: (1, 0.2), 8: (0.6, 0.1), 12: (0.4, 0.1)}
+_ROUNDS = {1: (4, 0), 2: (5, 3), 3: (1, 5), 4: (0.2, 2)}
+_ODDITIES = {
+    None: (8, 8),
+    "down": (1, 0.1),
+    "up": (3, 0.1),
+    "route": (2, 0.1),
+    "cpu": (2.5, 0.2),
+    "clock": (0.3, 5),
+    "latency": (0.5, 0.2),
+    "containerd": (0.7, 1),
+}
+_SUBJECTS = {"new": (2, 0.3), "derived": (5, 0.3), "known": (2, 5), "moved": (1, 5), "imported": (0.5, 1.5)}
+_PATTERNS = {"herd": (5, 1), "rolling": (3, 0.5), "lone": (2, 8), "crossed": (0.7, 0.05)}
+_FAULTS = {
+    None: (16, 14),
+    "node": (7, 1),
+    "pause": (0.5, 2),
+    "blobs": (4, 0.5),
+    "manifests": (0.5, 3),
+    "outage": (0.5, 5),
+    "corrupt": (1, 0.1),
+    "partition": (0.7, 0.3),
+    "declaration": (0.05, 1),
+    "restart": (0.3, 1.2),
+    "removal": (0.3, 0.3),
+}
+_POLICIES = {None: (18, 14), "cluster": (1, 4), "registry": (1, 1)}
+_SETTINGS = (
+    (0.06, {"min-copies": "2", "spare-delay": "2s"}),
+    (0.04, {"warm-updates": "true", "spare-budget": "1GB"}),
+    (0.04, {"warm": ".*", "spare-budget": "1GB"}),
+    (0.02, {"bypass-slow-peers": "false"}),
+)
 
 
 def draw(seed):
@@ -39,28 +80,35 @@ def draw(seed):
 class _Draw:
     def __init__(self, seed):
         self._seed, self._rng = seed, random.Random(seed)
-        self._images, self._events, self._waves = {}, [], []
-        self._first_images = []
-
-    def scenario(self):
+        self._is_about_names = self._chance(0.35)
         self._nodes = self._cluster()
         self._registries = [
-            self._registry(host) for host in ("registry.test", "other.test")[: 1 + self._chance(0.2)]
+            self._registry(host) for host in ("registry.test", "other.test")[: 1 + self._chance(0.15)]
         ]
-        settings = self._settings()
+        self._first_images, self._events = [], []
+        self._images = []
+        """Every version of every name, oldest first."""
+        self._pullers = set()
+
+    def scenario(self):
         at = 0
-        for _ in range(self._pick(1, 1, 1, 2, 2, 2, 3)):
-            at = round(self._wave(at) + self._pick(0.3, 1, 1, 3, 3, 11), 2)
-        for _ in range(self._pick(0, 0, 1, 1, 1, 2, 3)):
-            self._fault()
+        for _ in range(self._weighted(_ROUNDS)):
+            gap = self._pick(3, 3, 5, 12) if self._is_about_names else self._pick(0.2, 0.5, 1, 1, 3, 8)
+            at = self._round(at) + gap
+        settings = {
+            key: text for odds, flags in _SETTINGS if self._chance(odds) for key, text in flags.items()
+        }
+        if policy := self._weighted(_POLICIES):
+            settings["resolve-policy"] = f".*={policy}"
+        events = (replace(event, at=round(max(0, event.at), 2)) for event in self._events)
         return Scenario(
             tuple(self._nodes),
             tuple(self._first_images),
-            tuple(sorted(self._events, key=lambda event: event.at)),
+            tuple(sorted(events, key=lambda event: event.at)),
             tuple(self._registries),
             tuple(settings.items()),
             # For a minute after nodes have joined, the former owners of keys still decide.
-            age=65 if len(self._nodes) < 6 and self._chance(0.04) else self._pick(2, 3),
+            age=65 if self._chance(0.1) else self._pick(2, 3),
             seed=self._seed,
         )
 
@@ -70,35 +118,38 @@ class _Draw:
     def _pick(self, *options):
         return self._rng.choice(options)
 
-    def _between(self, low, high):
-        return round(self._rng.uniform(low, high), 2)
+    def _weighted(self, options):
+        return self._rng.choices([*options], [pair[self._is_about_names] for pair in options.values()])[0]
 
-    def _some_nodes(self, count):
-        return self._rng.sample(range(len(self._nodes)), min(count, len(self._nodes)))
+    def _suspect(self):
+        return 0 if self._chance(0.6) else self._rng.randrange(len(self._nodes))
+
+    def _some_nodes(self, count, *, avoiding=()):
+        order = self._rng.sample(range(len(self._nodes)), len(self._nodes))
+        return [number for number in order if number not in avoiding][:count] or order[:1]
 
     def _cluster(self):
-        count = self._pick(2, 2, 2, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 4, 5, 5, 6, 8, 12)
         usual = Node(
             down=self._pick(10, 50, 100, 1000, 1000, 1000, 10_000, 25_000),
             latency=self._pick(0.0001, 0.0001, 0.0001, 0.001, 0.01),
-            containerd=self._pick("2.4.3", "2.4.3", "2.4.3", "2.1.4", "1.6.20"),
+            containerd=self._pick("2.4.3", "2.4.3", "2.4.3", "2.4.3", "2.1.4", "1.6.20"),
             discards_layers=self._chance(0.1),
         )
-        zones = self._pick("", "", "", "ab", "abc")
-        nodes = [replace(usual, zone=self._pick(*zones) if zones else "") for _ in range(count)]
-        oddities = (
-            {"down": self._pick(10, 20, 100)},
-            {"up": self._pick(2, 5, 10)},
-            {"route": self._pick(2, 5, 20)},
-            {"cpu": self._pick(0.02, 0.05, 0.1)},
-            {"clock": self._pick(-3600, -120, 120, 3600)},
-            {"latency": 0.04},
-            {"containerd": self._pick("1.6.20", "2.1.4", "2.4.3")},
-        )
-        for oddity in oddities:
-            for _ in range(self._chance(0.15) * self._pick(1, 1, 2)):
-                number = self._rng.randrange(count)
-                nodes[number] = replace(nodes[number], **oddity)
+        zones = self._pick([""], [""], [""], "ab", "abc")
+        nodes = self._nodes = [replace(usual, zone=self._pick(*zones)) for _ in range(self._weighted(_NODES))]
+        odd = {
+            "down": (10, 20, 100),
+            "up": (2, 5, 10),
+            "route": (2, 5, 20),
+            "cpu": (0.02, 0.05, 0.1),
+            "clock": (-3600, -120, 120, 3600),
+            "latency": (0.04,),
+            "containerd": ("1.6.20", "2.1.4", "2.4.3"),
+        }
+        for _ in range(2):
+            if name := self._weighted(_ODDITIES):
+                number = self._suspect()
+                nodes[number] = replace(nodes[number], **{name: self._pick(*odd[name])})
         return nodes
 
     def _registry(self, host):
@@ -106,164 +157,143 @@ class _Draw:
         return Registry(
             host,
             rate=self._pick(20, 100, 100, 1000, 1000, 10_000),
-            per_connection=self._pick(None, None, None, 10, 100),
-            latency=self._pick(0.001, 0.01, 0.01, 0.05, 0.15),
-            hesitation=self._pick(*[0] * 8, 0.3, 1.5),
+            per_connection=self._pick(None, None, None, 5, 100),
+            latency=self._pick(0.001, 0.01, 0.01, 0.01, 0.05, 0.15),
+            hesitation=self._pick(*[0] * 14, 0.3, 1.5),
             has_logins=has_logins,
             has_html_root=not has_logins and self._chance(0.2),
         )
 
-    def _settings(self):
-        options = (
-            (0.15, {"resolve-policy": f".*={self._pick('cluster', 'cluster', 'registry')}"}),
-            (0.06, {"min-copies": "2", "spare-delay": "2s"}),
-            (0.04, {"warm-updates": "true", "spare-budget": "1GB"}),
-            (0.04, {"warm": ".*", "spare-budget": "1GB"}),
-            (0.03, {"bypass-slow-peers": "false"}),
-        )
-        return {key: text for chance, flags in options if self._chance(chance) for key, text in flags.items()}
-
-    def _wave(self, at):
-        """Add pulls of one name from `at` on, and return when the last one starts."""
-        shape = self._pick("herd", "herd", "herd", "rolling", "rolling", "lone", "lone")
-        pullers = self._some_nodes(1 if shape == "lone" else self._pick(2, 3, 12, 12))
-        image, at = self._image_for_wave(at, pullers)
-        step = self._pick(0, 0.02, 0.3) if shape == "herd" else self._pick(1, 3, 6) * min(1, 3 / len(pullers))
-        pulls = [
-            Pull(
-                round(at + step * turn, 2),
-                node,
-                image.name,
-                has_login=self._chance(0.85 if image.is_private else 0.3),
-            )
-            for turn, node in enumerate(pullers)
-        ]
-        if self._chance(0.15):
-            pulls.append(replace(pulls[0], at=round(at + self._pick(0.1, 0.6, 2), 2)))
-        if self._chance(0.25):
-            other, _ = self._image_for_wave(at, pullers[:1])
-            node = self._pick(*pullers, *self._some_nodes(1))
-            pulls.append(Pull(round(at + self._pick(0, 0.3, 1), 2), node, other.name, has_login=True))
-        if self._chance(0.1):
-            pulls[0] = replace(pulls[0], cancel_after=self._between(0.1, 3))
+    def _round(self, at):
+        """Add a round that begins at `at`, and return when its last pull starts."""
+        pattern = self._weighted(_PATTERNS)
+        count = 1 if pattern == "lone" else min(len(self._nodes), self._pick(2, 3, 12, 12))
+        image, at = self._subject(at, count)
+        if self._pullers or image.held_by:
+            pullers = self._some_nodes(count, avoiding={*image.held_by, *self._pick(self._pullers, {0}, ())})
+        else:
+            pullers = [first := self._suspect(), *self._some_nodes(count, avoiding={first})][:count]
+        step = self._pick(1, 3, 6) * min(1, 3 / count) if pattern == "rolling" else self._pick(0, 0.05, 0.3)
+        pulls = [self._pull(at + step * turn, node, image) for turn, node in enumerate(pullers)]
+        if pattern == "crossed":
+            images = [image, *(self._publish(self._new_image(4 * count)) for _ in range(self._pick(2, 4)))]
+            orders = [(node, self._rng.sample(images, len(images))) for node in pullers[:4]]
+            pulls = [
+                self._pull(at + 0.02 * turn, node, one)
+                for node, order in orders
+                for turn, one in enumerate(order)
+            ]
+        if self._chance(0.35 if self._is_about_names else 0.1):
+            pulls.append(replace(pulls[0], at=at + self._pick(0.1, 0.6, 2, 8)))
+        if self._chance(0.2):
+            pulls.append(self._pull(at + self._pick(-0.3, 0.3), pullers[-1], self._companion(at, image)))
+        if self._chance(0.07):
+            pulls[0] = replace(pulls[0], cancel_after=self._pick(0.1, 0.5, 1, 3))
+        faults = [fault for _ in range(2) for fault in self._faults(at, image)]
+        self._events += faults
+        if any(isinstance(one, RegistryFault) and one.duration == math.inf for one in self._events):
+            pulls = [replace(pull, retries=2) for pull in pulls]
         self._events += pulls
-        self._waves.append((image, pulls))
+        self._pullers.update(pullers)
         return max(pull.at for pull in pulls)
 
-    def _image_for_wave(self, at, pullers):
-        """Return an image that is new, known, moved or imported, and the time from which to pull it."""
-        known = list(self._images.values())
-        choice = self._pick("new", "new", "known", "known", "moved", "moved") if known else "new"
-        if choice == "known":
-            image = self._pick(*known)
-            if self._chance(0.1):
-                self._events.append(Remove(at, *self._some_nodes(1), image.name))
-            return image, at
-        image = self._new_image(known, len(pullers))
-        if choice == "moved":
-            old = self._pick(*known)
-            image = replace(image, name=old.name, is_private=old.is_private)
-        is_imported = any(isinstance(one, Import) and one.image.name == image.name for one in self._events)
-        if self._chance(0.8 if is_imported else 0.1):
-            self._events.append(Import(at, *self._some_nodes(1), image))
-            at += 2.5
-        elif choice == "moved":
-            self._events.append(Push(at, image))
-            at += 0.1
-        else:
-            held_by = tuple(self._some_nodes(self._pick(0, 0, 0, 1, 1, 2)))
-            self._first_images.append(replace(image, held_by=held_by))
-        self._images[image.name] = image
-        return image, round(at, 2)
+    def _pull(self, at, node, image):
+        has_login = self._chance(0.85 if image.is_private else 0.5)
+        return Pull(at, node, image.name, has_login, retries=1)
 
-    def _new_image(self, known, pullers):
-        registry, label = self._pick(*self._registries), f"i{len(self._events)}{len(self._first_images)}-"
-        rates = [min(node.down, node.route or math.inf) for node in self._nodes]
-        slowest = min(*rates, registry.rate / pullers, registry.per_connection or math.inf)
-        size = min(BYTES_PER_WAVE / pullers, 24 * MB, LONGEST_PULL * slowest * MB / 8) * self._pick(
-            0.1, 0.5, 1, 1
-        )
-        count = self._pick(1, 1, 1, 2, 2, 3, 3, 4, 4, 5, 6, 10, 10, 20, 60)
-        weights = [self._rng.lognormvariate(0, 1.5) for _ in range(min(count, max(3, 60 // pullers)))]
-        parts = layers(label, *(max(100, round(size * weight / sum(weights), -2)) for weight in weights))
-        if known and self._chance(0.5):
-            base = self._pick(*known).layers
-            shared = self._rng.randint(1, len(base))
-            parts = (
-                *(base[:shared] if self._chance(0.6) else base[-shared:]),
-                *parts[: self._pick(1, 2, 60)],
-            )
+    def _subject(self, at, count):
+        """Return the image of a round, and the time from which it can be pulled."""
+        subject = self._weighted(_SUBJECTS) if self._images else self._pick(*["new"] * 9, "imported")
+        if subject == "known":
+            return self._images[-1], at
+        image = self._new_image(count, self._images[-1] if subject == "derived" else None)
+        if subject == "moved" or (subject == "imported" and self._images and self._chance(0.5)):
+            image = replace(image, name=self._images[-1].name, is_private=self._images[-1].is_private)
+        if subject == "imported":
+            self._events.append(Import(at, self._suspect(), image))
+            self._images.append(image)
+            return image, at + 2.5
+        if subject == "moved":
+            self._events.append(Push(at - 0.1, image))
+            self._images.append(image)
+            return image, at
+        is_held = subject == "new" and self._chance(0.1 if self._is_about_names else 0.4)
+        holders = {self._suspect() for _ in range(self._pick(1, 1, 2) * is_held)}
+        return self._publish(replace(image, held_by=tuple(sorted(holders)))), at
+
+    def _companion(self, at, image):
+        """Return another image for a node to pull at the same time, perhaps an import of its repository."""
+        other = self._new_image(8)
+        if self._chance(0.5):
+            return self._publish(other, position=0)
+        other = replace(other, name=f"{image.name}-local", is_private=image.is_private)
+        self._events.append(Import(at - 2.5, self._some_nodes(1)[0], other))
+        return other
+
+    def _publish(self, image, position=None):
+        self._first_images.append(image)
+        self._images.insert(len(self._images) if position is None else position, image)
+        return image
+
+    def _new_image(self, pullers, base=None):
+        registry, number = self._pick(*self._registries), len(self._first_images) + len(self._events)
+        count = self._pick(1, 1, 1, 2, 2, 3, 3, 4, 5, 6, 6, 10, 10, 10, 20, 60)
+        count = min(count, max(3, BLOBS_PER_ROUND // pullers))
+        rates = (min(node.down, node.route or math.inf) for node in self._nodes)
+        slowest = min(*rates, registry.rate / pullers, min(count, 3) * (registry.per_connection or math.inf))
+        size = min(BYTES_PER_ROUND / pullers, 24 * MB, SECONDS_PER_ROUND * slowest * MB / 8)
+        size *= self._pick(0.05, 0.5, 1, 1)
+        if self._is_about_names and self._chance(0.9):
+            count, size = self._pick(1, 2), self._pick(10_000, 300_000)
+        spread = self._pick(0.1, 1.5)
+        weights = [self._rng.lognormvariate(0, spread) for _ in range(count)]
+        parts = layers(f"i{number}-", *(max(100, round(size * one / sum(weights), -2)) for one in weights))
+        if base is not None:
+            shared = self._pick(1, 2, self._rng.randint(1, len(base.layers)))
+            own = parts if self._chance(0.4) else layers(f"i{number}-", 50_000)
+            parts = (*self._pick(base.layers[:shared], base.layers[-shared:]), *own)
         is_private = registry.has_logins and self._chance(0.4)
         repository = "private" if is_private else self._pick("app", "app", "tool")
-        return Image(f"{registry.host}/{repository}:v{len(known) + 1}", parts, is_private)
+        return Image(f"{registry.host}/{repository}:v{number}", parts, is_private)
 
-    def _fault(self):
-        """Add a fault around the start of a wave, mostly on a node that takes part in one."""
-        image, pulls = self._pick(*self._waves)
-        holders = [node for one in self._first_images for node in one.held_by]
-        node = self._pick(self._waves[0][1][0].node, pulls[0].node, *holders[:1], *self._some_nodes(1))
-        at = max(0, round(self._pick(pulls[0], *pulls).at + self._pick(-2, -0.2, -0.05, 0.1, 0.3, 1), 2))
+    def _faults(self, begins_at, image):
+        node, registry = self._suspect(), image.registry
+        at = begins_at + self._pick(-2, -0.2, -0.05, 0.1, 0.3, 1)
         duration = self._pick(1, 3, 8, math.inf, math.inf)
-        makers = (
-            *[self._node_fault] * 5,
-            *[self._registry_fault] * 4,
-            self._outage,
-            self._outage,
-            self._other_fault,
-            self._other_fault,
-        )
-        self._events += self._pick(*makers)(at, node, duration, image)
-
-    def _node_fault(self, at, node, duration, _image):
-        kind = self._pick(
-            *["node dies", "mirror dies", "mirror stops", "mirror hangs", "tcp blocked"] * 2,
-            "containerd dies",
-            "containerd hangs",
-            "udp blocked",
-        )
-        return [NodeFault(at, node, kind, min(duration, 15) if "hangs" in kind else duration)]
-
-    def _registry_fault(self, at, node, duration, image):
-        kind = self._pick("late", "late", "silent", 429, 429, 500, 503)
-        requests = self._pick("all", "blobs", "blobs", "manifests", "anonymous" if kind == 429 else "all")
-        return [
-            RegistryFault(
-                at,
-                kind,
-                min(duration, 40),
-                requests,
-                node=None if requests == "anonymous" or self._chance(0.4) else node,
-                delay=self._pick(1.5, 4) if kind == "late" else 0,
-                registry=image.registry,
-            )
-        ]
-
-    def _outage(self, _at, _node, _duration, _image):
-        """The registry goes down for good, before the last wave or before a pull that is added for it."""
-        image, pulls = self._waves[-1]
-        kind = self._pick("refuses", "unreachable", "no such host", 503, "silent")
-        at = max(0, round(pulls[0].at - 0.2, 2))
-        if self._chance(0.7):
-            at = max(pull.at for pull in pulls) + self._pick(4, 8, 15)
-            late = Pull(
-                at + self._pick(0.1, 2), *self._some_nodes(1), image.name, has_login=self._chance(0.5)
-            )
-            self._events.append(late)
-            self._waves.append((image, [late]))
-        return [RegistryFault(at, kind, registry=image.registry)]
-
-    def _other_fault(self, at, node, duration, image):
-        match self._pick("corrupt", "corrupt", "partition", "partition", "declaration", "restart"):
+        match self._weighted(_FAULTS):
+            case "node":
+                kinds = ["node dies", "mirror dies", "mirror stops", "mirror hangs", "tcp blocked"] * 2
+                kind = self._pick(*kinds, "tcp blocked", "udp blocked", "containerd dies", "containerd hangs")
+                return [NodeFault(at, node, kind, min(duration, 15) if "hangs" in kind else duration)]
+            case "pause":
+                return [NodeFault(begins_at + self._pick(-0.1, 0.05, 0.15), node, "mirror hangs", 3)]
+            case "blobs" | "manifests" as requests:
+                kind = self._pick("late", "silent", 429, 429, 503)
+                if requests == "manifests":
+                    requests, node = self._pick("manifests", "all", "anonymous"), self._pick(node, None, None)
+                    kind = 429 if requests == "anonymous" else kind
+                elif self._chance(0.3):
+                    node = None
+                delay = self._pick(1.5, 4) if kind == "late" else 0
+                return [RegistryFault(at, kind, min(duration, 25), requests, node, delay, registry)]
+            case "outage" if self._pullers or image.held_by:
+                kind = self._pick("refuses", "refuses", "unreachable", "no such host", 503, 503, "silent")
+                return [RegistryFault(begins_at - self._pick(0.05, 0.5), kind, registry=registry)]
             case "corrupt":
-                return [Corrupt(at, node, max(image.layers, key=lambda layer: layer.size))]
+                return [Corrupt(begins_at - 0.1, node, max(image.layers, key=lambda layer: layer.size))]
             case "partition":
                 return [Partition(at, tuple(self._some_nodes(len(self._nodes) // 2)), duration)]
             case "declaration":
-                declared = DeclareOutage(0, node, self._pick(2, 10), image.registry)
-                return [declared, *self._restart(at, node) * self._chance(0.6)]
-        return self._restart(at, node)
+                declared = DeclareOutage(begins_at - 6, node, self._pick(1, 2, 10), registry)
+                return [declared, *self._restart(begins_at - 2.5) * self._chance(0.7)]
+            case "restart":
+                return self._restart(begins_at - self._pick(0.5, 2.5))
+            case "removal":
+                return [Remove(at, node, image.name)]
+        return []
 
-    def _restart(self, at, node):
+    def _restart(self, at):
         """All mirrors restart, and one node's clock may be set meanwhile."""
-        stops = [NodeFault(at, number, "mirror stops", 0.1) for number in range(len(self._nodes))]
-        return stops + [StepClock(at + 0.05, node, self._pick(-3600, -120, 120, 3600))] * self._chance(0.6)
+        stops = [NodeFault(at, number, "mirror stops", 0.2) for number in range(len(self._nodes))]
+        step = StepClock(at + 0.1, self._suspect(), self._pick(-3600, -120, 120, 3600))
+        return stops + [step] * self._chance(0.6)

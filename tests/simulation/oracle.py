@@ -288,7 +288,8 @@ class _Judge:
             lasts = fault.at <= pull.at and end <= fault.at + fault.duration
             if is_plain and lasts and self._policy != "registry" and self._is_held(fault.at):
                 allowed = 3 if fault.kind == "silent" else 2
-                if len(self._attempts) > allowed or self._attempts[-1].digest is None:
+                has_failed = len(self._attempts) > allowed or self._attempts[-1].digest is None
+                if has_failed and pull.retries + 1 >= allowed:
                     error = self._attempts[:allowed][-1].error
                     return f"the registry is down ({fault.kind}), and attempt {allowed} fails ({error})"
         return None

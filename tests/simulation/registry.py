@@ -99,7 +99,8 @@ class RegistryModel:
             await trio.sleep(delay)
         for fault in faults:
             if fault.kind == "silent":
-                await trio.sleep_forever()
+                while fault in self.faults:  # noqa: ASYNC110 - rare, and virtual
+                    await trio.sleep(0.25)
         if request.path == "/token":
             response = Response(200, {}, b'{"token": "user"}' if is_user else b'{"token": "anonymous"}')
         elif self._settings.has_logins and "authorization" not in request.headers:

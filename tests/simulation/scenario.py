@@ -90,13 +90,14 @@ class Image(_Value):
 
 @value
 class Pull(_Value):
-    """A pod needs an image. The kubelet retries a failed pull after 10 s, and again after 20 s."""
+    """A pod needs an image. The kubelet retries a failed pull after 10 s, then after 20 s, and so on."""
 
     at: float
     node: int
     name: str
     has_login: bool = False
     cancel_after: float = inf
+    retries: int = 2
 
 
 @value
@@ -175,7 +176,10 @@ class Partition(_Value):
 
 @value
 class RegistryFault(_Value):
-    """A registry responds with the status `kind`, responds `delay` late, or fails in a named way."""
+    """A registry responds with the status `kind`, responds `delay` late, or fails in a named way.
+
+    A silent registry accepts requests, and responds when the fault ends.
+    """
 
     at: float
     kind: int | Literal["late", "silent", "refuses", "unreachable", "no such host"]
