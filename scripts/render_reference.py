@@ -78,7 +78,7 @@ LIMITS = [
     ("bytes of pieces in memory", "routing.swarm", "MEMORY_BUDGET", "the windows shrink"),
     ("declared outages and the pause", "membership", "MAX_TOPICS", "an ended outage is evicted"),
     ("images listed by `images`", "diagnostics.cluster", "MAX_IMAGES", "the list is truncated"),
-    ("repositories tracked for warming", "replication.spares", "MAX_REPOSITORIES", "one is forgotten"),
+    ("other nodes' images tracked for warming", "replication.spares", "MAX_HEARD", "one is forgotten"),
     ("queued prefetches", "replication", "MAX_JOBS", "refused as `busy`"),
     ("bytes of a manifest", "oci", "MAX_MANIFEST_BYTES", "not shared"),
 ]

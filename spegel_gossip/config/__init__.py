@@ -11,7 +11,7 @@ import dataclasses
 import itertools
 import re
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -27,7 +27,7 @@ from spegel_gossip.oci.resolve_policy import ResolvePolicies, ResolvePolicy
 from spegel_gossip.oci.tag_policy import TagPolicies
 from spegel_gossip.replication.spares.placement import MAX_COUNTED_COPIES
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.space import FreeSpaceFloor
+from spegel_gossip.stores.containerd.space import DEFAULT_FLOOR_PERCENT, DEFAULT_SPARE_BUDGET, FreeSpaceFloor
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 
@@ -89,6 +89,7 @@ class NodeConfig:
     status_loopback: bool = setting.switch(
         "status-loopback",
         "Also serve the status port on 127.0.0.1, where `kubectl port-forward` connects.",
+        has_negative=True,
     )
     admin_socket: Path | None = setting.define(
         "admin-socket",
@@ -222,10 +223,11 @@ class NodeConfig:
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "Minimum free space on containerd's disk. The mirror deletes kept layers and spare copies to stay "
-        "above it, and before a pull that would cross it. Keep it above the kubelet's eviction threshold "
-        "(15% free) and below the level at which its image garbage collection stops (20% free).",
-        default=FreeSpaceFloor(percent=16),
+        "Minimum free space on containerd's disks. The mirror deletes kept layers, spare copies and warm "
+        "images to stay above it, and before a pull that would cross it. A percentage also applies to "
+        "inodes. Keep it above the kubelet's eviction threshold (15% free) and below the level at which its "
+        "image garbage collection stops (20% free).",
+        default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT),
     )
     min_copies: int = setting.define(
         "min-copies",
@@ -245,26 +247,38 @@ class NodeConfig:
     )
     warm_updates: bool = setting.switch(
         "warm-updates",
-        "When any node pulls a new image of a repository that this node uses, download it from peers and "
+        "When any node pulls the next version of an image that this node uses, download it from peers and "
         "unpack it, so that its pull on this node takes almost no time.",
         has_negative=True,
+    )
+    warm_updates_matches: tuple[re.Pattern[str], ...] = setting.define(
+        "warm-updates-match",
+        values.parse_image_patterns,
+        "REGEX",
+        "Apply `--warm-updates` only to images that match this regular expression, which is read as for "
+        "`--warm`.",
+        default=(),
+        is_many=True,
+        default_text="all images",
     )
     warm: tuple[re.Pattern[str], ...] = setting.define(
         "warm",
         values.parse_image_patterns,
         "REGEX",
-        "Keep the most recently pulled image of each matching repository unpacked on this node. The regular "
-        "expression is searched in `registry/repository`, without a tag.",
+        "Keep the newest version of each matching image unpacked on this node, even if the node does not use "
+        "it. The regular expression is searched in `registry/repository`, and in `registry/repository:tag` "
+        "if it contains a colon.",
         default=(),
         is_many=True,
     )
-    spare_budget: int = setting.define(
+    spare_budget: int | None = setting.define(
         "spare-budget",
         values.parse_size,
         "SIZE",
-        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images.",
-        default=50 << 30,
-        default_text="`50GiB`",
+        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images. A node that "
+        "cannot measure the file system of containerd's snapshots warms images only if this is set.",
+        default=None,
+        default_text=f"`{DEFAULT_SPARE_BUDGET >> 30}GiB`",
     )
     spare_delay: float = setting.define(
         "spare-delay",
@@ -468,6 +482,8 @@ class NodeConfig:
         _check_min_copies(self.min_copies, self.store)
         if self.warms_images and self.store is not Store.CONTAINERD:
             raise ConfigError("--warm and --warm-updates need --store containerd: remove them on this node")
+        if self.warm_updates_matches and not self.warm_updates:
+            raise ConfigError("--warm-updates-match only limits --warm-updates: set both, or use --warm")
         if self.cluster_key_file is None and not self.plaintext:
             raise ConfigError(
                 "--cluster-key-file is missing: generate a key with `spegel-gossip keyring new` and use the "
@@ -547,9 +563,16 @@ class NodeConfig:
     def warms_images(self) -> bool:
         return self.warm_updates or bool(self.warm)
 
-    def warms(self, repository: str, is_used: bool) -> bool:
-        """Return whether to warm a `registry/repository`, given whether this node uses one of its images."""
-        return (self.warm_updates and is_used) or any(pattern.search(repository) for pattern in self.warm)
+    def warms(self, name: Reference, is_used: bool) -> bool:
+        """Return whether to warm an image, given whether this node uses another version of it."""
+        limits = self.warm_updates_matches
+        is_update = (
+            self.warm_updates and is_used and (not limits or any(_selects(one, name) for one in limits))
+        )
+        return is_update or any(_selects(pattern, name) for pattern in self.warm)
+
+    def unmatched_warm_patterns(self, names: Sequence[Reference]) -> list[str]:
+        return [one.pattern for one in self.warm if not any(_selects(one, name) for name in names)]
 
     def copies_wanted(self, name: Reference) -> int:
         """Return how many nodes should hold an image.
@@ -577,6 +600,14 @@ def default_of(name: str) -> object:
 
 def admin_socket_path(admin_socket: Path | None, state_dir: Path) -> Path:
     return admin_socket or state_dir / "admin.sock"
+
+
+def _selects(pattern: re.Pattern[str], name: Reference) -> bool:
+    """Only a pattern with a colon sees the tag, so that `api` does not select `other:api-1`."""
+    has_colon = ":" in pattern.pattern.replace("(?:", "(")
+    return bool(
+        pattern.search(f"{name.registry}/{name.repository}") or (has_colon and pattern.search(str(name)))
+    )
 
 
 def _check_min_copies(count: int, store: Store) -> None:

@@ -6,8 +6,10 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
+from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.util.findings import Finding
 
 ReadChunk = Callable[[Descriptor, int], Awaitable[bytes]]
 """An async function that takes a blob and an offset, and returns one or more bytes from that offset."""
@@ -66,6 +68,19 @@ class LocalImage:
     """
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageDates:
+    built_at: float
+    """The Unix time in the config's `created`, or 0."""
+
+    stored_at: float
+    """The Unix time at which this node stored the manifest. Pulling the image again does not change it."""
+
+
+class UnpackingSpaceError(ContentStoreError):
+    """An image turned out not to fit while it was unpacked."""
+
+
 class SpareStore(Protocol):
     """Storage for spares, which are extra copies of images made for `--min-copies`.
 
@@ -76,6 +91,14 @@ class SpareStore(Protocol):
     def images(self) -> dict[str, LocalImage]:
         """The locally stored images by `Image.key`, as of the last `refresh`."""
 
+    @property
+    def obstacle(self) -> Finding | None:
+        """Why this node must not warm any image, as of the last `refresh`."""
+
+    @property
+    def is_giving_way(self) -> bool:
+        """Whether the unpacking of a warm image is waiting for a pull."""
+
     def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
         """Return how many bytes would remain for extra image copies after storing the `added` images.
 
@@ -83,16 +106,19 @@ class SpareStore(Protocol):
         negative if a disk limit would be exceeded.
         """
 
+    def has_room_unpacked(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> bool:
+        """Return whether the warm images also fit the file system of the snapshots. See `headroom`."""
+
     async def refresh(self) -> None:
         """Reload the `images` mapping from the content store."""
 
-    async def is_native(self, image: Image) -> bool:
-        """Return whether a stored image is built for this node's platform."""
+    async def dates(self, image: Image) -> ImageDates | None:
+        """Return a stored image's dates, or None unless it is built for this node's platform."""
 
     async def add(self, image: Image, read: ReadChunk) -> None:
         """Store an extra copy of an image atomically, calling `read` only for the missing blobs.
 
-        A warm image is also unpacked.
+        A warm image is also unpacked. One warm and one packed image may be added at the same time.
         """
 
     async def remove(self, image: Image) -> None:

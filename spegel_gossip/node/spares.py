@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from typing import cast
 
 import structlog
 import trio
@@ -12,12 +13,14 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError, Emit
+from spegel_gossip.interfaces.routing import Router
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
-from spegel_gossip.node.warming import start_warming
+from spegel_gossip.node.warming import make_grantee, start_warming
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
+from spegel_gossip.replication.spares.grants import Grantee
 from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.replicator import Replicator
@@ -44,8 +47,9 @@ def start_spares(
 ) -> list[Emit]:
     """Start the tasks that maintain spares, and return the callbacks for the content store's events."""
     config, cluster = parts.config, _Cluster(parts)
-    receiver = _make_receiver(parts, retention, cluster)
-    listeners = start_warming(parts, receiver, explainer, nursery)
+    grantee = make_grantee(parts)
+    receiver = _make_receiver(parts, retention, cluster, grantee)
+    listeners = start_warming(parts, receiver, grantee, explainer, nursery)
     if config.min_copies == 1 or not config.warms_images:
         nursery.start_soon(_remove_leftovers, retention.store, config)
     if config.min_copies > 1 or config.warms_images:
@@ -77,13 +81,13 @@ def start_spares(
     return listeners
 
 
-def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster) -> Receiver:
+def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, grantee: Grantee) -> Receiver:
     config, unpacker = parts.config, None
     if config.warms_images:
         # Imported on demand, so that other nodes do not load its gRPC stubs.
         from spegel_gossip.stores.containerd.unpack import Unpacker
 
-        unpacker = Unpacker(retention.store.link, rng=parts.machine.rng, wall_clock=parts.machine.wall_clock)
+        unpacker = Unpacker(retention.store.link, wall_clock=parts.machine.wall_clock)
     spares = ContainerdSpares(
         retention,
         SpaceLimits(config.min_free_space, config.spare_budget),
@@ -92,8 +96,13 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster) -
         on_evicted=lambda image: room.refuse(image),
     )
     room: Room = Room(spares)
+    router = cast("Router", grantee)  # Downloads use only the two methods that it has.
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
-    fetcher = PeerBlobFetcher(Peers(parts.lookup, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone))
+    fetcher = PeerBlobFetcher(
+        Peers(
+            router, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone, downloads=parts.ledger.background
+        )
+    )
     return Receiver(
         store=spares,
         room=room,

@@ -8,15 +8,27 @@ import trio
 
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.interfaces.content import Emit
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.replication.spares.grants import GRANT_PATH, Grantee, Grantor
 from spegel_gossip.replication.spares.latest import LATEST_PATH, LatestImages
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.warmer import Warmer
 
 
+def make_grantee(parts: Parts) -> Grantee:
+    async def ask(holder: Peer, body: bytes) -> int | None:
+        try:
+            return (await parts.peer_client.call(holder, "POST", GRANT_PATH, body=body)).status
+        except WireError:
+            return None
+
+    return Grantee(router=parts.lookup, ask=ask)
+
+
 def start_warming(
-    parts: Parts, receiver: Receiver, explainer: Explainer, nursery: trio.Nursery
+    parts: Parts, receiver: Receiver, grantee: Grantee, explainer: Explainer, nursery: trio.Nursery
 ) -> list[Emit]:
     """Start the tasks, and return the callbacks for the content store's events."""
     config, filters = parts.config, parts.config.content_filter
@@ -31,11 +43,18 @@ def start_warming(
         call=partial(_call, parts),
     )
     parts.peer_server.route(LATEST_PATH, latest.serve)
+    parts.peer_server.route(GRANT_PATH, Grantor(parts.store.blobs()).serve, method="POST")
     nursery.start_soon(latest.run_announcer)
     if not config.warms_images:
         return [latest.on_content]
     warmer = Warmer(
-        store=receiver.store, room=receiver.room, receiver=receiver, latest=latest, is_wanted=config.warms
+        store=receiver.store,
+        room=receiver.room,
+        receiver=receiver,
+        latest=latest,
+        grantee=grantee,
+        is_wanted=config.warms,
+        unmatched=config.unmatched_warm_patterns,
     )
     latest.on_heard = warmer.hear
     explainer.warm_state = warmer.state

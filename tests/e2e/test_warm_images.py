@@ -9,42 +9,10 @@ from lab.containerd import BOTH
 from lab.images import MIB
 from lab.process import wait_until
 from lab.tokens import LOGIN
-from spegel_gossip.stores.containerd.spares import LEASE
+from lab.warming import ROOMY, boot, placeholder_id, snapshots, wait_idle, wait_warm, warm
+from spegel_gossip.stores.containerd.spares import WARM_LEASE
 
 CONTAINERD_VERSIONS = BOTH
-ROOMY = "--min-free-space=1MiB"
-
-
-def boot(lab, settings=""):
-    """Restart the containerds empty, with CRI and these settings for its images."""
-    is_old = lab.build.version.startswith("1.")
-    table = '"io.containerd.grpc.v1.cri".containerd' if is_old else '"io.containerd.cri.v1.images"'
-    for node in lab.nodes:
-        node.containerd.delete()
-        node.containerd.more_config = f"[plugins.{table}]\n{settings}\n" if settings else ""
-    kubelet.enable_cri(lab.nodes)
-    return lab.nodes
-
-
-def warm(node):
-    """Return the manifest digests of a node's warm images."""
-    rows = [line.split() for line in node.containerd.ctr("images", "ls").splitlines()]
-    return [row[2] for row in rows if row[0].startswith("spare.invalid/") and "/warm-" in row[0]]
-
-
-def wait_warm(node, *wanted):
-    digests = sorted(image.manifests[0].digest for image in wanted)
-    wait_until(lambda: sorted(warm(node)) == digests, what=f"{digests} to be warm", logs=[node.log])
-
-
-def wait_idle(node):
-    wait_until(lambda: not node.metrics()["spegel_gossip_warming"], what="warming to end", logs=[node.log])
-
-
-def snapshots(node, snapshotter="overlayfs"):
-    """Return the directories of a node's snapshots. Unpacking a layer again makes a new one."""
-    directory = node.containerd.root / f"io.containerd.snapshotter.v1.{snapshotter}" / "snapshots"
-    return sorted(path.name for path in directory.glob("*"))
 
 
 def test_an_update_is_unpacked_where_its_repository_is_used_and_still_needs_the_login(lab):
@@ -69,8 +37,10 @@ def test_an_update_is_unpacked_where_its_repository_is_used_and_still_needs_the_
     )
 
     assert kubelet.names(b, name) is None
+    assert kubelet.names(b, new.blobs[0].digest) is None  # A pod cannot start from the image's ID.
     for reference in (name, name.replace(":v2", f"@{new.root.digest}")):
         assert not kubelet.pull(b, reference).image_id
+    assert "is unfinished" in b.cli("doctor", name)
     assert kubelet.pull(b, name, LOGIN).image_id == new.blobs[0].digest
     assert all(one.startswith("registry.lab/") for one in kubelet.names(b, name))
     wait_warm(b)
@@ -95,24 +65,25 @@ def test_a_joining_node_warms_the_latest_matching_image_and_leaves_nothing_behin
     b.start("--warm=/team/", ROOMY, seeds=[a.address])
     b.wait_members("a", "b")
     wait_idle(b)
-    assert warm(b) == [new.manifests[0].digest]
+    assert warm(b) == [new.root.digest]
     assert len(snapshots(b)) == 2
 
     if ending == "kubelet":
-        kubelet.remove(b, new.blobs[0].digest)
+        kubelet.enable_cri([b])
+        kubelet.remove(b, placeholder_id(b))
         lab.registry.start()
         later = images.image(4411)
         assert kubelet.pull(a, lab.registry.push(later, "team/later")).image_id
         wait_warm(b, later)
         wait_idle(b)
         assert warm(b) == [later.root.digest]
-        kubelet.remove(b, later.blobs[0].digest)
+        kubelet.remove(b, placeholder_id(b))
     elif ending == "cleanup":
         b.stop()
         b.cli("cleanup", "content", f"--containerd-address={b.containerd.socket}")
     else:
         b.stop()
-        b.containerd.ctr("leases", "create", f"--id={LEASE}")  # as a crash during a copy leaves it
+        b.containerd.ctr("leases", "create", f"--id={WARM_LEASE}")  # as a crash during a copy leaves it
         b.start(*([] if ending == "no --warm" else ["--warm=/team/", ending]), seeds=[a.address])
     wait_until(lambda: not b.containerd.digests() and not snapshots(b), what="the space", logs=[b.log])
     assert not b.containerd.images()

@@ -30,6 +30,7 @@ EXAMPLES = {
     "min_free_space": "10%",
     "min_copies": "2",
     "min_copies_matches": "^ghcr",
+    "warm_updates_matches": "^ghcr",
     "warm": "^ghcr",
     "spare_budget": "1GiB",
     "spare_delay": "1m",

@@ -9,8 +9,10 @@ offer       the message that asks a peer to keep a spare
 
 `--warm` and `--warm-updates` unpack an image before a pod needs it:
 
-latest      spreads which image of each repository was pulled last
-warmer      decides which images this node keeps warm
+latest      spreads which images the nodes have pulled
+succession  decides which image is the next version of which, without I/O
+warmer      keeps those images warm
+grants      spreads a layer over the nodes that warm it
 
 Both use:
 

@@ -1,10 +1,11 @@
-"""Tells the nodes that warm images which image of each repository was pulled last.
+"""Tells the nodes that warm images which images the other nodes have.
 
 Every node takes part, whatever its own settings. The first node to pull a new image announces it to all
-members, provided that some member warms images. A warming node also asks members for their latest images:
-several when it starts, and then one at intervals, which repairs a lost announcement.
+members, provided that some member warms images. A warming node also asks members for their images: several
+when it starts, and then one at intervals, which repairs a lost announcement.
 
-A pull is news only if it changes the node's images, which `imagePullPolicy: Always` usually does not.
+A message carries the sender's clock, and the receiver shifts the times in it to its own. So only ages travel,
+and clocks need not agree.
 
 Only nodes of the same platform warm each other, because no other node has the layers.
 """
@@ -12,9 +13,10 @@ Only nodes of the same platform warm each other, because no other node has the l
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import chain, repeat
 from typing import Annotated, Final, NoReturn
 
 import trio
@@ -23,18 +25,22 @@ from msgspec import Meta
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, ImageChanged, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
-from spegel_gossip.interfaces.messages import WireStruct, decode_untrusted, encode
+from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Facts
-from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import WireImage
+from spegel_gossip.replication.spares.succession import Release
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 
 LATEST_PATH: Final = "/spares/latest"
 
-MAX_REPOSITORIES: Final = 1_024
+MAX_IMAGES: Final = 1_024
+"""The number of images in one message. A node reports those that it pulled last."""
+
 MAX_NAMES: Final = 16_384
 
 MAX_CALLS: Final = 16
@@ -44,17 +50,21 @@ SYNC_INTERVAL: Final = 10.0
 JOIN_INTERVAL: Final = 0.25
 """Seconds between checks for members that a starting node has not asked yet."""
 
-MAX_CLOCK_SKEW: Final = 60.0
-"""Seconds by which a pull may lie in the future. A later one would hide all real pulls until then."""
+
+class _Evidence(WireStruct, frozen=True):
+    built_at_ms: Unsigned = 0
+    arrived_at_ms: Unsigned = 0
+    base: Annotated[str, Meta(max_length=1_024)] = ""
 
 
 class _Latest(WireStruct, frozen=True):
     platform: str
-    images: Annotated[tuple[WireImage, ...], Meta(max_length=MAX_REPOSITORIES)]
+    images: Annotated[tuple[WireImage, ...], Meta(max_length=MAX_IMAGES)]
 
+    evidence: Annotated[tuple[_Evidence, ...], Meta(max_length=MAX_IMAGES)] = ()
+    """One for each image. 0.4.0 sends neither this nor its clock."""
 
-def newest_by_repository(images: Iterable[Image]) -> dict[str, Image]:
-    return {image.repository: image for image in sorted(images, key=lambda one: (one.updated_at, one.key))}
+    sent_at_ms: Unsigned = 0
 
 
 @dataclass(eq=False, kw_only=True)
@@ -74,15 +84,15 @@ class LatestImages:
     call: Callable[[str, bytes | None], Awaitable[bytes | None]]
     """Posts a body to the named member, or gets its latest images. Returns None if the request fails."""
 
-    on_heard: Callable[[Sequence[Image]], None] = lambda _images: None
+    on_heard: Callable[[Sequence[Release]], None] = lambda _releases: None
 
     def __post_init__(self) -> None:
         self._started_at = self.wall_clock()
         self._warming = FactKey(FactKind.WARMING, "", self.platform)
-        self._first_pulls: BoundedTable[Reference, ImageChanged] = BoundedTable(MAX_NAMES)
-        """The event by which each name came to refer to its present digest."""
-        self._announced: BoundedTable[str, Image] = BoundedTable(MAX_REPOSITORIES)
-        self._pulled: set[str] = set()
+        self._digests: BoundedTable[Reference, Digest] = BoundedTable(MAX_NAMES)
+        """What each name refers to here. Pulling it again is news only if this changes."""
+        self._announced: BoundedTable[Reference, Image] = BoundedTable(MAX_IMAGES)
+        self._pulled: set[tuple[Reference, Digest]] = set()
         self._has_pulled = trio.Event()
         self._asked: set[str] = set()
 
@@ -91,39 +101,41 @@ class LatestImages:
         """Whether this node has asked all members, or as many as a starting node asks."""
         return len(self._asked) >= MAX_CALLS or self._asked.issuperset(self.peers())
 
-    async def held(self) -> dict[str, Image]:
-        """Return this node's most recently pulled image of each repository, as of the last refresh."""
-        images = [local.image for local in self.store.images.values() if self.is_shared(local.image.name)]
-        return newest_by_repository([self._dated(one) for one in images if await self.store.is_native(one)])
-
-    def _dated(self, image: Image) -> Image:
-        first = self._first_pulls.get(image.name)
-        if first is None or first.digest != image.root.digest:
-            return image
-        return replace(image, updated_at=first.updated_at)
+    async def held(self, is_listed: Callable[[LocalImage], bool]) -> list[Release]:
+        """Return some of this node's shared images for its own platform, as of the last refresh."""
+        return [
+            Release(
+                image=image,
+                built_at=dates.built_at,
+                arrived_at=dates.stored_at,
+                base="".join(str(layer.digest) for layer in image.parts[1:2]),
+            )
+            for image in [local.image for local in self.store.images.values() if is_listed(local)]
+            if self.is_shared(image.name) and (dates := await self.store.dates(image)) is not None
+        ]
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageRemoved):
-            self._first_pulls.pop(event.name, None)
+            self._digests.pop(event.name, None)
         elif isinstance(event, ImageChanged) and not event.is_spare:
-            first = self._first_pulls.get(event.name)
-            if first is None or first.digest != event.digest:
-                self._first_pulls[event.name] = event
-                if event.updated_at > self._started_at:
-                    self._pulled.add(repository_of(event.name))
-                    self._has_pulled.set()
+            if self._digests.get(event.name) != event.digest and event.updated_at > self._started_at:
+                self._pulled.add((event.name, event.digest))
+                self._has_pulled.set()
+            self._digests[event.name] = event.digest
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         if request.method == "POST":
-            for image in self._hear_untrusted(request.body):
-                self._claim(image)
+            for release in self._hear_untrusted(request.body):
+                self._claim(release.image)
             return await exchange.respond(200)
         try:
             await self.store.refresh()
+            # A packed spare is left out, because its time is from the clock of the node that offered it.
+            releases = await self.held(lambda local: not local.is_spare or local.image.is_warm)
         except ContentStoreError:
             return await exchange.respond(503)
-        images = sorted((await self.held()).values(), key=lambda image: -image.updated_at)
-        return await exchange.respond(200, body=self._encode(images[:MAX_REPOSITORIES]), sealed=True)
+        releases.sort(key=lambda release: -release.image.updated_at)
+        return await exchange.respond(200, body=self._encode(releases[:MAX_IMAGES]), sealed=True)
 
     async def run_announcer(self) -> NoReturn:
         while True:
@@ -133,9 +145,11 @@ class LatestImages:
                 continue
             with suppress(ContentStoreError):
                 await self.store.refresh()
-                for repository, image in (await self.held()).items():
-                    if repository in pulled and self._claim(image):
-                        await self._announce(image)
+                for release in await self.held(lambda local: local.is_used):
+                    if (release.image.name, release.image.root.digest) in pulled and self._claim(
+                        release.image
+                    ):
+                        await self._announce(release)
 
     async def run_sync(self) -> NoReturn:
         """Subscribe to announcements, and ask members for their latest images."""
@@ -162,35 +176,50 @@ class LatestImages:
 
     def _claim(self, image: Image) -> bool:
         """Record an announcement, unless it is superseded. Of two for one image, the earlier continues."""
-        if (known := self._announced.get(image.repository)) is not None:
+        if (known := self._announced.get(image.name)) is not None:
             is_same = known.manifest == image.manifest
             if image.updated_at >= known.updated_at if is_same else image.updated_at < known.updated_at:
                 return False
-        self._announced[image.repository] = image
+        self._announced[image.name] = image
         return True
 
-    async def _announce(self, image: Image) -> None:
-        body, peers = self._encode([image]), sorted(self.peers())
+    async def _announce(self, release: Release) -> None:
+        peers = sorted(self.peers())
         self.rng.shuffle(peers)
 
         async def send(peer: str) -> None:
-            if self._announced.get(image.repository) is image:
-                await self.call(peer, body)
+            if self._announced.get(release.image.name) is release.image:
+                await self.call(peer, self._encode([release]))
 
         await map_concurrently(send, peers, limit=MAX_CALLS)
 
-    def _encode(self, images: Iterable[Image]) -> bytes:
-        brief = (WireImage.of(replace(image, parts=image.parts[:1])) for image in images)
-        return encode(_Latest(self.platform, tuple(brief)))
+    def _encode(self, releases: Sequence[Release]) -> bytes:
+        images = (WireImage.of(replace(one.image, parts=one.image.parts[:1])) for one in releases)
+        evidence = (_Evidence(_ms(one.built_at), _ms(one.arrived_at), one.base) for one in releases)
+        return encode(_Latest(self.platform, tuple(images), tuple(evidence), _ms(self.wall_clock())))
 
-    def _hear_untrusted(self, body: bytes) -> list[Image]:
-        message = decode_untrusted(body, _Latest, what="list of latest images")
-        images = [
-            image
-            for image in map(WireImage.parse_untrusted, message.images)
-            if message.platform == self.platform
-            and self.is_shared(image.name)
-            and image.updated_at <= self.wall_clock() + MAX_CLOCK_SKEW
+    def _hear_untrusted(self, body: bytes) -> list[Release]:
+        message, now = decode_untrusted(body, _Latest, what="list of latest images"), self.wall_clock()
+        sent_at_ms = message.sent_at_ms or _ms(now)
+
+        def on_own_clock(at_ms: int) -> float:
+            return now - max(0, sent_at_ms - at_ms) / 1000
+
+        releases = [
+            Release(
+                image=replace(image, updated_at=on_own_clock(wire.updated_at_ms)),
+                built_at=evidence.built_at_ms / 1000,
+                arrived_at=on_own_clock(evidence.arrived_at_ms or wire.updated_at_ms),
+                base=evidence.base,
+            )
+            for wire, evidence in zip(
+                message.images, chain(message.evidence, repeat(_Evidence())), strict=False
+            )
+            if self.is_shared((image := wire.parse_untrusted()).name) and message.platform == self.platform
         ]
-        self.on_heard(images)
-        return images
+        self.on_heard(releases)
+        return releases
+
+
+def _ms(seconds: float) -> int:
+    return max(0, round(seconds * 1000))

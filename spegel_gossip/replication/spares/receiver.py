@@ -1,13 +1,14 @@
 """Handles requests to store extra image copies for `--min-copies`, and makes those copies and the warm ones.
 
-Images are copied one at a time, and only from peers.
+One packed and one warm image are copied at a time, so that neither kind waits for the other. Bytes come only
+from peers.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 import structlog
@@ -21,7 +22,7 @@ from spegel_gossip.interfaces.content import (
     ContentStoreError,
     PartialChanged,
 )
-from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.interfaces.spares import Image, ReadChunk, SpareStore, UnpackingSpaceError
 from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE, RangeFetcher
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.descriptor import Descriptor
@@ -56,7 +57,17 @@ OFFER_LIFETIME: Final = 30.0
 
 MAX_QUEUED: Final = 256
 
-_NO_ROOM: Final = "this node has no room for the image: raise --spare-budget, or lower --min-free-space"
+_NO_ROOM: Final = (
+    "this node has no room for the image: free up disk space or inodes, raise --spare-budget, "
+    "or lower --min-free-space"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Copy:
+    image: Image
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -82,9 +93,7 @@ class Receiver:
         self._queue: dict[str, tuple[Image, Priority, float]] = {}
         """The images to copy, each with its request's expiry time. The first image is being copied."""
         self._has_offers = trio.Event()
-        self._copying: tuple[Image, trio.CancelScope] | None = None
-        self._copy_ended = trio.Event()
-        self._turn = trio.StrictFIFOLock()
+        self._copies: list[_Copy] = []
         self._pulled_at = -math.inf
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
@@ -104,10 +113,11 @@ class Receiver:
         return Reply.ACCEPTED
 
     async def give_way(self, size: int) -> None:
-        """Abandon the current copy and delete spares, as far as a pull of `size` bytes needs their space."""
-        if self._copying is not None and self.store.headroom(self._copying[0], reserved=size) < 0:
-            self._copying[1].cancel()
-            await self._copy_ended.wait()
+        """Abandon copies and delete spares, as far as a pull of `size` bytes needs their space."""
+        for copy in sorted(self._copies, key=lambda copy: not copy.image.is_warm):
+            if self.room.lacks_room(copy.image, [one.image for one in self._copies], size):
+                copy.scope.cancel()
+                await copy.ended.wait()
         await self.room.enforce_limits(size)
 
     async def on_content(self, event: ContentEvent) -> None:
@@ -137,7 +147,7 @@ class Receiver:
 
     async def _copy(self, image: Image, priority: Priority) -> None:
         try:
-            await self.copy(image, priority)
+            await self.copy(image, priority, self.read)
         except SpegelGossipError as exc:
             self.room.refuse(image, self.retry_interval)
             COPIES.labels("failed").inc()
@@ -150,28 +160,30 @@ class Receiver:
             COPIES.labels("stored").inc()
             log.info("replicated an image to this node for --min-copies", image=str(image.name))
 
-    async def copy(self, image: Image, priority: Priority) -> None:
-        """Store an image as a spare, after any other copy has ended.
+    async def copy(self, image: Image, priority: Priority, read: ReadChunk) -> None:
+        """Store an image as a spare. No other copy of its kind may be running.
 
         Raises:
             SpegelGossipError: there is no room, no peer sends a blob, or the store fails.
         """
-        async with self._turn:
-            if not self.room.fits([image], priority):
-                raise ContentStoreError(_NO_ROOM)
-            try:
-                with trio.CancelScope() as scope:
-                    self._copying, self._copy_ended = (image, scope), trio.Event()
-                    await self.prepare(image)
-                    await self.room.make_for(image, priority)
-                    await self.store.add(image, self.read)
-            except ContentMismatchError as exc:
-                self.on_wrong_blob(exc.digest)
-                raise
-            finally:
-                self._copying = None
-                self._copy_ended.set()
-        if scope.cancelled_caught:
+        if not self.room.fits([image], priority):
+            raise ContentStoreError(_NO_ROOM)
+        self._copies.append(copy := _Copy(image))
+        try:
+            with copy.scope:
+                await self.prepare(image)
+                await self.room.make_for(image, priority)
+                await self.store.add(image, read)
+        except ContentMismatchError as exc:
+            self.on_wrong_blob(exc.digest)
+            raise
+        except UnpackingSpaceError:
+            self.room.refuse(image)  # Each attempt would fill the disk up to the floor.
+            raise
+        finally:
+            self._copies.remove(copy)
+            copy.ended.set()
+        if copy.scope.cancelled_caught:
             raise ContentStoreError("a pull needs the disk space")
         if not self._is_stored(image):
             await self.store.remove(image)

@@ -63,7 +63,17 @@ class Room:
 
     def fits(self, images: Sequence[Image], priority: Priority) -> bool:
         """Return whether the images fit, if the spares of a lower priority are deleted."""
-        return self._store.headroom(*images, without=self._spares(below=priority)) >= 0
+        without = self._spares(below=priority)
+        return self._store.headroom(*images, without=without) >= 0 and (
+            not any(image.is_warm for image in images)
+            or self._store.has_room_unpacked(*images, without=without)
+        )
+
+    def lacks_room(self, image: Image, added: Sequence[Image], reserved: int) -> bool:
+        """Return whether a limit that `image` counts against is exceeded by the `added` images and a pull."""
+        return self._store.headroom(*added, reserved=reserved) < 0 or (
+            image.is_warm and not self._store.has_room_unpacked(*added, reserved=reserved)
+        )
 
     async def make_for(self, image: Image, priority: Priority) -> None:
         """Delete spares of a lower priority until the image fits."""
@@ -81,11 +91,13 @@ class Room:
         log.info("deleted a spare image copy", image=str(image.name), reason=reason)
 
     async def _drop_until_fits(self, spares: Sequence[Image], added: Sequence[Image], reserved: int) -> None:
+        has_warm = any(image.is_warm for image in spares)
         async with self._dropping:
             for image in spares:
-                if self._store.headroom(*added, reserved=reserved) >= 0:
-                    return
-                if image.key in self._store.images:
+                if not self.lacks_room(image, added, reserved):
+                    if image.is_warm or not has_warm:
+                        return
+                elif image.key in self._store.images:
                     self.refuse(image)
                     await self.drop(image, "disk_space")
 

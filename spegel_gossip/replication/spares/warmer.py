@@ -1,10 +1,10 @@
-"""`--warm` and `--warm-updates`: keeps the latest image of some repositories unpacked, ahead of its pull.
+"""`--warm` and `--warm-updates`: keeps the next image of some series unpacked, ahead of its pull.
 
 A warm image is a spare that is unpacked. It stays until this node pulls it, or holds a later image of its
-repository, or needs the space.
+series, or needs the space.
 
 An image that is superseded while it is warmed is still finished, and its successor reuses the layers that
-they share. Otherwise a repository whose builds come faster than one warming would never be warm.
+they share. Otherwise a series whose builds come faster than one warming would never be warm.
 """
 
 from __future__ import annotations
@@ -27,14 +27,18 @@ from spegel_gossip.interfaces.content import (
     PartialChanged,
 )
 from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
-from spegel_gossip.replication.spares.latest import MAX_REPOSITORIES, LatestImages, newest_by_repository
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.replication.spares.grants import Grantee
+from spegel_gossip.replication.spares.latest import LatestImages
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Priority, Room
+from spegel_gossip.replication.spares.succession import Release, choose_successors, series_of
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.findings import Check, Finding
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -58,10 +62,13 @@ RETRY_INTERVAL: Final = 10.0
 MAX_ATTEMPTS: Final = 3
 """Failures after which an image is forgotten until a member reports it again. Its holders may have left."""
 
+MAX_HEARD: Final = 4_096
+MAX_FINDINGS: Final = 8
+
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    manifest: Digest
+    image: Image
     count: int
     retry_at: float
     summary: str
@@ -74,15 +81,23 @@ class Warmer:
     receiver: Receiver
     latest: LatestImages
 
-    is_wanted: Callable[[str, bool], bool]
-    """Returns whether to warm a repository, given whether this node uses one of its images."""
+    grantee: Grantee
+
+    is_wanted: Callable[[Reference, bool], bool]
+    """Returns whether to warm an image, given whether this node uses its series."""
+
+    unmatched: Callable[[Sequence[Reference]], Sequence[str]]
+    """Returns the patterns of `--warm` that select none of the names."""
 
     def __post_init__(self) -> None:
-        self._heard: BoundedTable[str, Image] = BoundedTable(MAX_REPOSITORIES)
-        self._failures: BoundedTable[str, _Failure] = BoundedTable(MAX_REPOSITORIES)
+        self._heard: BoundedTable[str, Release] = BoundedTable(MAX_HEARD)
+        self._failures: BoundedTable[Digest, _Failure] = BoundedTable(MAX_HEARD)
+        """The last failure of each image, by its manifest."""
         self._used: set[Digest] = set()
+        self._missing: list[Image] = []
+        """The successors that are not warm."""
         self._pending: list[Image] | None = None
-        """The images to warm, newest first, or None if there is news that has not been reviewed."""
+        """Those that are due, newest first, or None if there is news that has not been reviewed."""
         self._job: tuple[Image, trio.CancelScope] | None = None
         self._is_stale = True
         self._wake = trio.Event()
@@ -103,31 +118,51 @@ class Warmer:
     def warm_images(self) -> list[Image]:
         return [local.image for local in self.store.images.values() if local.image.is_warm]
 
-    def hear(self, images: Sequence[Image]) -> None:
-        """Record images that other nodes have pulled. Another pull of an image in use here is no news."""
-        used = self._used_images()
-        manifests, repositories = {one.manifest for one in used}, {one.repository for one in used}
-        for image in images:
-            known = self._heard.get(image.repository)
-            if (
-                (known is None or known.updated_at < image.updated_at)
-                and image.manifest not in manifests
-                and self.is_wanted(image.repository, image.repository in repositories)
-            ):
-                self._heard[image.repository], self._pending = image, None
+    def hear(self, releases: Sequence[Release]) -> None:
+        """Record the images of other nodes."""
+        repositories = {one.repository for one in self._used_images()}
+        for release in releases:
+            image, known = release.image, self._heard.get(release.image.key)
+            if self.is_wanted(image.name, image.repository in repositories):
+                self._heard[image.key] = release if known is None else known.merged(release)
+                if known is None:
+                    self._pending = None
                 self._wake.set()
 
     async def on_content(self, event: ContentEvent) -> None:
         self._is_stale |= not isinstance(event, PartialChanged)
 
     def findings(self) -> Iterator[Finding]:
-        if failures := list(self._failures.values()):
+        if self.store.obstacle is not None:
+            yield self.store.obstacle
+            return
+        problems = {series_of(one.image.name): one.summary for one in self._failures.values()}
+        for image in self._missing:
+            if self.room.is_refused(image.manifest.digest):
+                problems.setdefault(
+                    series_of(image.name),
+                    f"{image.name} was removed, by the kubelet or to keep disk space and inodes free",
+                )
+        for summary in list(problems.values())[-MAX_FINDINGS:]:
             yield Check.WARM.warn(
-                failures[-1].summary,
-                "no action is required: the image is pulled as usual when a pod needs it",
+                summary, "no action is required: the image is pulled as usual when a pod needs it"
             )
-        else:
-            yield Check.WARM.ok(f"warm images: {len(self.warm_images())}")
+        yield Check.WARM.ok("; ".join(self._progress()))
+
+    def _progress(self) -> Iterator[str]:
+        yield f"warm images: {len(self.warm_images())}"
+        if self._job is not None:
+            state = "is giving way to a pull" if self.store.is_giving_way else "is in progress"
+            state = "is waiting for its turn at a peer" if self.grantee.is_waiting else state
+            yield f"warming {self._job[0].name} {state}"
+        if queued := [
+            str(one.name) for one in self._missing if not self._job or one.name != self._job[0].name
+        ]:
+            yield f"not warm yet: {format_names(queued)}"
+        names = [one.image.name for one in self._heard.values()]
+        names += [one.image.name for one in self.store.images.values()]
+        if patterns := self.unmatched(names):
+            yield f"no node shares an image of this platform that matches --warm {format_names(patterns)}"
 
     async def run(self) -> None:
         WARMING.set_function(lambda: not self.is_settled)
@@ -151,59 +186,70 @@ class Warmer:
             except ContentStoreError:
                 self._is_stale = True
                 raise
-        await self._drop_unwanted(self._targets(held := await self.latest.held()))
+        await self._drop_unwanted(await self._successors())
         await self.room.enforce_limits()
         WARM_IMAGES.set(len(self.warm_images()))
-        targets, ready = self._targets(held), self._ready()
-        missing = {name: image for name, image in targets.items() if image.manifest.digest not in ready}
-        for repository, failure in list(self._failures.items()):
-            if failure.manifest in ready or failure.retry_at + REMOVAL_BACKOFF < trio.current_time():
-                del self._failures[repository]
-        self._pending = sorted(filter(self._is_due, missing.values()), key=lambda image: -image.updated_at)
+        successors, ready = await self._successors(), self._ready()
+        self._missing = [image for image in successors.values() if image.manifest.digest not in ready]
+        for digest, failure in list(self._failures.items()):
+            is_solved = digest in ready or self._has_later_warm(failure.image)
+            if is_solved or failure.retry_at + REMOVAL_BACKOFF < trio.current_time():
+                del self._failures[digest]
+        self._pending = sorted(filter(self._is_due, self._missing), key=lambda image: -image.updated_at)
         if self._job is None and self._pending:
             self._job = replace(self._pending[0], is_warm=True), trio.CancelScope()
             nursery.start_soon(self._warm, *self._job)
         elif self._job is not None and self._job[0].key not in self.store.images:
             image, scope = self._job
             if image.manifest.digest in ready or all(
-                one.repository != image.repository for one in self._pending
+                series_of(one.name) != series_of(image.name) for one in self._pending
             ):
                 scope.cancel()
 
-    def _targets(self, held: Mapping[str, Image]) -> dict[str, Image]:
-        """Return the latest image of each repository that this node warms."""
-        repositories = {image.repository for image in self._used_images()}
-        return {
-            repository: image
-            for repository, image in newest_by_repository([*self._heard.values(), *held.values()]).items()
-            if self.is_wanted(repository, repository in repositories)
-        }
+    async def _successors(self) -> dict[str, Image]:
+        """Return the image to keep warm in each series."""
+        if self.store.obstacle is not None:
+            return {}
+        used = await self.latest.held(lambda local: local.is_used)
+        warm = await self.latest.held(lambda local: local.image.is_warm)
+        successors = choose_successors(used, [*warm, *self._heard.values()], self.is_wanted)
+        return {series: release.image for series, release in successors.items()}
 
-    async def _drop_unwanted(self, targets: Mapping[str, Image]) -> None:
+    async def _drop_unwanted(self, successors: Mapping[str, Image]) -> None:
         used, ready = {image.manifest for image in self._used_images()}, self._ready()
+        wanted = {image.manifest for image in successors.values()}
         self._used &= {image.root.digest for image in self._used_images()}
-        newest = newest_by_repository(self.warm_images())
         for image in self.warm_images():
-            target = targets.get(image.repository)
+            successor = successors.get(series_of(image.name))
             if image.manifest in used:
                 self._used.add(image.root.digest)
                 await self.room.drop(image, "pulled")
                 WARM_PULLS.inc()
-            elif target is None:
-                await self.room.drop(image, "not_wanted")
-            elif target.manifest == image.manifest:
+            elif image.manifest in wanted:
                 self.room.rank(image, Priority.WARM)
-            elif target.manifest.digest in ready or image != newest[image.repository]:
+            elif successor is None:
+                await self.room.drop(image, "not_wanted")
+            elif successor.manifest.digest in ready or self._has_later_warm(image):
                 await self.room.drop(image, "superseded")
             else:
                 # Its successor reuses the layers that they share, and may take its space.
                 self.room.rank(image, Priority.UNUSED)
 
+    def _has_later_warm(self, image: Image) -> bool:
+        series = series_of(image.name)
+        return any(
+            series_of(one.name) == series and one.updated_at > image.updated_at for one in self.warm_images()
+        )
+
     async def _warm(self, image: Image, scope: trio.CancelScope) -> None:
+        async def read(blob: Descriptor, offset: int) -> bytes:
+            if blob not in (*image.manifests, image.parts[0]):
+                await self.grantee.acquire(blob.digest)
+            return await self.receiver.read(blob, offset)
+
         try:
             with scope:
-                await self.receiver.copy(await self._with_layers(image), Priority.WARM)
-                self._failures.pop(image.repository, None)
+                await self.receiver.copy(await self._with_layers(image), Priority.WARM, read)
                 log.info("warmed an image", image=str(image.name), digest=str(image.root.digest))
             WARMINGS.labels("abandoned" if scope.cancelled_caught else "stored").inc()
         except SpegelGossipError as exc:
@@ -225,18 +271,17 @@ class Warmer:
         return replace(image, parts=parse_manifest_untrusted(content, manifest.media_type).children)
 
     def _record_failure(self, image: Image, error: SpegelGossipError) -> None:
-        digest, last = image.manifest.digest, self._failures.pop(image.repository, None)
-        count = last.count if last is not None and last.manifest == digest else 0
+        last = self._failures.get(image.manifest.digest)
+        count = 0 if last is None else last.count
         retry_at = trio.current_time() + backoff(count, first=RETRY_INTERVAL, longest=REMOVAL_BACKOFF)
         summary = f"cannot warm {image.name}: {error}"
-        self._failures[image.repository] = _Failure(digest, count + 1, retry_at, summary)
-        heard = self._heard.get(image.repository)
-        if count + 1 >= MAX_ATTEMPTS and heard is not None and heard.manifest == image.manifest:
-            del self._heard[image.repository]
+        self._failures[image.manifest.digest] = _Failure(image, count + 1, retry_at, summary)
+        if count + 1 >= MAX_ATTEMPTS:
+            self._heard.pop(replace(image, is_warm=False).key, None)
 
     def _is_due(self, image: Image) -> bool:
-        digest, failure = image.manifest.digest, self._failures.get(image.repository)
-        retry_at = failure.retry_at if failure is not None and failure.manifest == digest else -math.inf
+        failure = self._failures.get(digest := image.manifest.digest)
+        retry_at = -math.inf if failure is None else failure.retry_at
         return retry_at <= trio.current_time() and not (
             self.room.is_refused(digest) or self.receiver.is_paused()
         )

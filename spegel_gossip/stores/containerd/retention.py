@@ -267,6 +267,12 @@ class LayerRetention:
                 f"{disk.total // 1_000_000} MB free, less than --min-free-space {self.limits.floor}",
                 "free up disk space (`crictl rmi --prune` removes unused images), or lower --min-free-space",
             )
+        elif not self.limits.floor.has_inodes(disk):
+            yield Check.LAYERS_KEPT.warn(
+                "the mirror is not keeping layers for peers: "
+                f"containerd's disk has {disk.free_inodes:,} of {disk.inodes:,} inodes free",
+                "free up inodes (`crictl rmi --prune` removes unused images), or lower --min-free-space",
+            )
 
     def _request(self, digest: Digest) -> bool:
         has_work = (self.is_enabled and self.may_discard()) or self.release_spares is not None
@@ -343,8 +349,9 @@ class LayerRetention:
         """
         kept = sum(layer.size for layer in self._kept)
         added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
-        headroom = self._headroom()
-        return headroom >= 0 and added <= headroom + kept
+        headroom, disk = self._headroom(), self.store.disk_space()
+        has_inodes = disk is None or self.limits.floor.has_inodes(disk)
+        return has_inodes and headroom >= 0 and added <= headroom + kept
 
     async def _review(self) -> None:
         now = trio.current_time()

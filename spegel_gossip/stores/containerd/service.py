@@ -201,6 +201,11 @@ class ContainerdService:
         response = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
         return None if response is None else dict(response.info.labels)
 
+    def blob_created_at(self, digest: Digest) -> float | None:
+        """Return the Unix time at which a blob was stored, or None if the blob does not exist."""
+        response = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
+        return None if response is None else float(response.info.created_at.ToNanoseconds() / 1e9)
+
     def read(self, digest: Digest, offset: int, length: int) -> bytes | None:
         """Read up to `length` bytes of a blob from `offset`, or return None if the blob does not exist."""
         request = content_pb2.ReadContentRequest(digest=str(digest), offset=offset, size=length)

@@ -1,8 +1,9 @@
-"""Limits the disk space that `--keep-layers` and `--min-copies` use in containerd's content store."""
+"""Limits the bytes and inodes that kept layers, spares and warm images use on containerd's file systems."""
 
 from __future__ import annotations
 
-import shutil
+import ctypes
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,10 @@ from spegel_gossip.oci.descriptor import Descriptor
 EXPANSION: Final = 3
 """The assumed ratio of a compressed layer's unpacked size to its size. Manifests give only the latter."""
 
+DEFAULT_FLOOR_PERCENT: Final = 16
+
+DEFAULT_SPARE_BUDGET: Final = 50 << 30
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskSpace:
@@ -19,6 +24,12 @@ class DiskSpace:
 
     total: int
     free: int
+
+    inodes: int = 0
+    """The number of inodes, or 0 if the file system has no fixed number."""
+
+    free_inodes: int = 0
+    device: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +42,11 @@ class FreeSpaceFloor:
     def headroom(self, disk: DiskSpace) -> int:
         """Return the free bytes above the required minimum. The result is negative below the minimum."""
         return disk.free - max(self.size, int(disk.total * self.percent / 100))
+
+    def has_inodes(self, disk: DiskSpace, reserved: int = 0) -> bool:
+        """Return whether enough inodes stay free. A floor in bytes leaves them at the default percentage."""
+        percent = DEFAULT_FLOOR_PERCENT if self.size else self.percent
+        return not disk.inodes or disk.free_inodes - reserved >= disk.inodes * percent / 100
 
     def __str__(self) -> str:
         return f"{self.size}B" if self.size else f"{self.percent:g}%"
@@ -58,11 +74,28 @@ def unpacked_size(layer: Descriptor) -> int:
     return layer.size if layer.media_type.endswith(".tar") else EXPANSION * layer.size
 
 
-def measure(content_dir: Path) -> DiskSpace | None:
-    """Return the space on the content store's file system, or None if it cannot be measured."""
+def measure(directory: Path) -> DiskSpace | None:
+    """Return the space on a directory's file system, or None if it cannot be measured."""
     try:
-        # containerd 2 creates the directory on its first pull.
-        usage = shutil.disk_usage(content_dir if content_dir.exists() else content_dir.parent)
+        # containerd 2 creates the content directory on its first pull.
+        path = directory if directory.exists() else directory.parent
+        stats, device = os.statvfs(path), path.stat().st_dev
     except OSError:
         return None
-    return DiskSpace(total=usage.total, free=usage.free)
+    return DiskSpace(
+        total=stats.f_blocks * stats.f_frsize,
+        free=stats.f_bavail * stats.f_frsize,
+        inodes=stats.f_files,
+        free_inodes=stats.f_ffree,
+        device=device,
+    )
+
+
+def flush(directory: Path) -> None:
+    """Write a directory's whole file system to disk (`syncfs`). This call blocks, and raises `OSError`."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(directory))
+    finally:
+        os.close(descriptor)

@@ -6,14 +6,15 @@ and snapshots from garbage collection, so deleting the image frees the space.
 
 The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
 status of every pod that uses the image. The kubelet sees a spare as an unused image and may remove it.
+For a warm image it sees a `placeholder`.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -26,28 +27,33 @@ from spegel_gossip.interfaces.content import (
     local_document,
     local_manifest,
 )
-from spegel_gossip.interfaces.spares import Image, LocalImage, ReadChunk
+from spegel_gossip.interfaces.spares import Image, ImageDates, LocalImage, ReadChunk, UnpackingSpaceError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
 from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize, runs
 from spegel_gossip.oci.walk import image_entries, walk
+from spegel_gossip.stores.containerd import space
+from spegel_gossip.stores.containerd.placeholder import placeholder
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
-from spegel_gossip.stores.containerd.space import SpaceLimits, unpacked_size
+from spegel_gossip.stores.containerd.space import DEFAULT_SPARE_BUDGET, DiskSpace, SpaceLimits, unpacked_size
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
 from spegel_gossip.stores.inventory import ImageRecord
+from spegel_gossip.util.findings import Finding
 
 if TYPE_CHECKING:
+    from spegel_gossip.stores.containerd.snapshots import Snapshotter, Usage
     from spegel_gossip.stores.containerd.unpack import Unpacker
 
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
 
 LEASE: Final = "spegel-gossip-spare"
-"""The name of the containerd lease that protects an image from garbage collection while it is copied.
+WARM_LEASE: Final = "spegel-gossip-warm"
+"""The containerd leases that protect a packed and a warm image from garbage collection while they are copied.
 
-Every copy uses the same name, so that it can find and delete a lease left behind by a crash.
+Every copy of a kind uses the same name, so that it can find and delete a lease left behind by a crash.
 """
 
 CLEANUP_TIMEOUT: Final = 2.0
@@ -71,7 +77,21 @@ def remove_all(service: ContainerdService, *, packed: bool = True, warm: bool = 
         service.delete_image(name)
     if packed and warm:  # Otherwise a copy may be in progress, and the next one deletes a stale lease.
         service.delete_lease(LEASE)
+        service.delete_lease(WARM_LEASE)
     return len(names)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Cost:
+    """The bytes that spares take in the content store, and the bytes and inodes of their snapshots."""
+
+    packed: int
+    unpacked: int
+    inodes: int
+
+    @property
+    def size(self) -> int:
+        return self.packed + self.unpacked
 
 
 class ContainerdSpares:
@@ -88,34 +108,58 @@ class ContainerdSpares:
     ) -> None:
         """`on_evicted` is called for each image that another program, usually the kubelet, has removed.
 
-        `unpacker` is None on a node that warms no images.
+        `unpacker` is None on a node that warms no images. Without a budget in `limits`, the default applies.
         """
         self._platform = normalize(platform)
         self._unpacker = unpacker
         self._configs: dict[Digest, ImageConfig] = {}
-        self._unpacked: dict[str, dict[Digest, int]] = {}
-        """The size of each layer's snapshot, by the key of the warm image."""
+        self._stored_at: dict[Digest, float] = {}
+        self._snapshotter: Snapshotter | None = None
+        self._unpacked: dict[str, dict[Digest, Usage]] = {}
+        """The disk usage of each layer's snapshot, by the key of the warm image."""
         self._retention = retention
         self._on_evicted = on_evicted
         self._store = retention.store
-        self._limits = limits
+        self._has_budget = limits.budget is not None
+        self._limits = limits if self._has_budget else replace(limits, budget=DEFAULT_SPARE_BUDGET)
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
-        self._may_have_stale_lease = True
-        """Whether a crash, or an outage of containerd, may have left the lease of an unfinished copy."""
+        self._stale_leases = {LEASE, WARM_LEASE}
+        """The leases of unfinished copies that a crash, or an outage of containerd, may have left."""
         self.images: dict[str, LocalImage] = {}
 
+    @property
+    def obstacle(self) -> Finding | None:
+        return None if self._snapshotter is None else self._snapshotter.obstacle(has_budget=self._has_budget)
+
+    @property
+    def is_giving_way(self) -> bool:
+        return self._unpacker is not None and self._unpacker.is_giving_way
+
     def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
-        before = self._spares()
-        deleted = {image.key for image in without}
-        after = [*(image for image in before if image.key not in deleted), *added]
+        spares = self._spares_after(added, without)
+        before, after = self._cost(self._spares()), self._cost(spares)
+        growth = after.size - before.size
         if (disk := self._store.disk_space()) is not None:
+            # Deleting blobs frees hardly any inodes, so a lack of them only stops new copies.
+            if added and not self._limits.floor.has_inodes(disk):
+                return -1
             # Kept layers fill the disk up to the floor. They give way to spares, which may be last copies.
-            needed = {blob.digest for image in after for blob in image.blobs}
+            needed = {blob.digest for image in spares for blob in image.blobs}
             releasable = sum(size for digest, size in self._retention.kept().items() if digest not in needed)
-            disk = replace(disk, free=disk.free + releasable)
-        used = self._size(before)
-        return self._limits.headroom(disk, used=used, reserved=reserved) - (self._size(after) - used)
+            elsewhere = after.unpacked - before.unpacked if self._is_separate(self._image_disk()) else 0
+            disk = replace(disk, free=disk.free + releasable + elsewhere)
+        return self._limits.headroom(disk, used=before.size, reserved=reserved) - growth
+
+    def has_room_unpacked(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> bool:
+        if (disk := self._image_disk()) is None:
+            return True  # The budget stands in for the floor.
+        before, after = self._cost(self._spares()), self._cost(self._spares_after(added, without))
+        floor, growth = self._limits.floor, after.unpacked - before.unpacked
+        # No manifest tells how many files a pull will create, so none can be freed for it in advance.
+        # Instead, warm images leave as many inodes above the floor as they take.
+        has_inodes = floor.has_inodes(disk, reserved=2 * after.inodes - before.inodes)
+        return has_inodes and (not self._is_separate(disk) or floor.headroom(disk) >= growth + reserved)
 
     async def refresh(self) -> None:
         async with self._refreshing:
@@ -123,8 +167,11 @@ class ContainerdSpares:
                 raise ContentStoreUnavailableError(
                     "the mirror is not connected to containerd, or has not listed its content yet"
                 )
-            if self._may_have_stale_lease:
-                await self._delete_lease()
+            for lease in sorted(self._stale_leases):
+                await self._delete_lease(lease)
+            if self._unpacker is not None:
+                with suppress(ContentStoreError):  # CRI may still be starting. Unpacking asks again.
+                    self._snapshotter = await self._unpacker.snapshotter()
             records = await self._store.link.call(ContainerdService.images)
             images: dict[str, LocalImage] = {}
             for record in _without_aliases([record for record in records if record.spare_of is None]):
@@ -149,34 +196,41 @@ class ContainerdSpares:
                 key: manifest for key, manifest in self._manifests.items() if key in self._store.blobs()
             }
             self._configs = {key: one for key, one in self._configs.items() if key in self._store.blobs()}
-            self._unpacked = {key: sizes for key, sizes in self._unpacked.items() if key in images}
-            SPARE_BYTES.set(self._size(self._spares()))
+            self._stored_at = {key: at for key, at in self._stored_at.items() if key in remaining}
+            self._unpacked = {key: usages for key, usages in self._unpacked.items() if key in images}
+            SPARE_BYTES.set(self._cost(self._spares()).size)
 
-    async def is_native(self, image: Image) -> bool:
-        config = await self._config(image)
-        # A fallback architecture also runs here, but containerd would pull the native one if there is one.
-        return (
-            config is not None
-            and normalize(config.platform).architecture == self._platform.architecture
-            and runs(config.platform, self._platform)
-        )
+    async def dates(self, image: Image) -> ImageDates | None:
+        if (config := await self._native_config(image)) is None:
+            return None
+        digest = image.manifest.digest
+        if (stored_at := self._stored_at.get(digest)) is None:
+            stored_at = await self._store.link.call(lambda service: service.blob_created_at(digest))
+            stored_at = self._stored_at[digest] = stored_at or image.updated_at
+        return ImageDates(built_at=config.built_at, stored_at=stored_at)
 
     async def add(self, image: Image, read: ReadChunk) -> None:
-        added = self._size([*self._spares(), image]) - self._size(self._spares())
+        before, after = self._cost(self._spares()), self._cost([*self._spares(), image])
+        added = (
+            after.packed - before.packed
+            if self._is_separate(self._image_disk())
+            else after.size - before.size
+        )
         await self._retention.make_room(added, {blob.digest for blob in image.blobs})
+        lease = WARM_LEASE if image.is_warm else LEASE
         async with self._refreshing:
-            await self._delete_lease()
+            await self._delete_lease(lease)
         try:
-            await self._store.link.call(lambda service: service.create_lease(LEASE))
+            await self._store.link.call(lambda service: service.create_lease(lease))
             for blob in reversed((*image.manifests, *image.parts[:1]) if image.is_warm else image.blobs):
-                await self._write(blob, read)
-            await self._create(image, await self._unpack(image, read) if image.is_warm else {})
+                await self._write(blob, read, lease)
+            await (self._add_warm(image, read) if image.is_warm else self._create(image))
         finally:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await self._hand_over(image)
-            self._may_have_stale_lease = True
+            self._stale_leases.add(lease)
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await self._delete_lease()
+                await self._delete_lease(lease)
         async with self._refreshing:
             # Listed before the refresh, so that even an immediate eviction is noticed.
             self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
@@ -189,38 +243,77 @@ class ContainerdSpares:
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
 
-    async def _delete_lease(self) -> None:
-        await self._store.link.call(lambda service: service.delete_lease(LEASE))
-        self._may_have_stale_lease = False
+    async def _delete_lease(self, lease: str) -> None:
+        await self._store.link.call(lambda service: service.delete_lease(lease))
+        self._stale_leases.discard(lease)
 
     async def _hand_over(self, image: Image) -> None:
         """If a warm image was pulled, leave its layers to `--keep-layers`, which saw no request for them."""
         if image.is_warm:
             await self._retention.keep(image.manifest.digest)
 
-    async def _unpack(self, image: Image, read: ReadChunk) -> Mapping[str, str]:
-        config, layers = await self._config(image), image.parts[1:]
-        if not (
-            self._unpacker and config and len(config.diff_ids) == len(layers) and await self.is_native(image)
-        ):
+    async def _add_warm(self, image: Image, read: ReadChunk) -> None:
+        config = await self._native_config(image)
+        manifest = await local_document(self._store, image.manifest.digest)
+        if not (self._unpacker and config and manifest):
             raise ContentStoreError(f"the image's config does not describe layers for {self._platform}")
-        return await self._unpacker.unpack(
-            layers,
+        self._snapshotter = await self._unpacker.snapshotter()
+        if self.obstacle is not None:
+            raise ContentStoreError(self.obstacle.summary)
+        snapshot_label = await self._unpacker.unpack(
+            manifest,
             config.diff_ids,
-            lease=LEASE,
-            fetch=partial(self._write, read=read),
-            has_room=lambda: self.headroom() >= 0,
+            lease=WARM_LEASE,
+            fetch=partial(self._write, read=read, lease=WARM_LEASE),
+            check_room=self._check_room,
         )
+        documents = placeholder(image, config.platform)
+
+        async def read_document(blob: Descriptor, offset: int) -> bytes:
+            return documents[blob][offset:]
+
+        for blob in documents:
+            await self._write(blob, read_document, WARM_LEASE)
+        await self._create(image, tuple(documents), snapshot_label)
+
+    def _check_room(self) -> None:
+        # The superseded warm images, which go as soon as this one is ready, need no reserve of inodes.
+        disk = self._image_disk()
+        has_room = disk is None or (
+            self._limits.floor.has_inodes(disk)
+            and (not self._is_separate(disk) or self._limits.floor.headroom(disk) >= 0)
+        )
+        if not has_room or self.headroom() < 0:
+            raise UnpackingSpaceError(
+                "unpacking reached --min-free-space: free up disk space or inodes on this node"
+            )
 
     async def _measure(self, image: Image) -> None:
         if image.key not in self._unpacked and self._unpacker and (config := await self._config(image)):
-            sizes = zip(image.parts[1:], await self._unpacker.sizes(config.diff_ids), strict=False)
-            self._unpacked[image.key] = {layer.digest: size or 0 for layer, size in sizes}
+            usages = zip(image.parts[1:], await self._unpacker.usages(config.diff_ids), strict=False)
+            self._unpacked[image.key] = {layer.digest: usage for layer, usage in usages if usage}
 
-    def _size(self, images: Iterable[Image]) -> int:
-        """Return the disk space of spares. A warm image's excludes the layers that this node uses anyway."""
+    def _image_disk(self) -> DiskSpace | None:
+        """Return the space on the file system of the snapshots, or None if it cannot be measured."""
+        directory = None if self._snapshotter is None else self._snapshotter.directory
+        return None if directory is None else space.measure(directory)
+
+    def _is_separate(self, image_disk: DiskSpace | None) -> bool:
+        """Return whether the snapshots are known to be on another file system than the content store."""
+        content_disk = None if image_disk is None else self._store.disk_space()
+        return (
+            image_disk is not None and content_disk is not None and image_disk.device != content_disk.device
+        )
+
+    def _spares_after(self, added: Iterable[Image], without: Iterable[Image]) -> list[Image]:
+        deleted = {image.key for image in without}
+        return [*(image for image in self._spares() if image.key not in deleted), *added]
+
+    def _cost(self, images: Iterable[Image]) -> _Cost:
+        """Return the disk usage of spares. A warm image's excludes the layers that this node uses anyway."""
         packed: dict[Digest, int] = {}
-        unpacked: dict[Digest, int] = {}
+        estimated: dict[Digest, int] = {}
+        measured: dict[Digest, Usage] = {}
         used: set[Digest] | None = None
         for image in images:
             blobs: Iterable[Descriptor] = image.blobs
@@ -229,12 +322,27 @@ class ContainerdSpares:
                     own = (local.image for local in self.images.values() if local.is_used)
                     used = {blob.digest for one in own for blob in one.parts}
                 blobs = [blob for blob in image.blobs if blob.digest not in used]
-                measured = self._unpacked.get(image.key, {})
-                for layer in image.parts[1:]:
-                    if layer.digest not in used:
-                        unpacked.setdefault(layer.digest, measured.get(layer.digest, unpacked_size(layer)))
+                estimated |= {
+                    one.digest: unpacked_size(one) for one in image.parts[1:] if one.digest not in used
+                }
+                measured |= self._unpacked.get(image.key, {})
             packed |= {blob.digest: blob.size for blob in blobs}
-        return sum(packed.values()) + sum(unpacked.values())
+        return _Cost(
+            packed=sum(packed.values()),
+            unpacked=sum(measured[key].size if key in measured else size for key, size in estimated.items()),
+            inodes=sum(measured[key].inodes for key in estimated if key in measured),
+        )
+
+    async def _native_config(self, image: Image) -> ImageConfig | None:
+        """Return an image's config if the image is built for this node's platform."""
+        config = await self._config(image)
+        # A fallback architecture also runs here, but containerd would pull the native one if there is one.
+        is_native = (
+            config is not None
+            and normalize(config.platform).architecture == self._platform.architecture
+            and runs(config.platform, self._platform)
+        )
+        return config if is_native else None
 
     async def _config(self, image: Image) -> ImageConfig | None:
         if not image.parts:
@@ -246,24 +354,29 @@ class ContainerdSpares:
                 self._configs[digest] = config
         return self._configs.get(digest)
 
-    async def _create(self, image: Image, snapshot_label: Mapping[str, str]) -> None:
-        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate(image.blobs)}
+    async def _create(
+        self,
+        image: Image,
+        stand_in: Sequence[Descriptor] = (),
+        snapshot_label: Mapping[str, str] | None = None,
+    ) -> None:
+        """Create a spare's record. `stand_in` is the manifest and config that CRI lists in its place."""
+        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate((*image.blobs, *stand_in))}
         labels |= {
-            **snapshot_label,
+            **(snapshot_label or {}),
             **_CRI_MANAGED,
             SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at),
         }
         # The target is the platform's manifest: CRI would not list an index for another architecture.
-        await self._store.link.call(
-            lambda service: service.create_image(_record_name(image), image.manifest, labels)
-        )
+        target = stand_in[0] if stand_in else image.manifest
+        await self._store.link.call(lambda service: service.create_image(_record_name(image), target, labels))
 
     async def _spare(self, record: ImageRecord) -> Image | None:
         """Return the image of a spare's record. A record with a tag, as 0.3.0 made them, is renamed."""
         for packed in await self._platforms(record):
             image = replace(packed, is_warm=_is_warm(record.name))
             if record.name == _record_name(image, ":"):
-                await self._create(image, {})
+                await self._create(image)
                 await self._store.link.call(lambda service: service.delete_image(record.name))
                 return image
             if record.name == _record_name(image):
@@ -273,13 +386,13 @@ class ContainerdSpares:
     async def _delete(self, image: Image) -> None:
         await self._store.link.call(lambda service: service.delete_image(_record_name(image)))
 
-    async def _write(self, blob: Descriptor, read: ReadChunk) -> None:
+    async def _write(self, blob: Descriptor, read: ReadChunk, lease: str) -> None:
         """Write a blob to containerd, under a lease that protects the blob from garbage collection.
 
         A blob that already exists is only added to the lease.
         """
         link = self._store.link
-        with closing(await link.call(lambda service: service.writer(blob, lease=LEASE))) as writer:
+        with closing(await link.call(lambda service: service.writer(blob, lease=lease))) as writer:
             await link.run(writer.open)
             while writer.offset < blob.size:
                 await link.run(writer.write, await read(blob, writer.offset))

@@ -1,43 +1,35 @@
-"""Unpacks warm images into the snapshotter that CRI uses, through containerd's snapshot and diff services.
+"""Unpacks warm images into the snapshotter that CRI uses.
 
-A pull skips each layer for which a snapshot named after the layer's chain ID exists. The snapshots made here
-have those names, and are made by the same calls as a pull's.
+A pull skips each layer for which a snapshot named after the layer's chain ID exists, and never repairs it. So
+a snapshot made here is what containerd's own unpacker would have made, or there is none:
 
-Unpacking runs only while containerd unpacks nothing else. A pull interrupts the current layer, which is
-started again afterwards unless the pull has unpacked it.
+- It has the same labels, and its content is checked against the image's config.
+- It is flushed to disk before it gets its name, whether or not `image_pull_with_sync_fs` is set.
+- Layers whose result depends on containerd's settings or version, such as encrypted ones, are declined.
+
+Unpacking gives way to pulls: a pull interrupts the current layer, which starts again afterwards. That is
+bounded, because a node may never be free of pulls.
 """
 
 from __future__ import annotations
 
-import random
+import json
+import re
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from functools import cached_property
-from pathlib import PurePosixPath
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Final
 
 import trio
 
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.containerd.api import (
-    cri_pb2,
-    diff_pb2,
-    diff_pb2_grpc,
-    introspection_pb2,
-    snapshots_pb2,
-    snapshots_pb2_grpc,
-    types_pb2,
-)
-from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import (
-    LEASE_LIFETIME,
-    AlreadyExistsError,
-    ContainerdService,
-    Link,
-)
+from spegel_gossip.oci.manifest import parse_manifest_untrusted
+from spegel_gossip.stores.containerd import space
+from spegel_gossip.stores.containerd.service import AlreadyExistsError, Link
+from spegel_gossip.stores.containerd.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 
 POLL_INTERVAL: Final = 0.1
 """Seconds between checks for a pull, and for free space, while a layer is unpacked."""
@@ -45,15 +37,31 @@ POLL_INTERVAL: Final = 0.1
 QUIET_INTERVAL: Final = 1.0
 """Seconds to wait after seeing a pull, which has no unfinished snapshot between two of its layers."""
 
+MAX_GIVING_WAY: Final = 30.0
+"""Seconds for which one image waits for the pulls of other images. It is then unpacked beside them."""
+
 MAX_EXTRACTION_AGE: Final = 600.0
-"""Seconds after which a pull's unfinished snapshot is taken for the leftover of a crash."""
+"""Seconds after which a pull's unfinished snapshot is taken for the leftover of a client that was killed."""
 
-_PLUGIN_TYPE: Final = "io.containerd.snapshotter.v1"
-_DEFAULT_SNAPSHOTTER: Final = "overlayfs"
-_EXTRACTION: Final = "extract-"
-"""The prefix of an unfinished layer's snapshot. Some snapshotters treat other snapshots as containers'."""
+_OWN_EXTRACTION: Final = f"{EXTRACTION}spegel-gossip-"
+_INHERITED: Final = "containerd.io/snapshot/"
+"""The prefix of the annotations of a layer that containerd copies to its snapshot."""
 
-_OWN_EXTRACTION: Final = f"{_EXTRACTION}spegel-gossip-"
+_ID_MAPPINGS: Final = frozenset({f"{_INHERITED}uidmapping", f"{_INHERITED}gidmapping"})
+"""Annotations by which some versions of containerd change the owner of a snapshot, and others do not."""
+
+_PLAIN_LAYER: Final = re.compile(
+    r"application/vnd\.(oci\.image\.layer\.v1|docker\.image\.rootfs\.diff)\.tar([+.](gzip|zstd))?"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layer:
+    blob: Descriptor
+    diff_id: Digest
+    chain_id: str
+    parent: str
+    labels: Mapping[str, str]
 
 
 def chain_ids(diff_ids: Sequence[Digest]) -> list[str]:
@@ -64,161 +72,183 @@ def chain_ids(diff_ids: Sequence[Digest]) -> list[str]:
     return chain
 
 
-class Unpacker:
-    def __init__(self, link: Link, *, rng: random.Random, wall_clock: Callable[[], float]) -> None:
-        self._config = link.config
-        self._link = link
-        self._rng = rng
-        self._wall_clock = wall_clock
+def plan_layers(manifest: bytes, diff_ids: Sequence[Digest]) -> list[Layer]:
+    """Describe the snapshot that containerd would make for each layer of a valid manifest.
 
-    async def sizes(self, diff_ids: Sequence[Digest]) -> list[int | None]:
+    Raises:
+        ContentStoreError: only containerd can unpack the image.
+    """
+    blobs, chain, layers = parse_manifest_untrusted(manifest).layers, chain_ids(diff_ids), []
+    if len(blobs) != len(diff_ids):
+        raise ContentStoreError("the image's config does not list its layers: rebuild the image")
+    for position, (blob, entry) in enumerate(
+        zip(blobs, json.loads(manifest).get("layers") or (), strict=True)
+    ):
+        annotations = found if isinstance(found := entry.get("annotations"), dict) else {}
+        labels = {key: str(value) for key, value in annotations.items() if key.startswith(_INHERITED)}
+        if not _PLAIN_LAYER.fullmatch(blob.media_type):
+            raise ContentStoreError(f"only a pull can unpack a layer of the type {blob.media_type}")
+        if not _ID_MAPPINGS.isdisjoint(labels):
+            raise ContentStoreError("only a pull can unpack a layer that maps user or group IDs")
+        diff_id, chain_id, parent = diff_ids[position], chain[position], "".join(chain[:position][-1:])
+        labels |= {"containerd.io/snapshot.ref": chain_id, f"{_INHERITED}diff-id": str(diff_id)}
+        if parent:
+            labels[f"{_INHERITED}parent-chain-id"] = parent
+        layers.append(Layer(blob=blob, diff_id=diff_id, chain_id=chain_id, parent=parent, labels=labels))
+    return layers
+
+
+class Unpacker:
+    def __init__(self, link: Link, *, wall_clock: Callable[[], float]) -> None:
+        self._link = link
+        self._wall_clock = wall_clock
+        self._found: tuple[trio.Event, Snapshotter] | None = None
+        self._job: _Unpacking | None = None
+
+    @property
+    def is_giving_way(self) -> bool:
+        return self._job is not None and self._job.is_giving_way
+
+    async def snapshotter(self) -> Snapshotter:
+        """Return CRI's snapshotter. It is looked up once per connection, since only a restart changes it."""
+        connection = self._link.connected
+        if self._found is None or self._found[0] is not connection:
+            with closing(SnapshotService(self._link.config)) as service:
+                self._found = connection, await self._link.run(service.find_snapshotter)
+        return self._found[1]
+
+    async def usages(self, diff_ids: Sequence[Digest]) -> list[Usage | None]:
         """Return the disk usage of each layer's snapshot, or None for a layer that is not unpacked."""
-        with closing(_SnapshotService(self._config)) as service:
+        with closing(SnapshotService(self._link.config, (await self.snapshotter()).name)) as service:
             return [await self._link.run(service.usage, name) for name in chain_ids(diff_ids)]
 
     async def unpack(
         self,
-        layers: Sequence[Descriptor],
+        manifest: bytes,
         diff_ids: Sequence[Digest],
         *,
         lease: str,
         fetch: Callable[[Descriptor], Awaitable[None]],
-        has_room: Callable[[], bool],
+        check_room: Callable[[], None],
     ) -> Mapping[str, str]:
         """Unpack an image, and return the label that protects its snapshots once `lease` is deleted.
 
         `fetch` stores a layer's blob. It is called only for layers that are not unpacked yet, because no node
-        may have the blobs of the others.
+        may have the blobs of the others. `check_room` raises a `ContentStoreError` to end the unpacking.
         """
-        chain = chain_ids(diff_ids)
-        missing = [one for one, size in zip(layers, await self.sizes(diff_ids), strict=True) if size is None]
-        # Many nodes start at once. In different orders, they soon get most layers from each other.
-        for layer in self._rng.sample(missing, len(missing)):
-            await fetch(layer)
-        with closing(_SnapshotService(self._config)) as service:
-            for position, layer in enumerate(layers):
-                while await self._link.run(service.usage, chain[position]) is None:
-                    if await self._link.run(service.is_pulling, self._wall_clock()):
-                        await trio.sleep(QUIET_INTERVAL)
-                        continue
-                    await fetch(layer)  # A snapshot that was counted on may have been collected.
-                    await self._extract(
-                        service, layer, diff_ids[position], chain[: position + 1], lease, has_room
-                    )
-            snapshotter = await self._link.run(lambda: service.snapshotter)
-        return {f"containerd.io/gc.ref.snapshot.{snapshotter}": name for name in chain[-1:]}
+        layers, snapshotter = plan_layers(manifest, diff_ids), await self.snapshotter()
+        # All downloads come first, because other nodes that warm the image are waiting for them.
+        for layer, usage in zip(layers, await self.usages(diff_ids), strict=True):
+            if usage is None:
+                await fetch(layer.blob)
+        with closing(SnapshotService(self._link.config, snapshotter.name)) as service:
+            self._job = _Unpacking(
+                link=self._link,
+                service=service,
+                snapshotter=snapshotter,
+                lease=lease,
+                fetch=fetch,
+                check_room=check_room,
+                wall_clock=self._wall_clock,
+            )
+            try:
+                for layer in layers:
+                    await self._job.unpack(layer)
+            finally:
+                self._job = None
+        return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": one.chain_id for one in layers[-1:]}
 
-    async def _extract(
-        self,
-        service: _SnapshotService,
-        layer: Descriptor,
-        diff_id: Digest,
-        chain: Sequence[str],
-        lease: str,
-        has_room: Callable[[], bool],
-    ) -> None:
-        """Unpack the last layer of `chain`, unless a pull interrupts. `lease` owns any leftovers."""
-        run, name = self._link.run, chain[-1]
-        key = f"{_OWN_EXTRACTION}{uuid.uuid4()} {name}"
+
+@dataclass(eq=False, kw_only=True)
+class _Unpacking:
+    """The unpacking of one image. `lease` owns any leftovers."""
+
+    link: Link
+    service: SnapshotService
+    snapshotter: Snapshotter
+    lease: str
+    fetch: Callable[[Descriptor], Awaitable[None]]
+    check_room: Callable[[], None]
+    wall_clock: Callable[[], float]
+
+    is_giving_way: bool = False
+    waited: float = 0
+
+    async def unpack(self, layer: Layer) -> None:
+        """Return once the layer's snapshot exists. Pulls of other images restart the layer only once."""
+        was_interrupted = False
+        while await self.link.run(self.service.usage, layer.chain_id) is None:
+            self.check_room()
+            self.is_giving_way = await self._must_give_way(layer, to_others=True)
+            if not self.is_giving_way:
+                await self.fetch(layer.blob)  # A snapshot that was counted on may have been collected.
+                if await self._extract(layer, is_interruptible=not was_interrupted):
+                    return
+                was_interrupted = self.is_giving_way = True
+            self.waited += QUIET_INTERVAL
+            await trio.sleep(QUIET_INTERVAL)
+        self.is_giving_way = False
+
+    async def _must_give_way(self, layer: Layer, *, to_others: bool) -> bool:
+        """A pull that unpacks the same layer always goes first, because it does the same work."""
+        oldest = self.wall_clock() - MAX_EXTRACTION_AGE
+        return any(
+            name.endswith(layer.chain_id) or (to_others and self.waited < MAX_GIVING_WAY)
+            for name, created_at in (await self.link.run(self.service.extractions)).items()
+            if created_at > oldest and not name.startswith(_OWN_EXTRACTION)
+        )
+
+    async def _extract(self, layer: Layer, *, is_interruptible: bool) -> bool:
+        """Make a layer's snapshot. Return False if a pull interrupts."""
+        run, service = self.link.run, self.service
+        key = f"{_OWN_EXTRACTION}{uuid.uuid4()} {layer.chain_id}"
         try:
-            mounts = await run(service.prepare, key, name, "".join(chain[-2:-1]), lease)
+            mounts = await run(service.prepare, key, layer.parent, layer.labels, self.lease)
         except AlreadyExistsError:
-            return None
+            return True
+        result = await self._apply_watched(layer, mounts, is_interruptible=is_interruptible)
+        if result == str(layer.diff_id):
+            self.check_room()
+            # containerd does not flush before 1.7.14, nor in a user namespace.
+            if self.snapshotter.directory is not None:
+                await run(space.flush, self.snapshotter.directory)
+            with suppress(AlreadyExistsError):
+                await run(service.commit, key, layer.chain_id, layer.labels, self.lease)
+                await run(service.set_labels, layer.blob.digest, {"containerd.io/uncompressed": result})
+                return True
+        await run(service.remove, key)
+        if result not in {None, str(layer.diff_id)}:
+            raise ContentStoreError(
+                f"layer {layer.blob.digest} does not match the image's config: rebuild the image"
+            )
+        return result is not None
+
+    async def _apply_watched(
+        self, layer: Layer, mounts: Sequence[bytes], *, is_interruptible: bool
+    ) -> str | None:
+        """Extract a layer, and return the digest of its content, or None if a pull interrupts."""
+        outcomes: list[str | ContentStoreError | None] = []
+
+        async def apply() -> str:
+            # Closing a connection is what cancels its call.
+            with closing(SnapshotService(self.link.config)) as applier:
+                return await self.link.run(applier.apply, layer.blob, mounts)
 
         async def watch() -> None:
-            with suppress(ContentStoreError):
-                while has_room() and not await run(service.is_pulling, self._wall_clock()):  # noqa: ASYNC110 - there is no event
-                    await trio.sleep(POLL_INTERVAL)
+            while not await self._must_give_way(layer, to_others=is_interruptible):
+                self.check_room()
+                await trio.sleep(POLL_INTERVAL)
+
+        async def race(task: Callable[[], Awaitable[str | None]]) -> None:
+            try:
+                outcomes.append(await task())
+            except ContentStoreError as exc:
+                outcomes.append(exc)
             nursery.cancel_scope.cancel()
 
-        result: str | ContentStoreError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch)
-            # Closing a connection is what cancels its call.
-            with closing(_SnapshotService(self._config)) as applier:
-                try:
-                    result = await run(applier.apply, layer, mounts)
-                except ContentStoreError as exc:
-                    result = exc
-            nursery.cancel_scope.cancel()
-        if result == str(diff_id):
-            with suppress(AlreadyExistsError):
-                return await run(service.commit, key, name, lease)
-        await run(service.remove, key)
-        if isinstance(result, ContentStoreError):
-            raise result
-        if result not in {None, str(diff_id)}:
-            raise ContentStoreError(
-                f"layer {layer.digest} does not match the image's config: rebuild the image"
-            )
-        if not has_room():
-            raise ContentStoreError("unpacking reached --min-free-space: free up disk space on this node")
-        return await trio.sleep(QUIET_INTERVAL)
-
-
-class _SnapshotService(ContainerdService):
-    """A connection with the calls that unpacking needs. All methods block."""
-
-    def __init__(self, config: ContainerdConfig) -> None:
-        super().__init__(config)
-        self._snapshots: Any = snapshots_pb2_grpc.SnapshotsStub(self._channel)
-        self._diff: Any = diff_pb2_grpc.DiffStub(self._channel)
-
-    @cached_property
-    def snapshotter(self) -> str:
-        """The name of CRI's snapshotter. Only its directory is reported by every version of containerd."""
-        if self.cri_config() is None:
-            return _DEFAULT_SNAPSHOTTER
-        disks = self._call(self.cri_images.ImageFsInfo, cri_pb2.ImageFsInfoRequest()).image_filesystems
-        root = str(disks[0].fs_id.mountpoint) if disks else ""
-        request = introspection_pb2.PluginsRequest(filters=[f"type=={_PLUGIN_TYPE}"])
-        for plugin in self._call(self._introspection.Plugins, request).plugins:
-            if (
-                plugin.exports.get("root") == root
-                or PurePosixPath(root).name == f"{_PLUGIN_TYPE}.{plugin.id}"
-            ):
-                return str(plugin.id)
-        raise ContentStoreError(f"no snapshotter owns CRI's image directory {root}: check `ctr plugins ls`")
-
-    def usage(self, name: str) -> int | None:
-        request = snapshots_pb2.KeyRequest(snapshotter=self.snapshotter, key=name)
-        response = self._find(self._snapshots.Usage, request)
-        return None if response is None else int(response.size)
-
-    def is_pulling(self, now: float) -> bool:
-        """Return whether a pull is downloading or unpacking a layer. It prepares the snapshot before both."""
-        request = snapshots_pb2.ListRequest(snapshotter=self.snapshotter, filters=[f'name~="^{_EXTRACTION}"'])
-        oldest = now - MAX_EXTRACTION_AGE
-        return any(
-            not info.name.startswith(_OWN_EXTRACTION) and info.created_at.seconds > oldest
-            for response in self._stream(self._snapshots.List, request)
-            for info in response.info
-        )
-
-    def prepare(self, key: str, name: str, parent: str, lease: str) -> list[bytes]:
-        request = snapshots_pb2.PrepareRequest(
-            snapshotter=self.snapshotter, key=key, parent=parent, labels=_labels(name)
-        )
-        timeout = self._config.list_timeout
-        return list(self._call(self._snapshots.Prepare, request, timeout=timeout, lease=lease).mounts)
-
-    def apply(self, layer: Descriptor, mounts: Sequence[bytes]) -> str:
-        """Extract a layer, and return the digest of its uncompressed content."""
-        blob = types_pb2.Descriptor(media_type=layer.media_type, digest=str(layer.digest), size=layer.size)
-        request = diff_pb2.ApplyRequest(diff=blob, mounts=mounts)
-        return str(
-            self._call(self._diff.Apply, request, timeout=LEASE_LIFETIME.total_seconds()).applied.digest
-        )
-
-    def commit(self, key: str, name: str, lease: str) -> None:
-        request = snapshots_pb2.CommitRequest(
-            snapshotter=self.snapshotter, name=name, key=key, labels=_labels(name)
-        )
-        self._call(self._snapshots.Commit, request, timeout=self._config.list_timeout, lease=lease)
-
-    def remove(self, key: str) -> None:
-        self._find(self._snapshots.Remove, snapshots_pb2.KeyRequest(snapshotter=self.snapshotter, key=key))
-
-
-def _labels(name: str) -> dict[str, str]:
-    return {"containerd.io/snapshot.ref": name}
+            nursery.start_soon(race, apply)
+            nursery.start_soon(race, watch)
+        if isinstance(outcomes[0], ContentStoreError):
+            raise outcomes[0]
+        return outcomes[0]

@@ -66,10 +66,14 @@ class Store:
 
     def __init__(self, capacity):
         self.capacity = capacity
+        self.has_snapshot_space = True
         self.images = {}
 
     def headroom(self, *added, without=(), reserved=0):
         return self.capacity - len(self.images) - len(added) + len(without) - reserved
+
+    def has_room_unpacked(self, *added, without=(), reserved=0):
+        return self.has_snapshot_space
 
     def put(self, image):
         self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=True, is_used=False)
@@ -157,6 +161,30 @@ async def test_a_pull_takes_the_space_of_the_current_copy_and_then_of_spares(
 
     assert receiver.store.repositories() == {"rare"}
     assert [await receiver.consider(named(one)) for one in ("endless", "common")] == [Reply.DECLINED] * 2
+
+
+async def test_a_full_image_file_system_costs_only_warm_images(receiver):
+    fill(receiver, unused=(Priority.UNUSED, 0), running=(Priority.USED, 0))
+    receiver.store.capacity, receiver.store.has_snapshot_space = 9, False
+    receiver.store.put(replace(named("warm"), is_warm=True))
+
+    await receiver.room.enforce_limits()
+
+    assert receiver.store.repositories() == {"unused", "running"}
+    assert await receiver.consider(named("packed")) is Reply.ACCEPTED
+    assert not receiver.room.fits([replace(named("other"), is_warm=True)], Priority.WARM)
+
+
+async def test_a_spare_does_not_wait_for_a_warm_image(receiver, nursery, autojump_clock):
+    receiver.store.capacity = 2
+    nursery.start_soon(receiver.run)
+    nursery.start_soon(receiver.copy, replace(named("endless"), is_warm=True), Priority.WARM, receiver.read)
+    await trio.sleep(1)
+
+    await receiver.consider(named("packed"))
+    await trio.sleep(1)
+
+    assert receiver.store.repositories() == {"packed"}
 
 
 async def test_a_copy_waits_for_a_pull_and_backs_off_after_a_failure(

@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 from types import SimpleNamespace
 
+import msgpack
 import pytest
 import trio
 
@@ -11,12 +12,13 @@ from lab import images
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store, parse_image_patterns
 from spegel_gossip.errors import ConfigError, DecodeError
-from spegel_gossip.interfaces.content import ContentStoreError, ImageChanged, ImageRemoved
-from spegel_gossip.interfaces.spares import Image, LocalImage
+from spegel_gossip.interfaces.content import ContentStoreError, ImageChanged
+from spegel_gossip.interfaces.spares import Image, ImageDates, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.latest import MAX_CALLS, SYNC_INTERVAL, LatestImages
+from spegel_gossip.replication.spares.offer import encode_offer
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.replication.spares.warmer import RETRY_INTERVAL, Warmer
 
@@ -26,30 +28,59 @@ COPY_SECONDS = 3
 class Node:
     """One node's store, receiver and view of the directory."""
 
-    def __init__(self, cluster, name, *, platform="linux/amd64", updates=False, warm=()):
+    obstacle, is_giving_way, is_waiting = None, False, False
+
+    def __init__(self, cluster, name, *, platform="linux/amd64", updates=False, only=(), warm=(), skew=0):
         self.cluster, self.images, self.copies, self.is_broken, self.paused = cluster, {}, [], False, False
-        config = NodeConfig(plaintext=True, warm_updates=updates, warm=parse_image_patterns(warm))
+        self.name, self.platform, self.stored_at, self.scope = name, platform, {}, trio.CancelScope()
+        self.clock = lambda: 1e9 + skew + trio.current_time()
+        self.config = NodeConfig(
+            plaintext=True,
+            warm_updates=updates,
+            warm_updates_matches=parse_image_patterns(only),
+            warm=parse_image_patterns(warm),
+        )
+        cluster.nodes[name] = self
+        self.restart()
+
+    def restart(self):
+        """Start the mirror again. Only the store survives."""
+        self.scope.cancel()
+        self.scope = trio.CancelScope()
         self.latest = LatestImages(
             store=self,
-            facts=SimpleNamespace(publish=cluster.facts.__setitem__, lookup=self.lookup),
-            platform=platform,
+            facts=SimpleNamespace(publish=self.cluster.facts.__setitem__, lookup=self.lookup),
+            platform=self.platform,
             is_shared=lambda image: "filtered" not in image.repository,
-            wall_clock=trio.current_time,
-            rng=random.Random(name),
-            peers=lambda: cluster.nodes.keys() - {name},
-            call=cluster.call,
+            wall_clock=self.clock,
+            rng=random.Random(self.name),
+            peers=lambda: self.cluster.nodes.keys() - {self.name},
+            call=self.cluster.call,
         )
         self.room = Room(self)
         self.warmer = Warmer(
-            store=self, room=self.room, receiver=self, latest=self.latest, is_wanted=config.warms
+            store=self,
+            room=self.room,
+            receiver=self,
+            latest=self.latest,
+            grantee=self,
+            is_wanted=self.config.warms,
+            unmatched=self.config.unmatched_warm_patterns,
         )
-        cluster.nodes[name] = self
-        cluster.nursery.start_soon(self.latest.run_announcer)
-        if config.warms_images:
-            self.latest.on_heard = self.warmer.hear
-            cluster.nursery.start_soon(self.warmer.run)
+        self.cluster.nursery.start_soon(self.run, self.scope)
 
-    async def pull(self, name, *, build="", wait=2 * COPY_SECONDS, skew=0):
+    async def run(self, scope):
+        with scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.latest.run_announcer)
+                if self.config.warms_images:
+                    self.latest.on_heard = self.warmer.hear
+                    nursery.start_soon(self.warmer.run)
+
+    def doctor(self):
+        return "\n".join(f"{finding.level} {finding.summary}" for finding in self.warmer.findings())
+
+    async def pull(self, name, *, build="", wait=2 * COPY_SECONDS):
         await trio.sleep(0.01)
         artifact = images.image(name + build)
         self.cluster.manifests[artifact.root.digest] = artifact.root.head
@@ -61,8 +92,9 @@ class Node:
             name=Reference.parse(f"r.example/{name}"),
             manifests=(manifest,),
             parts=tuple(parts),
-            updated_at=trio.current_time() + skew,
+            updated_at=self.clock(),
         )
+        self.stored_at.setdefault(manifest, self.clock())
         for local in [one for one in self.images.values() if one.is_used and one.image.name == image.name]:
             await self.remove(local.image)
         self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=False, is_used=True)
@@ -79,7 +111,10 @@ class Node:
     async def refresh(self):
         pass
 
-    async def is_native(self, image):
+    async def dates(self, image):
+        return ImageDates(built_at=0, stored_at=self.stored_at.setdefault(image.manifest, self.clock()))
+
+    def has_room_unpacked(self, *added, without=(), reserved=0):
         return True
 
     def headroom(self, *added, without=(), reserved=0):
@@ -94,7 +129,7 @@ class Node:
     async def read(self, blob, offset):
         return self.cluster.manifests[str(blob.digest)]
 
-    async def copy(self, image, priority):
+    async def copy(self, image, priority, read):
         self.copies.append(image.name.tag)
         await trio.sleep(COPY_SECONDS)
         if self.is_broken:
@@ -216,27 +251,63 @@ async def test_a_pull_elsewhere_of_the_running_release_leaves_the_update_warm_un
     assert (node.warm(), node.warmer.state(update.root.digest)) == ([], "used")
 
 
-async def test_pulling_the_running_release_again_leaves_the_update_warm(cluster, autojump_clock):
+@pytest.mark.parametrize("tags", [("v1", "v2", "v3"), ("fe12ab3", "9e12ab3", "0e12ab3")])
+async def test_pulls_of_other_releases_and_a_restart_leave_the_update_warm(cluster, autojump_clock, tags):
+    old, running, update = (f"app:{tag}" for tag in tags)
     puller, node = cluster.add(), cluster.add(updates=True)
-    await node.pull("app:v1")
-    await puller.pull("app:v2")
+    for one, name in ((puller, old), (node, running), (puller, update)):
+        await one.pull(name, wait=2 * SYNC_INTERVAL)
 
-    await node.pull("app:v1", wait=5 * SYNC_INTERVAL)
+    await node.pull(running)
+    node.restart()
+    await trio.sleep(1)
+    await cluster.add().pull(old, wait=5 * SYNC_INTERVAL)
 
-    assert (node.warm(), node.copies) == (["app:v2"], ["v2"])
+    assert (node.warm(), node.copies) == ([update], [tags[2]])
 
 
-async def test_a_rollback_is_announced_by_a_node_that_had_removed_the_image(cluster, autojump_clock):
+async def test_each_app_of_a_repository_has_its_own_update(cluster, autojump_clock):
+    puller, node, both = cluster.add(), cluster.add(updates=True), cluster.add(warm=["all"])
+    await node.pull("all:api-1")
+
+    for name in ("all:api-2", "all:ml-7"):
+        await puller.pull(name)
+
+    assert (node.warm(), node.copies) == (["all:api-2"], ["api-2"])
+    assert both.warm() == ["all:api-2", "all:ml-7"]
+
+
+async def test_a_pattern_limits_the_updates(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(updates=True, only=["/public/"])
+    for repository in ("public/app", "private/app"):
+        await node.pull(f"{repository}:v1")
+        await puller.pull(f"{repository}:v2")
+
+    assert node.warm() == ["public/app:v2"]
+
+
+async def test_only_a_pattern_with_a_colon_selects_tags_and_doctor_names_idle_patterns(
+    cluster, autojump_clock
+):
+    puller, node = cluster.add(), cluster.add(warm=["nginx:1.27", "(?:api)"])
+
+    for name in ("nginx:1.27", "nginx:1.28", "all:api-1"):
+        await puller.pull(name)
+
+    assert node.warm() == ["nginx:1.27"]
+    assert node.doctor().endswith("matches --warm (?:api)")
+
+
+async def test_doctor_names_an_image_that_was_evicted(cluster, autojump_clock):
     puller, node = cluster.add(), cluster.add(warm=["."])
-    old = await puller.pull("app:v1")
-    await puller.pull("app:v2")
-    await puller.remove(old)
-    await puller.latest.on_content(ImageRemoved(old.name))
-    cluster.requests.clear()
-
     await puller.pull("app:v1")
+    (image,) = node.warmer.warm_images()
 
-    assert (node.warm(), cluster.requests.count("POST")) == (["app:v1"], 1)
+    await node.remove(image)
+    node.room.refuse(image)
+    await trio.sleep(60)
+
+    assert "warn r.example/app:v1 was removed" in node.doctor()
 
 
 async def test_the_warm_image_follows_a_tag_that_moves_and_moves_back(cluster, autojump_clock):
@@ -266,7 +337,7 @@ async def test_a_failing_image_is_retried_ever_more_rarely_and_the_earlier_one_s
 
     assert 3 <= node.copies.count("v2") <= 7
     assert node.warm() == ["app:v1"]
-    assert [finding.level for finding in node.warmer.findings()] == ["warn"]
+    assert "warn cannot warm r.example/app:v2: broken" in node.doctor()
 
 
 async def test_a_failed_image_is_retried_although_no_member_reports_it_again(cluster, autojump_clock):
@@ -293,13 +364,26 @@ async def test_nothing_is_warmed_during_a_pause(cluster, autojump_clock):
     assert node.warm() == ["app:v1"]
 
 
-async def test_a_pull_dated_in_the_future_does_not_hide_later_ones(cluster, autojump_clock):
-    skewed, puller, node = cluster.add(), cluster.add(), cluster.add(warm=["."])
+@pytest.mark.parametrize("skew", [-86_400, -30, 30, 86_400])
+@pytest.mark.parametrize("skewed", range(3))
+async def test_the_order_of_pulls_does_not_depend_on_the_clocks(cluster, autojump_clock, skew, skewed):
+    first, second, node = (cluster.add(skew=skew * (n == skewed), warm=["."] * (n == 2)) for n in range(3))
 
-    await skewed.pull("app:v1", skew=86_400)
-    await puller.pull("app:v2")
+    await first.pull("app:latest", build="a")
+    image = await second.pull("app:latest", build="b", wait=5 * SYNC_INTERVAL)
 
-    assert node.warm() == ["app:v2"]
+    assert [one.manifest for one in node.warmer.warm_images()] == [image.manifest]
+
+
+async def test_an_announcement_of_0_4_0_is_understood(cluster, autojump_clock):
+    puller, node = cluster.add(platform="other"), cluster.add(warm=["."])
+    image = await puller.pull("app:v1")
+    fields = msgpack.unpackb(encode_offer(replace(image, parts=image.parts[:1])))
+
+    await cluster.call(node.name, msgpack.packb(["linux/amd64", [fields]]))
+    await trio.sleep(2 * COPY_SECONDS)
+
+    assert node.warm() == ["app:v1"]
 
 
 @pytest.mark.parametrize("body", [b"", b"\x92\xa0\x91\x90", b"\x92\xa0\x91\x94\xa1 \x90\x90\x00"])
@@ -308,6 +392,11 @@ async def test_a_malformed_announcement_is_rejected(cluster, body):
 
     with pytest.raises(DecodeError):
         await cluster.call("n0", body)
+
+
+def test_a_limit_for_updates_needs_warm_updates():
+    with pytest.raises(ConfigError, match="--warm-updates-match"):
+        NodeConfig(plaintext=True, warm_updates_matches=parse_image_patterns(["app"]))
 
 
 def test_warming_needs_containerd():

@@ -1,0 +1,61 @@
+"""Which image a node keeps warm, given its own images and those of other nodes."""
+
+import pytest
+
+from spegel_gossip.interfaces.spares import Image
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.replication.spares.succession import Release, choose_successors
+
+
+def release(tag, built=0, *, pulled=0, base="base"):
+    """A tag that starts with `@` stands for a pull by digest."""
+    manifest = Descriptor(Digest.of(f"{tag.removeprefix('@')} {built}".encode()), 1, "a/m")
+    name = Reference.parse("r.example/app" + (f"@{manifest.digest}" if tag[0] == "@" else f":{tag}"))
+    image = Image(name=name, manifests=(manifest,), parts=(), updated_at=pulled)
+    return Release(image=image, built_at=built, arrived_at=pulled, base=base)
+
+
+CASES = {
+    "another app": ([release("api-1", 1)], [release("api-2", 2)], [release("ml-7", 3)]),
+    "two apps": ([release("api-1"), release("ml-6")], [release("api-2"), release("ml-7")], []),
+    "an old version": ([release("v2")], [release("v3")], [release("v1", pulled=9)]),
+    "a skipped version": ([release("v1")], [release("v10")], [release("v9", pulled=9)]),
+    "a late fix of an old version": ([release("2.0", 2)], [], [release("1.9", 3)]),
+    "two major versions": ([release("14.1", 1)], [release("14.2", 3)], [release("16.3", 4)]),
+    "the next major version": ([release("1.9", 1)], [release("2.0", 2)], []),
+    "a mistyped version": ([release("v2", 1)], [release("v3", 3)], [release("v99", 2)]),
+    "a variant": ([release("1.2-slim")], [release("1.3-slim")], [release("1.4")]),
+    "canaries": ([release("v2", 1)], [release("v3", 2)], [release("canary", 3), release("v4-canary", 4)]),
+    "commits": ([release("main-ab12cd3", 2)], [release("main-0000001", 3)], [release("main-fffffff", 1)]),
+    "reproducible commits": (
+        [release("ab12cd3", pulled=2)],
+        [release("1b12cd3", pulled=3)],
+        [release("fb12cd3")],
+    ),
+    "a base update": ([release("ab12cd3", 1)], [release("1b12cd3", 2, base="new")], []),
+    "apps by digest": ([release("@a", 1)], [release("@b", 2)], [release("@c", 3, base="other")]),
+    "a rollback": ([release("v2", 2), release("v3", 3)], [], [release("v2", 2, pulled=9)]),
+    "a fix after a rollback": ([release("v2", 2), release("v3", 3)], [release("v4", 4)], []),
+    "a tag that moves back": ([release("prod", 2)], [release("prod", 1, pulled=9)], [release("prod", 3)]),
+    "a stale copy of a tag": ([release("prod", 2, pulled=9)], [], [release("prod", 1, pulled=1)]),
+    "what moved tags leave": ([release("@a", 1), release("prod", 3)], [], [release("@b", 2)]),
+    "a new name of an own image": ([release("v1", 1), release("@v2", 2)], [], [release("v2", 2)]),
+}
+
+
+@pytest.mark.parametrize(("used", "expected", "ignored"), CASES.values(), ids=CASES)
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_successor_of_what_a_node_uses(used, expected, ignored, order):
+    successors = choose_successors(used, [*expected, *ignored][::order], lambda _name, is_used: is_used)
+
+    assert set(successors.values()) == set(expected)
+
+
+def test_a_node_without_the_image_gets_the_newest_of_each_series():
+    newest = [release("api-2", 2), release("ml-7", 1)]
+
+    successors = choose_successors([], [*newest, release("api-1", 1, pulled=9)], lambda *_: True)
+
+    assert set(successors.values()) == set(newest)
