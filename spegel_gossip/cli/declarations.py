@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import difflib
 from pathlib import Path
 
 import click
 
+from spegel_gossip.cli.explain import SUGGESTION_TIMEOUT
 from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table
 from spegel_gossip.config.values import named, parse_outage_duration, parse_outage_registry
-from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
+from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
+from spegel_gossip.membership.declarations.table import outage_of
 from spegel_gossip.util.findings import format_names
 
 
@@ -61,6 +65,24 @@ def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
         print_line(
             "warning: this has no effect while the mirror is paused: run `spegel-gossip resume`", err=True
         )
+    _warn_if_unused(socket, response["registry"])
+
+
+def _warn_if_unused(socket: Path, registry: str) -> None:
+    """Warn if no node holds an image from `registry`, which is then probably misspelt."""
+    try:
+        catalog: CatalogShape = admin_get(socket, "/cluster/images", timeout=SUGGESTION_TIMEOUT)
+    except AdminError:  # The declaration holds without this check.
+        return
+    held = {outage_of(image["name"].partition("/")[0]).subject for image in catalog["images"]}
+    if registry in held or catalog["truncated"]:
+        return
+    remedy = "check the name with `spegel-gossip images`"
+    if near := difflib.get_close_matches(registry, sorted(held), n=1):
+        remedy = f"did you mean {near[0]}? Run `spegel-gossip outage stop {registry}`, and start that outage"
+    print_line(
+        f"warning: no node reports an image from {registry}, so this has no effect: {remedy}", err=True
+    )
 
 
 @outage.command("stop")

@@ -6,7 +6,6 @@ The prediction uses the same routing and tag resolution code as a real pull, but
 from __future__ import annotations
 
 import platform
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -51,6 +50,8 @@ MAX_PARTS: Final = 256
 MAX_PLATFORMS: Final = 4
 """Maximum number of platforms listed for a multi-platform image that does not support this machine."""
 
+_ALLOW_TAG: Final = "set a --tag-policy that lets the cluster resolve this tag"
+
 
 def from_registry(why: str, remedy: str = "") -> DecisionShape:
     """`remedy` tells the operator how to make the pull use the cluster instead."""
@@ -88,7 +89,7 @@ class Explainer:
         root = key if isinstance(key, Digest) else None
         if isinstance(key, TagName):
             shape["tag"], root = await self._tag(key, bypass)
-        elif name is not None and self._has_resolver(name):
+        elif name is not None and self._has_resolver and self._parts.resolver.handles(name):
             shape["resolution"] = bypass or (await self._resolve(name))[0]
         if (attempt := self._unfinished(name, root)) is not None:
             shape["unfinished"] = round(trio.current_time() - attempt.started_at, 3)
@@ -173,27 +174,30 @@ class Explainer:
         if excluded is not None:
             return excluded.copy(), None
         reference = Reference(name.registry, name.repository, name.tag, None)
-        if self._has_resolver(reference):
+        if self._has_resolver:
             decision, known = await self._resolve(reference)
-            if known is None and report.digest is None:
+            if self._parts.config.tag_policies.policy_of(name).is_never:
+                decision["remedy"] = _ALLOW_TAG
+            elif known is None and report.digest is None:
                 decision = self._not_found(NoHolderError(name), report)
                 registry = self._parts.resolver.upstreams.last_assessment(name.registry)
                 if registry.state is RegistryState.DOWN:
                     decision["why"] += f", and the registry is down ({registry.detail})"
             return decision, known
-        policy, now = self._parts.config.tag_policies.policy_of(name), time.time()
+        policy, now = self._parts.config.tag_policies.policy_of(name), self._parts.clock.now()
         try:
             known = (await self._tags.acceptable(name, policy, now))[0]
         except TagPolicyError as exc:
-            remedy = "set a --tag-policy that lets the cluster resolve this tag" if policy.is_never else ""
+            remedy = _ALLOW_TAG if policy.is_never else ""
             return from_registry(exc.why, remedy), None
         except RoutingError as exc:
             return self._not_found(exc, report), None
         source = "local" if known.digest in self._parts.store.blobs() else "peer"
         return {"source": source, "members": [], "why": policy.reason(known.confirmed_at, now)}, known
 
-    def _has_resolver(self, name: Reference) -> bool:
-        return self._parts.config.store is Store.CONTAINERD and self._parts.resolver.handles(name)
+    @property
+    def _has_resolver(self) -> bool:
+        return self._parts.config.store is Store.CONTAINERD
 
     async def _resolve(self, name: Reference) -> tuple[DecisionShape, Candidate | None]:
         candidate, is_served, why = await self._parts.resolver.preview(name)

@@ -6,6 +6,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.splice.pump import Pump
@@ -25,6 +26,7 @@ class InspectedParts:
     config: NodeConfig
     store: ContentStore
     gossip: Gossip
+    clock: ClusterClock
     declarations: Declarations
     lookup: Lookup
     pump: Pump

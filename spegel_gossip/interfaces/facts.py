@@ -41,6 +41,9 @@ class FactKind(StrEnum):
     `Fact.version` holds a priority for choosing between images: imported ones outrank retagged ones.
     """
 
+    IMPORTED = "imported"
+    """The store's own time of the import that this node's `LOCAL` fact ranks. Only this node reads it."""
+
     CONFIRMED = "confirmed"
     """The upstream registry resolved this image name to `Fact.digest`, at the Unix time in `Fact.version`."""
 
@@ -114,6 +117,9 @@ class FactKey:
 @dataclass(frozen=True, slots=True)
 class Fact:
     version: int
-    """A number that ranks facts with the same key: the highest wins. Usually a Unix time in ms."""
+    """A number that ranks facts with the same key: the highest wins.
+
+    It is usually a Unix time in ms on the cluster's clock, raised above that of the fact that it replaces.
+    """
 
     digest: Digest = NO_DIGEST

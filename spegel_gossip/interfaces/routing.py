@@ -17,8 +17,8 @@ from spegel_gossip.swim.introspection import MemberDetail
 
 OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) on the unreachable nodes"
 
-MAX_CLOCK_LEAD_MS: Final = 300_000
-"""The furthest that the timestamp of a tag or a purge may be in the future and still be trusted."""
+MAX_CLOCK_LEAD_MS: Final = 5_000
+"""The furthest that a published time may be in the future and still say how old something is."""
 
 _DIGEST_PREFIXES = ("sha256:", "sha512:")
 
@@ -137,14 +137,16 @@ class Purge:
     """An operator's command to forget the digests that a tag resolved to until then. Times are Unix ms."""
 
     at_ms: int
-    """The time of the command on the cluster's median clock, for comparison with other nodes' records."""
+    """The time of the command, as the node that ran it stated it."""
 
     local_ms: int
-    """The same moment on this node's clock, however wrong that is."""
+    """The same moment, computed from the purge's age and this node's reading of the cluster's clock."""
 
-    def covers(self, local_ms: int) -> bool:
-        """Return whether the purge applies to a record that this node made at the time `local_ms`."""
-        return local_ms <= self.local_ms
+    now_ms: int
+
+    def covers(self, at_ms: int) -> bool:
+        """Return whether the purge applies to a record with this time. One from the future may be older."""
+        return not self.local_ms < at_ms <= self.now_ms + MAX_CLOCK_LEAD_MS
 
 
 PurgeOf = Callable[[str], Purge | None]
@@ -162,13 +164,6 @@ class TagRouter(Protocol):
         Raises:
             NoHolderError: no reachable node has a complete image with the tag.
             OwnersUnreachableError: the tag's ring owners did not respond.
-        """
-
-    def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record how the mirror answered a tag request, in order to track the age of the tag's digest.
-
-        `observed_at` is the Unix time at which the upstream registry last confirmed the digest that was
-        served. None means that the mirror served no digest and containerd will ask the registry.
         """
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:

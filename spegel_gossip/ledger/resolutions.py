@@ -2,8 +2,8 @@
 
 When the mirror declines to resolve an image name, containerd asks the registry directly, and the mirror never
 sees the response. It does see the manifest requests that follow, and finally the image in the store. This
-module matches those events to the request. Unlike `pulls`, it keeps each request apart, and uses Unix time,
-because the result is published to the cluster.
+module matches those events to the request. Unlike `pulls`, it keeps each request apart, and uses the node's
+Unix time, as the store does. It is the only source of the confirmations that the cluster shares.
 """
 
 from __future__ import annotations
@@ -44,6 +44,12 @@ class DeferredPull:
     name: Reference
     resolved_at_ms: int
 
+    version: int = 0
+    """The time to publish if the pull succeeds: see `Catalog.next_version`."""
+
+    is_watched: bool = True
+    """Whether the client requests from the mirror every manifest that it downloads."""
+
     is_registry_down: bool = False
     could_connect: bool = True
 
@@ -61,7 +67,7 @@ class DeferredPull:
 
     def may_have_stored(self, digest: Digest, stored_at_ms: int) -> bool:
         age_ms = stored_at_ms - self.resolved_at_ms
-        if digest in self.fetched:
+        if digest in self.fetched or not self.is_watched:
             return 0 <= age_ms <= MAX_PULL_MS
         # While the registry seems down, an operator's `ctr images tag` is more likely than a pull.
         return 0 <= age_ms <= MAX_UNCHANGED_PULL_MS and not self.is_registry_down
@@ -163,6 +169,14 @@ class Resolutions:
         if name in pulls and digest in pulls[name].digests:
             del pulls[name]
 
+    def expects(self, name: Reference, digest: Digest, stored_at_ms: int) -> bool:
+        """Return whether `finish` would find a pull."""
+        return bool(self._matching(name, digest, stored_at_ms))
+
+    def _matching(self, name: Reference, digest: Digest, stored_at_ms: int) -> list[DeferredPull]:
+        pulls = self._get(name).pulls
+        return [pull for pull in pulls if pull.name == name and pull.may_have_stored(digest, stored_at_ms)]
+
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
         """Return the pull that stored the image `name` with this digest, or None if no such pull is tracked.
 
@@ -170,11 +184,7 @@ class Resolutions:
         earlier pulls of `name` are then forgotten.
         """
         repository = self._get(name)
-        matching = [
-            pull
-            for pull in repository.pulls
-            if pull.name == name and pull.may_have_stored(digest, stored_at_ms)
-        ]
+        matching = self._matching(name, digest, stored_at_ms)
         best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
         if best is not None:
             repository.pulls = [

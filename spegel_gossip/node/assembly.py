@@ -18,6 +18,7 @@ from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
+from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
 from spegel_gossip.membership.discovery.srv import SrvSeeds
@@ -128,6 +129,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     store: ContentStore = containerd or await open_layout(config, machine)
     ledger = make_ledger(store)
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
+    clock = ClusterClock(wall_clock)
     declarations = Declarations(
         node=config.node_name,
         cluster=config.cluster_name,
@@ -136,7 +138,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         server=peer_server,
         members=lambda: gossip.details(),
         on_purged=lambda tag: lookup.on_purged(tag),
-        clock=wall_clock,
+        keyring=lambda: credentials.keyring,
+        clock=clock,
         rng=rng,
     )
     lookup: Lookup = Lookup(
@@ -151,12 +154,11 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         may_advertise=config.content_filter.allows_image,
         purge_of=declarations.purge_of,
         rng=rng,
-        wall_clock=wall_clock,
         indexer=indexer if needs_reach else None,
         advertises_reached_only=config.content_filter.is_set,
         state_dir=config.state_dir,
     )
-    declarations.restore_purges(lookup.saved_purges)
+    declarations.restore_purges(lookup.saved_tags.purged)
 
     def on_membership(event: MembershipEvent) -> None:
         lookup.on_membership(event)
@@ -175,6 +177,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         on_event=on_membership,
         clock=wall_clock,
     )
+    clock.members = gossip.details
     registry_config = RegistryConfig(
         default_registry=config.default_registry,
         tag_policies=config.tag_policies,
@@ -189,7 +192,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         gossip,
         declarations.has_outage,
         pull_sources=None if containerd is None else containerd.pull_sources,
-        wall_clock=wall_clock,
+        clock=clock,
     )
     fetcher, swarm = make_transfers(
         config,
@@ -227,7 +230,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ledger=ledger,
         store_client=Client.RUNTIME if config.store is Store.CONTAINERD else Client.OTHER,
         is_paused=declarations.is_paused,
-        wall_clock=wall_clock,
+        wall_clock=clock.now,
     )
     diagnosis = Diagnosis()
     diagnosis.add(gossip.findings)
@@ -248,6 +251,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         peer_client=peer_client,
         peer_tls=tls,
         gossip=gossip,
+        clock=clock,
         declarations=declarations,
         lookup=lookup,
         pump=pump,

@@ -11,6 +11,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
@@ -32,7 +33,7 @@ def make_resolver(
     is_declared_down: Callable[[str], bool],
     *,
     pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
-    wall_clock: Callable[[], float],
+    clock: ClusterClock,
 ) -> Resolver:
     return Resolver(
         store=store,
@@ -48,7 +49,9 @@ def make_resolver(
         platform=_own_platform(),
         filters=config.content_filter,
         config=registry,
-        wall_clock=wall_clock,
+        wall_clock=clock.local,
+        clock_offset=clock.offset,
+        saved_times=lookup.saved_tags.resolved,
     )
 
 

@@ -1,4 +1,4 @@
-"""Loads manifests by digest, and resolves tags according to `--tag-policy`.
+"""Loads manifests by digest, and resolves tags for clients other than runtimes.
 
 A manifest is verified before it is served or cached, because a client acts on it immediately.
 

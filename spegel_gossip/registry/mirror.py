@@ -24,6 +24,7 @@ from spegel_gossip.registry import metrics
 from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
+from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.responses import (
     LOCAL,
@@ -58,14 +59,15 @@ class Mirror:
         config: RegistryConfig,
         reach: Reach | None,
         resolver: Resolver | None,
+        store_client: Client,
         wall_clock: Callable[[], float],
     ) -> None:
         self._store = store
-        self._router = router
         self._filters = filters
         self._config = config
         self._reach = reach
         self._resolver = resolver
+        self._store_client = store_client
         self._wall_clock = wall_clock
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
@@ -103,7 +105,7 @@ class Mirror:
             response = await self._blob(request, client, is_head=is_head, range_header=range_header)
             return response.with_decision(_BY_DIGEST[response.outcome])
         if resolver is None:
-            manifest, why = await self._manifest(request.reference, is_head=is_head)
+            manifest, why = await self._manifest(request, client, is_head=is_head)
         elif client.is_sticky:
             manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
         else:
@@ -125,10 +127,6 @@ class Mirror:
         if name.digest is not None and not is_head:
             manifest = await resolver.fetch_manifest(name, name.digest, self._manifests)
             return manifest, _BY_DIGEST[manifest.outcome]
-        if not resolver.handles(name):
-            manifest, why = await self._manifest(request.reference, is_head=is_head)
-            await resolver.resolved_by_cluster(name, manifest, "policy", why)
-            return manifest, why
         try:
             return await resolver.resolve(name, self._manifests, may_hang=may_hang)
         except DeferredToRegistryError as deferred:
@@ -157,7 +155,7 @@ class Mirror:
             raise MissingPlatformError(f"the cluster does not have a complete copy of {name}")
         is_unqualified = client is Client.STICKY_UNQUALIFIED
         if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
-            manifest, why = await self._manifest(request.reference, is_head=True)
+            manifest, why = await self._manifest(request, client, is_head=True)
             await self._sticky.require_complete(manifest, platform)
         else:
             manifest, why = await resolver.resolve_anonymously(name, load)
@@ -187,20 +185,26 @@ class Mirror:
         if self._reach is not None:
             self._reach.add(request.registry, request.repository, digests)
 
-    async def _manifest(self, reference: Digest | TagName, *, is_head: bool) -> tuple[VerifiedManifest, str]:
-        """Load a manifest by digest or tag. Return it with a short explanation of why it is served."""
-        if isinstance(reference, Digest):
-            manifest = await self._manifests.get(reference, may_lease=not is_head)
+    async def _manifest(
+        self, request: ManifestRequest, client: Client, *, is_head: bool
+    ) -> tuple[VerifiedManifest, str]:
+        """Load a manifest for a client that is not a runtime. Return it with the reason why it is served."""
+        if isinstance(request.reference, Digest):
+            manifest = await self._manifests.get(request.reference, may_lease=not is_head)
             return manifest, _BY_DIGEST[manifest.outcome]
+        recorder = self._resolver if client is self._store_client else None
         try:
-            return await self._manifest_of_tag(reference)
+            manifest, why, served = await self._manifest_of_tag(request.reference)
         except SpegelGossipError:
-            # The request is left to the registry, which confirms the tag now.
-            self._router.tag_answered(reference, None)
+            if recorder is not None:
+                await recorder.record_other_pull(request.name, None)
             raise
+        if recorder is not None:
+            await recorder.record_other_pull(request.name, served)
+        return manifest, why
 
-    async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str]:
-        """Resolve a tag in the cluster, and return its manifest and the reason for choosing it.
+    async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str, Candidate]:
+        """Resolve a tag to an image that is complete on a node, for any platform.
 
         The digests that the tag policy accepts are tried, newest first, until a manifest can be loaded.
         """
@@ -217,8 +221,7 @@ class Mirror:
             except RoutingError as exc:
                 failures.append(exc)
             else:
-                self._router.tag_answered(name, candidate.confirmed_at)
-                return manifest, policy.reason(candidate.confirmed_at, now)
+                return manifest, policy.reason(candidate.confirmed_at, now), candidate
         raise failures[-1]
 
 

@@ -89,7 +89,7 @@ class RegistryServer:
         `--repository-scope` to requests by digest.
 
         Pass `resolver` to run as a mirror. To run as a standalone registry, pass `tags_of`, which lists a
-        repository's tags. `wall_clock` returns the Unix time.
+        repository's tags. `wall_clock` returns the cluster's Unix time.
 
         `ledger` records the requests of `store_client`, the kind of client that writes to `store`.
         """
@@ -101,6 +101,7 @@ class RegistryServer:
             config=config,
             reach=reach,
             resolver=resolver,
+            store_client=store_client,
             wall_clock=wall_clock,
         )
         self._ledgers = {} if ledger is None else {store_client: ledger}

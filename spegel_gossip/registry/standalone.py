@@ -15,9 +15,6 @@ class NoPeers:
     async def lookup_tag(self, name: TagName) -> TagHolders:
         raise NotInRegistryError(name)
 
-    def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Do nothing: a standalone registry does not advertise tags."""
-
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:  # noqa: ARG002
         return 0.0
 

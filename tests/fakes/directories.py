@@ -54,7 +54,6 @@ MAX_DUPLICATE_DELAY: Final = 30.0
 """Maximum delay in seconds of a duplicated packet. Tombstones are kept for longer."""
 
 PING_INTERVAL: Final = 1.0
-UNIX_MS: Final = 1_700_000_000_000
 
 
 @dataclass(slots=True)
@@ -198,7 +197,7 @@ class SimDirectories:
         engine = self.members[owner].engine
         lookup_key = LookupKey(key, view_of(engine.owners(key)))
         body = encode(LookupRequest(0, LookupPurpose.READ, (lookup_key,)))
-        reply = engine.receive(body, "non-member", self.now, UNIX_MS)
+        reply = engine.receive(body, "non-member", self.now)
         response = decode_untrusted(reply or b"")
         assert isinstance(response, LookupResponse)  # the engine answers every lookup
         return response.answers[0]
@@ -214,7 +213,7 @@ class SimDirectories:
                     lookup.failed(owner)
                     continue
                 _, body = engine.lookup_request(key, LookupPurpose.READ)
-                reply = self.members[owner].engine.receive(body, requester, self.now, UNIX_MS)
+                reply = self.members[owner].engine.receive(body, requester, self.now)
                 response = decode_untrusted(reply or b"")
                 assert isinstance(response, LookupResponse)  # as above
                 lookup.answered(owner, response.answers[0])
@@ -368,7 +367,7 @@ class SimDirectories:
             if message.by_stream:
                 self._fail(sender, message)
             return
-        reply = self.members[target].engine.receive(message.body, sender.engine.name, self.now, UNIX_MS)
+        reply = self.members[target].engine.receive(message.body, sender.engine.name, self.now)
         if isinstance(decoded, Advertise):
             self.delivered(sender.engine.name, target, decoded)
         self._drive(target)
@@ -379,7 +378,7 @@ class SimDirectories:
     def _receive_response(self, sender: SimMember, responder: str, reply: bytes) -> None:
         if self._is_running(sender):
             self.packets += 1
-            sender.engine.receive(reply, responder, self.now, UNIX_MS)
+            sender.engine.receive(reply, responder, self.now)
             self._drive(sender.engine.name)
 
     def _fail(self, sender: SimMember, message: Outgoing) -> None:

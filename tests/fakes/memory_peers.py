@@ -31,8 +31,8 @@ class MemoryRouter:
     def __init__(self) -> None:
         self.is_reachable = True
         self.tags: dict[TagName, TagHolders] = {}
-        self.told: list[tuple[TagName, float | None]] = []
-        """The calls of `tag_answered`."""
+        self.asked: list[TagName] = []
+        """The calls of `lookup_tag`."""
 
         self.observed: dict[tuple[TagName, Digest], float | None] = {}
         """What `tag_observed_at` returns."""
@@ -48,12 +48,10 @@ class MemoryRouter:
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         await trio.lowlevel.checkpoint()
+        self.asked.append(name)
         if name not in self.tags or not self.is_reachable:
             raise self._failure(name)
         return self.tags[name]
-
-    def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        self.told.append((name, observed_at))
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
         return self.observed.get((name, digest), 0.0)

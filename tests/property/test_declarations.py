@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.membership.declarations.table import (
+    AGE_TOLERANCE,
     MAX_PURGES,
     MAX_TOPICS,
     PAUSE,
@@ -66,11 +67,27 @@ def test_an_outage_ends_at_the_same_moment_on_a_node_that_learned_of_it_late():
 def test_a_peer_corrects_the_age_after_a_restart_with_a_wrong_clock(downtime):
     peer, restarted = DeclarationTable(), DeclarationTable()
     peer.declare(GHCR, 60, issuer="a", unix_ms=1, now=0)
-    restarted.restore(peer.snapshot(0), downtime=downtime, now=30)
+    restarted.restore(peer.snapshot(0), downtime=downtime, node="b", now=30)
 
     exchange(restarted, peer, 30)
 
     assert peer.get(GHCR, 40).age == restarted.get(GHCR, 40).age == 40
+
+
+@given(st.lists(st.floats(-7_200, 7_200), min_size=2, max_size=4))
+def test_after_all_nodes_restart_they_agree_on_the_greatest_age(downtimes):
+    saved = [Declaration(GHCR, 1, "a", 60, 5)]
+    tables = [DeclarationTable() for _ in downtimes]
+    for node, (table, downtime) in enumerate(zip(tables, downtimes, strict=True)):
+        table.restore(saved, downtime=downtime, node=str(node), now=0)
+
+    for other in 2 * tables[1:]:
+        exchange(tables[0], other, 0)
+
+    greatest = 5 + max(0, *downtimes)
+    assert all(
+        greatest - len(tables) * AGE_TOLERANCE <= table.snapshot(0)[0].age <= greatest for table in tables
+    )
 
 
 def test_a_full_table_forgets_ended_outages_and_refuses_to_forget_others():
@@ -115,8 +132,11 @@ def test_an_expired_purge_leaves_the_table_and_is_not_taken_back():
 def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
     paused = Declaration(PAUSE, 7, "a", None, 1.5)
 
-    assert encode(Exchange(b"x", [paused])).hex() == "92c40178919592a57061757365a007a161c0cb3ff8000000000000"
-    assert decode([[["pause", ""], 7, "a", None, 1.5, "new"]]) == [paused]
+    assert (
+        encode(Exchange(b"x", [paused])).hex() == "92c40178919692a57061757365a007a161c0cb3ff8000000000000a0"
+    )
+    assert decode([[["pause", ""], 7, "a", None, 1.5, "", "new"]]) == [paused]
+    assert decode([[["pause", ""], 7, "a", None, 1.5]]) == [paused], "release 0.4.0"
     assert decode([[["new", "x"], 7, "a", None, 1.5]])[0].topic.kind == "new"
 
 

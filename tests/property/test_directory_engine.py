@@ -30,7 +30,6 @@ from spegel_gossip.routing.directory.messages import (
 )
 
 MAX_DATAGRAM = 1_000
-UNIX_MS = 1_700_000_000_000
 NAMES = [f"node-{number}" for number in range(6)]
 KEYS = [
     *(pack_key(Digest.of(bytes([number]))) for number in range(12)),
@@ -134,7 +133,7 @@ class Fuzzer:
 
     def receive(self, data: bytes, sender: str) -> None:
         try:
-            reply = self.engine.receive(data, sender, self.now, UNIX_MS)
+            reply = self.engine.receive(data, sender, self.now)
         except DecodeError:
             return
         assert reply is None or len(reply) <= MAX_DATAGRAM

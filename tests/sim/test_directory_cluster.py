@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from fakes.directories import UNIX_MS, SimDirectories
+from fakes.directories import SimDirectories
 from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.codec import encode
@@ -206,7 +206,7 @@ def test_a_forged_withdrawal_is_detected_and_repaired() -> None:
     owner = next(name for name in cluster.members["node-0"].engine.owners(key(0)) if name != "node-0")
     boot = cluster.members["node-0"].boot
     forged = Advertise(1, boot, 0, (Record(key(0), RecordKind.WITHDRAWN, 1_000),))
-    cluster.members[owner].engine.receive(encode(forged), "node-0", cluster.now, UNIX_MS)
+    cluster.members[owner].engine.receive(encode(forged), "node-0", cluster.now)
     assert cluster.holders(owner, key(0)) == set()
     cluster.run_for(600.0)
     assert cluster.holders(owner, key(0)) == {"node-0"}

@@ -9,7 +9,6 @@ cut off.
 from __future__ import annotations
 
 import random
-import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +21,7 @@ import trio
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, Peer, Purge
+from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.table import (
     PAUSE,
     PURGE,
@@ -34,6 +34,7 @@ from spegel_gossip.membership.declarations.table import (
     outage_of,
 )
 from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.keyring import Keyring, fingerprint
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.swim.events import MemberJoined, MembershipEvent
@@ -80,6 +81,9 @@ class _Saved(msgspec.Struct):
     saved_at: float
     declarations: Snapshot
 
+    keys: list[str] = []
+    """The fingerprints of the cluster keys. They tell one installation from the next."""
+
 
 class Declarations:
     def __init__(
@@ -92,10 +96,11 @@ class Declarations:
         server: PeerServer,
         members: Callable[[], Sequence[MemberDetail]],
         on_purged: Callable[[str], None],
-        clock: Callable[[], float],
+        keyring: Callable[[], Keyring | None],
+        clock: ClusterClock,
         rng: random.Random,
     ) -> None:
-        """Load the saved declarations. `members` includes this node, and `clock` returns Unix seconds.
+        """Load the saved declarations. `members` includes this node.
 
         `on_purged` is called with the tag of each new purge, and of each saved one when `run` starts.
         """
@@ -104,6 +109,7 @@ class Declarations:
         self._client = client
         self._members = members
         self._on_purged = on_purged
+        self._keyring = keyring
         self._clock = clock
         self._rng = rng
         self._table = DeclarationTable()
@@ -111,6 +117,7 @@ class Declarations:
         self._has_exchanged = False
         self._peer_count = 0
         self._saving = trio.Lock()
+        self._saved: object = None
         self._file = StateFile(
             state_dir / FILE_NAME,
             max_bytes=MAX_FILE_BYTES,
@@ -118,9 +125,18 @@ class Declarations:
         )
         saved = self._file.read(_parse_saved)
         if saved is not None and saved.cluster == cluster:
-            downtime = clock() - saved.saved_at
-            self._table.restore(saved.declarations, downtime=downtime, now=trio.current_time())
+            self._restore(saved)
         server.route(EXCHANGE_PATH, self._serve)
+
+    def _restore(self, saved: _Saved) -> None:
+        declarations, keys = saved.declarations, self._fingerprints()
+        # A key rotation passes through keyrings that overlap.
+        if keys and saved.keys and set(keys).isdisjoint(saved.keys):
+            if any(one.is_in_effect and one.topic.kind != PURGE for one in declarations):
+                log.info("ignoring a pause or an outage that was declared under another cluster key")
+            declarations = [one for one in declarations if one.topic.kind == PURGE]
+        downtime = self._clock.local() - saved.saved_at
+        self._table.restore(declarations, downtime=downtime, node=self._node, now=trio.current_time())
 
     def get(self, topic: Topic) -> Declaration | None:
         """Return the topic's declaration if it is in effect."""
@@ -135,12 +151,15 @@ class Declarations:
     def purge_of(self, tag: str) -> Purge | None:
         if (purge := self.get(Topic(PURGE, tag))) is None:
             return None
-        local_ms = int(1000 * (self._clock() - purge.age))
-        return Purge(purge.version if purge.version <= local_ms + MAX_CLOCK_LEAD_MS else local_ms, local_ms)
+        now_ms = int(1000 * self._clock.now())
+        local_ms = now_ms - int(1000 * purge.age)
+        return Purge(
+            purge.version if purge.version <= local_ms + MAX_CLOCK_LEAD_MS else local_ms, local_ms, now_ms
+        )
 
     def restore_purges(self, purged_at_ms: Mapping[str, int]) -> None:
         """Add the purges that a release before 0.4.0 saved, given their Unix times by tag."""
-        unix_ms, purges = int(1000 * self._clock()), []
+        unix_ms, purges = int(1000 * self._clock.local()), []
         for tag, saved_ms in purged_at_ms.items():
             at_ms = min(max(0, saved_ms), unix_ms)
             purges.append(Declaration(Topic(PURGE, tag), at_ms, "", PURGE_DURATION, (unix_ms - at_ms) / 1000))
@@ -163,10 +182,7 @@ class Declarations:
         Raises:
             TooManyDeclarationsError: there is no room for another topic.
         """
-        # Most members agree on the time, even if this node does not.
-        offsets = [one.clock_offset for one in self._members() if one.clock_offset is not None]
-        unix_ms = int(1000 * (self._clock() + statistics.median([0.0, *offsets])))
-        now = trio.current_time()
+        unix_ms, now = int(1000 * self._clock.now()), trio.current_time()
         declaration = self._table.declare(topic, duration, issuer=self._node, unix_ms=unix_ms, now=now)
         self._apply([declaration])
         told = {self._node}
@@ -193,17 +209,26 @@ class Declarations:
     async def run(self) -> NoReturn:
         if purges := [one for one in self.in_effect() if one.topic.kind == PURGE]:
             self._apply(purges)
-            await self._save()  # some may come from `restore_purges`
+        try:
+            await self._keep_in_step()
+        finally:
+            if self._table:
+                await self._save()
+
+    async def _keep_in_step(self) -> NoReturn:
         interval = MIN_INTERVAL
         async with trio.open_nursery() as nursery:
             while True:
                 self._news = trio.Event()
                 self._table.prune(trio.current_time())
+                if (self._table or self._saved is not None) and self._saved != self._state():
+                    await self._save()
                 peers = self._peers()
                 self._peer_count = len(peers)
                 for peer in self._rng.sample(peers, min(FAN_OUT, len(peers))):
                     nursery.start_soon(self._exchange, peer, [])
-                with trio.move_on_after(interval):
+                remaining = (one.duration - one.age for one in self.in_effect() if one.duration is not None)
+                with trio.move_on_after(max(MIN_INTERVAL, min([interval, *remaining]))):
                     if peers:
                         await trio.sleep(MIN_INTERVAL)
                     await self._news.wait()
@@ -261,8 +286,17 @@ class Declarations:
     async def _save(self) -> None:
         with trio.CancelScope(shield=True):
             async with self._saving:
-                saved = _Saved(self._cluster, self._clock(), self._table.snapshot(trio.current_time()))
+                self._saved, snapshot = self._state(), self._table.snapshot(trio.current_time())
+                saved = _Saved(self._cluster, self._clock.local(), snapshot, self._fingerprints())
                 await trio.to_thread.run_sync(self._file.write, msgspec.json.encode(saved))
+
+    def _state(self) -> object:
+        """Return a value that changes when the file is out of date, as after an expiry or with a new key."""
+        return self._table.checksum, len(self.in_effect()), self._fingerprints()
+
+    def _fingerprints(self) -> list[str]:
+        keyring = self._keyring()
+        return [] if keyring is None else [fingerprint(key) for key in keyring.keys]
 
 
 def _is_too_old(member: Member) -> bool:

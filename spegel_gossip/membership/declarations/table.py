@@ -6,6 +6,10 @@ one that its node had seen. Only commands on two sides of a partition are ordere
 Expiry does not depend on wall clocks either. A declaration travels with its age, and each node counts on with
 its monotonic clock. An ended declaration stays in the table, to overrule nodes that missed its end. Purges
 all last equally long, so an expired purge has nothing to overrule and is dropped.
+
+Only the time for which a node was down must be estimated from its wall clock. An age that was counted
+throughout replaces an estimate. Of two counted or two estimated ages the greater wins, so that a slow clock
+revives nothing.
 """
 
 from __future__ import annotations
@@ -29,8 +33,12 @@ MAX_PURGES: Final = 4_096
 PURGE_DURATION: Final = 86_400.0
 """Seconds for which a purge stays in effect. A node that is offline for longer misses it."""
 
+AGE_TOLERANCE: Final = 1.0
+"""Seconds within which two estimates of an age count as equal, because they travel with a delay."""
+
 _Text = Annotated[str, msgspec.Meta(max_length=MAX_PACKED_KEY)]
-_Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
+_MAX_SECONDS: Final = 1e10
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=_MAX_SECONDS)]
 
 
 class TooManyDeclarationsError(SpegelGossipError, ValueError):
@@ -67,6 +75,9 @@ class Declaration(WireStruct, frozen=True):
 
     age: _Seconds = 0.0
 
+    estimated_by: _Text = ""
+    """The node whose estimate of its downtime is part of `age`, if any."""
+
     @property
     def is_in_effect(self) -> bool:
         return self.duration is None or self.age < self.duration
@@ -76,7 +87,7 @@ class Declaration(WireStruct, frozen=True):
         return self.version, self.issuer
 
     def aged(self, seconds: float) -> Declaration:
-        return msgspec.structs.replace(self, age=self.age + max(0.0, seconds))
+        return msgspec.structs.replace(self, age=min(self.age + max(0.0, seconds), _MAX_SECONDS))
 
 
 Snapshot = list[Declaration]
@@ -93,7 +104,6 @@ class DeclarationTable:
     def __init__(self) -> None:
         self._entries: dict[Topic, tuple[Declaration, float]] = {}
         """Each declaration, and the time at which its age was right."""
-        self._estimated: set[Topic] = set()
         self._checksum: bytes | None = None
 
     def __len__(self) -> int:
@@ -104,7 +114,7 @@ class DeclarationTable:
         """Equal in two tables that have nothing to learn from each other."""
         if self._checksum is None:
             rows = [
-                (one.topic, one.precedence, one.topic in self._estimated) for one, _ in self._entries.values()
+                (one.topic, one.precedence, one.estimated_by or False) for one, _ in self._entries.values()
             ]
             self._checksum = hashlib.blake2b(encode(sorted(rows)), digest_size=16).digest()
         return self._checksum
@@ -137,24 +147,27 @@ class DeclarationTable:
         self.merge([declaration], now)
         return declaration
 
-    def restore(self, declarations: Iterable[Declaration], *, downtime: float, now: float) -> None:
-        """Load a saved snapshot. `downtime` comes from the wall clock, so a peer's ages replace these."""
-        self.merge((declaration.aged(downtime) for declaration in declarations), now)
-        self._estimated, self._checksum = set(self._entries), None
+    def restore(self, declarations: Iterable[Declaration], *, downtime: float, node: str, now: float) -> None:
+        """Load a snapshot that `node` saved `downtime` seconds ago, according to its wall clock."""
+        estimates = (
+            msgspec.structs.replace(one, estimated_by=node) if one.is_in_effect else one
+            for one in declarations
+        )
+        self.merge((one.aged(downtime) for one in estimates), now)
 
     def merge(self, declarations: Iterable[Declaration], now: float) -> list[Declaration]:
         """Merge another node's snapshot, and return the declarations that were new."""
         new: dict[Topic, Declaration] = {}
         for theirs in declarations:
-            topic, known = theirs.topic, self._entries.get(theirs.topic)
-            if _is_obsolete(theirs):
-                continue
-            if known is None or theirs.precedence > known[0].precedence:
+            topic = theirs.topic
+            ours = self._aged(topic, now) if topic in self._entries else None
+            if ours is None or theirs.precedence > ours.precedence:
+                if _is_obsolete(theirs):
+                    continue
                 new[topic] = theirs
-            elif theirs.precedence < known[0].precedence or topic not in self._estimated:
-                continue
-            self._entries[topic] = theirs, now
-            self._estimated.discard(topic)
+                self._entries[topic] = theirs, now
+            elif theirs.precedence == ours.precedence:
+                self._entries[topic] = _better_age(ours, theirs), now
             self._checksum = None
         if new:
             self.prune(now)
@@ -167,12 +180,21 @@ class DeclarationTable:
         others = [one for one in ranked if one.topic.kind != PURGE]
         for dropped in {*filter(_is_obsolete, purges), *purges[MAX_PURGES:], *others[MAX_TOPICS:]}:
             del self._entries[dropped.topic]
-            self._estimated.discard(dropped.topic)
             self._checksum = None
 
     def _aged(self, topic: Topic, now: float) -> Declaration:
         declaration, stored_at = self._entries[topic]
         return declaration.aged(now - stored_at)
+
+
+def _better_age(ours: Declaration, theirs: Declaration) -> Declaration:
+    """Choose between two copies of one declaration, in the same way on every node."""
+    if bool(ours.estimated_by) != bool(theirs.estimated_by):
+        return theirs if ours.estimated_by else ours
+    older = max(ours, theirs, key=lambda one: one.age)
+    if abs(ours.age - theirs.age) > AGE_TOLERANCE:
+        return older
+    return msgspec.structs.replace(older, estimated_by=min(ours.estimated_by, theirs.estimated_by))
 
 
 def _is_obsolete(declaration: Declaration) -> bool:

@@ -8,6 +8,7 @@ content. While the registry is down, the cluster resolves the names of the image
 - `breaker`, `upstreams`: determine whether the registry is up.
 - `probe`, `dial`: send the requests that this takes.
 - `catalog`: finds the image, and determines whether it was pulled or imported.
+- `local_images`: publishes this node's images to the catalog.
 - `causes`: explains a pull that fails at the registry.
 - `scope`: serves a manifest only under the repositories that it was pulled from.
 """

@@ -1,8 +1,7 @@
 """Chooses among the images that a name could resolve to, under any policy. This module does no I/O.
 
-Candidates come from two sources. Facts say how an image entered the cluster, and decide while the registry
-normally resolves names. Tag records say only when the registry last resolved the tag. They decide under the
-`cluster` policy, and are all that nodes before 0.3.0 publish.
+Candidates come from facts, which say how and when an image entered the cluster. Tag records repeat the time
+for the images that are complete on a node, and are all that nodes before 0.3.0 publish.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Self
 
 from spegel_gossip.interfaces.facts import Fact, FactKind
+from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.tag_policy import CLUSTER, TagPolicy
 from spegel_gossip.registry.resolve.decision import Origin
@@ -55,6 +55,16 @@ class Candidate:
         return self.confirmed_at_ms / 1000
 
     @property
+    def version(self) -> int:
+        """The time that a later pull or import of the name must exceed to replace this image."""
+        return max(self.confirmed_at_ms, self.rank)
+
+    def is_accepted(self, policy: TagPolicy, now: float) -> bool:
+        """Return whether a tag policy allows this image. A time in the future says nothing about its age."""
+        is_dated = self.confirmed_at_ms <= now * 1000 + MAX_CLOCK_LEAD_MS
+        return policy.accepts(self.confirmed_at if is_dated else 0.0, now)
+
+    @property
     def origin(self) -> Origin:
         if self.is_contested or self.rank == RETAGGED_RANK:
             return Origin.RETAGGED
@@ -71,7 +81,7 @@ def choose(candidates: Iterable[Candidate], policy: TagPolicy = CLUSTER, now: fl
     - The import is newer than the pull. Such an import is served only while the registry is down or lacks the
       tag.
     """
-    accepted = [image for image in candidates if policy.accepts(image.confirmed_at, now)]
+    accepted = [image for image in candidates if image.is_accepted(policy, now)]
     ranked = sorted(accepted, key=lambda image: (image.confirmed_at_ms, image.rank), reverse=True)
     imports = (image for image in accepted if image.origin is Origin.IMPORTED)
     imported = max(imports, key=lambda image: image.rank, default=None)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -50,14 +50,35 @@ class Catalog:
     """Returns whether any member runs a release before 0.3.0, which publishes no facts."""
 
     platform: Platform
-    started_at_ms: int
+
+    wall_clock: Callable[[], float]
+    clock_offset: Callable[[], float]
+    """Returns the seconds by which the cluster's clock is ahead of `wall_clock`, which the store uses too."""
+
+    started_at: float
+
+    saved_times: Mapping[tuple[TagName, Digest], int]
+    """When the registry resolved the local tags (Unix ms), according to a release before 0.5.0."""
 
     pull_sources: PullSources | None
     """None if the store does not record where manifests were pulled from."""
 
+    def cluster_ms(self, local_time: float | None = None) -> int:
+        """Convert a Unix time on this node's clock, by default the present, to the cluster's clock."""
+        return int(1000 * ((self.wall_clock() if local_time is None else local_time) + self.clock_offset()))
+
+    def next_version(self, name: Reference, known: Iterable[Candidate]) -> int:
+        """Return the time to record if the registry resolves `name` now.
+
+        It exceeds the times of the `known` images, so the order holds even if a clock is wrong.
+        """
+        own = self.facts.own(FactKey(FactKind.CONFIRMED, str(name))) or Fact(0)
+        return max(self.cluster_ms(), own.version + 1, *(image.version + 1 for image in known))
+
     # -- the cluster's images -------------------------------------------------------------------
 
-    async def find(self, name: Reference) -> Candidate | None:
+    async def find(self, name: Reference) -> list[Candidate]:
+        """Return the images that `name` could resolve to, best first."""
         found: list[Candidate] = []
 
         async def look_up(kind: FactKind, platform: str = _ANY_PLATFORM) -> None:
@@ -82,9 +103,20 @@ class Catalog:
                 if self.has_legacy():
                     nursery.start_soon(look_up_legacy, name.tag_name)
         if not found:
-            return None if name.digest is None else Candidate(name.digest)
+            return [] if name.digest is None else [Candidate(name.digest)]
         # Responses arrive in any order, and every node must break a tie in the same way.
-        return choose(sorted(found, key=lambda candidate: candidate.digest, reverse=True))[0]
+        return choose(sorted(found, key=lambda candidate: candidate.digest, reverse=True))
+
+    async def is_held(self, tag: TagName, digest: Digest) -> bool:
+        """Return whether a node has a complete image with the tag, and a node has the manifest `digest`."""
+        try:
+            if tag not in self.store.tags():
+                await self.router.lookup_tag(tag)
+            if digest not in self.store.blobs():
+                await self.router.lookup(digest)
+        except RoutingError:
+            return False
+        return True
 
     def adopt(self, name: Reference, candidate: Candidate) -> None:
         """Publish this node's own record of how and when an image entered the cluster.
@@ -98,8 +130,6 @@ class Catalog:
             self.confirm(name, candidate.digest, candidate.confirmed_at_ms)
         elif candidate.origin is not Origin.PULLED:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
-        if name.tag_name is not None:
-            self.router.tag_answered(name.tag_name, candidate.confirmed_at)
 
     async def expect_spare(self, name: Reference, digest: Digest) -> None:
         """Prepare to store an extra copy of an image on this node for `--min-copies`.
@@ -109,17 +139,14 @@ class Catalog:
         """
         if (local := await self.facts.lookup(_local_key(name, digest))) is not None:
             self.facts.publish(_local_key(name, digest), local)
-        confirmed = await self.copy_confirmation(name, digest)
-        if name.tag_name is not None:
-            at_ms = confirmed.version if confirmed is not None and confirmed.digest == digest else 0
-            self.router.tag_answered(name.tag_name, at_ms / 1000)
+        await self.copy_confirmation(name, digest)
 
-    async def copy_confirmation(self, name: Reference, digest: Digest) -> Fact | None:
+    async def copy_confirmation(self, name: Reference, digest: Digest) -> None:
         """Copy the cluster's record of the digest that the upstream registry last returned for `name`.
 
-        This node publishes the copy, so the record survives if the node that pulled the image leaves. Return
-        the record, or None if there is none. If the pull of `digest` has only an estimated time, that is
-        copied too, so that the tag does not revert to an older image.
+        This node publishes the copy, so the record survives if the node that pulled the image leaves. If the
+        pull of `digest` has only an estimated time, that is copied too, so that the tag does not revert to an
+        older image.
         """
         presumed = await self.facts.lookup(FactKey(FactKind.PRESUMED, str(name)))
         if presumed is not None and presumed.digest == digest:
@@ -127,7 +154,6 @@ class Catalog:
         confirmed = await self.facts.lookup(FactKey(FactKind.CONFIRMED, str(name)))
         if confirmed is not None:
             self.confirm(name, confirmed.digest, confirmed.version)
-        return confirmed
 
     # -- this node's images ---------------------------------------------------------------------
 
@@ -138,7 +164,9 @@ class Catalog:
         """
         self.facts.withdraw(_local_key(name, digest))
         for subject in (name, pinned(name, digest)):
-            self.facts.publish(FactKey(FactKind.CONFIRMED, str(subject)), Fact(at_ms, digest))
+            key = FactKey(FactKind.CONFIRMED, str(subject))
+            if at_ms >= (self.facts.own(key) or Fact(0)).version:
+                self.facts.publish(key, Fact(at_ms, digest))
 
     def publish_estimate(self, name: Reference, digest: Digest, at_ms: int) -> None:
         """Publish the estimated time at which a tag was pulled, for a pull that the mirror did not see.
@@ -158,26 +186,26 @@ class Catalog:
         is published if this node already knows where the digest came from, because the image may only have
         been retagged with `ctr images tag`.
         """
-        confirmed = FactKey(FactKind.CONFIRMED, str(pinned(image.name, image.digest)))
-        if self.facts.own(confirmed) or self.facts.own(_local_key(image.name, image.digest)):
+        if self._is_confirmed(image) or self.facts.own(_local_key(image.name, image.digest)):
             return
-        observed_at_ms = self._observed_at_ms(image)
-        if self.pull_sources is None or 0 < observed_at_ms < self.started_at_ms:
-            self.publish_estimate(image.name, image.digest, observed_at_ms)
+        if saved_at_ms := self._saved_time(image):
+            (self.publish_estimate if has_other_tag else self.confirm)(image.name, image.digest, saved_at_ms)
         elif not has_other_tag:
-            self.publish_estimate(image.name, image.digest, int(image.updated_at * 1000))
+            self.publish_estimate(image.name, image.digest, self.cluster_ms(image.updated_at))
 
-    async def origin_in_store(self, image: ImageChanged) -> Origin:
+    async def origin_in_store(self, image: ImageChanged, *, was_deferred: bool = False) -> Origin:
         """Return how an image got into the local store: by a pull, an import or a retag.
 
-        An image that was imported on a peer and copied from there counts as pulled.
+        An image that was imported on a peer and copied from there counts as pulled. `was_deferred` is whether
+        the mirror has just left the name to the registry, which is the only sign of a pull in some stores.
         """
         if image.is_imported:
             return Origin.IMPORTED  # k3s labels the content of its imports as if it had been pulled
         if image.is_spare:
             return Origin.PULLED
         if self.pull_sources is None:
-            return Origin.PULLED if self._observed_at_ms(image) else Origin.IMPORTED
+            is_pulled = was_deferred or self._is_confirmed(image) or self._saved_time(image)
+            return Origin.PULLED if is_pulled else Origin.IMPORTED
         try:
             sources = await self.pull_sources(image.digest)
         except ContentStoreError:
@@ -200,7 +228,7 @@ class Catalog:
             self.scope.add(image.name, digest)
         if not manifests:
             return {}
-        rank = self._record_origin(image, origin)
+        rank = await self._record_origin(image, origin)
         if image.name.tag is None:
             return {}
         if rank == PULLED_RANK:
@@ -216,22 +244,37 @@ class Catalog:
         has_platforms = any(key.platform for key in facts)
         return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
 
-    def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
+    async def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
         """Tell the cluster if an image was imported or retagged, and return the image's rank.
 
         If several images share a tag that the upstream registry has never resolved, the highest rank wins.
         """
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
-            self.facts.publish(key, Fact(max(int(image.updated_at * 1000), PULLED_RANK + 1), image.digest))
+            await self._record_import(image)
         elif origin is Origin.RETAGGED and self.facts.own(key) is None:
             self.facts.publish(key, Fact(RETAGGED_RANK, image.digest))
         local = self.facts.own(key)
         return PULLED_RANK if local is None else local.version
 
-    def _observed_at_ms(self, image: ImageChanged) -> int:
+    async def _record_import(self, image: ImageChanged) -> None:
+        """Rank an import by its time, and above the images that had its tag before. Each is ranked once."""
+        key, stored_at_ms = _local_key(image.name, image.digest), int(image.updated_at * 1000)
+        ranked_key = FactKey(FactKind.IMPORTED, key.subject)
+        ranked_at_ms = (self.facts.own(ranked_key) or Fact(0)).version
+        if self.facts.own(key) is not None and 0 < stored_at_ms <= ranked_at_ms:
+            return
+        known = await self.find(image.name) if image.updated_at >= self.started_at else []
+        rank = max(self.cluster_ms(image.updated_at), PULLED_RANK + 1, *(one.version + 1 for one in known))
+        self.facts.publish(key, Fact(rank, image.digest))
+        self.facts.publish(ranked_key, Fact(max(0, stored_at_ms)))
+
+    def _is_confirmed(self, image: ImageChanged) -> bool:
+        return self.facts.own(FactKey(FactKind.CONFIRMED, str(pinned(image.name, image.digest)))) is not None
+
+    def _saved_time(self, image: ImageChanged) -> int:
         tag = image.name.tag_name
-        return 0 if tag is None else int(1000 * (self.router.tag_observed_at(tag, image.digest) or 0))
+        return 0 if tag is None else self.saved_times.get((tag, image.digest), 0)
 
     async def _platform_of(self, manifest: Manifest) -> str:
         """Read an image's platform from its config. Non-image artifacts match every platform."""

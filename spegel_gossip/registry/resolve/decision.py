@@ -63,9 +63,10 @@ class Action(StrEnum):
     SERVE_IMPORT = "import"
     SERVE_OUTAGE = "outage"
     SERVE_RATE_LIMIT = "rate_limit"
+    SERVE_POLICY = "policy"
 
 
-_DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT = Action
+_DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT, _ = Action
 
 # fmt: off
 _TABLE: Final = {

@@ -1,10 +1,9 @@
-"""Resolves image names for the container runtime, and tracks which images are stored on this node."""
+"""Resolves image names for the container runtime."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -13,24 +12,16 @@ import structlog
 import trio
 
 from spegel_gossip.interfaces.content import (
-    BlobAdded,
-    BlobRemoved,
     ContentEvent,
     ContentStore,
-    ImageChanged,
-    ImageRemoved,
-    TagChanged,
-    TagRemoved,
-    local_manifest,
     walk_local,
 )
-from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform, parse_manifest_untrusted
-from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.registry import metrics
@@ -46,6 +37,7 @@ from spegel_gossip.registry.resolve.decision import (
     decide_anonymous,
     effective_policy,
 )
+from spegel_gossip.registry.resolve.local_images import LocalImages
 from spegel_gossip.registry.resolve.probe import Depth, Outcome, Probe
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
@@ -68,14 +60,12 @@ SCOPE_TIMEOUT: Final = 1.0
 
 MAX_TRACKED_BLOBS: Final = 4_096
 
-BACKLOG_WORKERS: Final = 8
-"""Images that are published concurrently at startup. Each takes a call to containerd."""
-
 _REASONS: Final = {
     Action.SERVE_IMPORT: "the image was imported on a node, and the registry is not known to have it",
     Action.SERVE_OUTAGE: "the registry is down",
     Action.SERVE_RATE_LIMIT: "the registry is rate limiting a public repository",
 }
+_NOT_PROBED: Final = Assessment(RegistryState.UNDISCLOSED, "the registry was not probed")
 _STRICT: Final = "--resolve-policy allows only the registry to resolve this image"
 _REGISTRY_DECIDES: Final = (
     "the upstream registry resolves image names and checks credentials unless it is down"
@@ -85,8 +75,7 @@ _REGISTRY_DECIDES: Final = (
 class Resolver:
     """Decides whether the upstream registry or the cluster resolves an image name to a digest.
 
-    It implements the `fallback` and `registry` values of `--resolve-policy`. Every name passed to it must
-    have either a tag or a digest, not both.
+    Every name passed to it must have either a tag or a digest, not both.
     """
 
     def __init__(
@@ -104,14 +93,13 @@ class Resolver:
         filters: ContentFilter,
         config: RegistryConfig,
         wall_clock: Callable[[], float],
+        clock_offset: Callable[[], float],
+        saved_times: Mapping[tuple[TagName, Digest], int],
     ) -> None:
         self._store = store
-        self._router = router
-        self._facts = facts
         self._filters = filters
         self._config = config
         self._unix_ms: Callable[[], int] = lambda: int(wall_clock() * 1000)
-        self.upstreams = Upstreams(probe, facts, self._unix_ms, is_declared_down)
         self.scope = ManifestScope(facts, router, is_legacy)
         self.catalog = Catalog(
             store=store,
@@ -121,24 +109,21 @@ class Resolver:
             is_legacy=is_legacy,
             has_legacy=has_legacy,
             platform=platform,
-            started_at_ms=self._unix_ms(),
+            wall_clock=wall_clock,
+            clock_offset=clock_offset,
+            started_at=wall_clock(),
+            saved_times=saved_times,
             pull_sources=pull_sources,
         )
+        self.upstreams = Upstreams(probe, facts, self.catalog.cluster_ms, is_declared_down)
         self.causes = Causes(probe, self._may_probe)
         self._pulls = Resolutions()
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
-        self._images: dict[Reference, ImageChanged] = {}
-        self._tag_counts: Counter[Reference] = Counter()
-        self._published: dict[Reference, dict[FactKey, Fact]] = {}
-        self._backlog: dict[Reference, ImageChanged] = {}
-        self._has_backlog = trio.Event()
-        self.is_publishing = False
-        """Whether images that existed at startup are still being published."""
-
-    # -- requests -------------------------------------------------------------------------------
+        self._local = LocalImages(self.catalog, self.upstreams, self._pulls, filters=filters, config=config)
 
     def handles(self, name: Reference) -> bool:
+        """Return whether the registry checks credentials for a name, so that manifests must stay in scope."""
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
     async def resolve(
@@ -153,34 +138,70 @@ class Resolver:
             DeferredToRegistryError: the upstream registry must resolve the name.
             RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
-        if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
-            self._defer(name, Assessment(RegistryState.UNDISCLOSED, "the registry was not probed"))
+        policy = effective_policy(name, self._config)
+        if policy is ResolvePolicy.REGISTRY:
+            self._defer(name, [], _NOT_PROBED)
             raise DeferredToRegistryError(_STRICT)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.upstreams.refresh, name.registry)
-            candidate = await self.catalog.find(name)
-        origin = _origin_of(candidate)
-        registry = await self._assess(name, candidate, may_hang=may_hang)
-        is_held = (
-            origin is Origin.PULLED
-            and candidate is not None
-            and (name.tag is not None or candidate.confirmed_at_ms > 0)
-        )
+            if policy is ResolvePolicy.FALLBACK:
+                nursery.start_soon(self.upstreams.refresh, name.registry)
+            known = await self.catalog.find(name)
+        if policy is ResolvePolicy.CLUSTER:
+            registry, (candidate, why) = _NOT_PROBED, await self._choose_by_policy(name, known)
+            action = Action.DEFER if candidate is None else Action.SERVE_POLICY
+            if candidate is None and name.tag_name is not None:
+                self._count_refusal(name.tag_name, known)
+        else:
+            candidate = next(iter(known), None)
+            registry = await self._assess(name, candidate, may_hang=may_hang)
+            action = decide(registry.state, _origin_of(candidate))
+            why = _REASONS.get(action, _REGISTRY_DECIDES)
+        is_held = policy is ResolvePolicy.FALLBACK and _is_pulled(name, candidate)
         if is_held:
             self.upstreams.note_pulled_image(name, is_local=False)
-        action = decide(registry.state, origin)
-        if candidate is not None and action in _REASONS:
+        if candidate is not None and action not in {Action.DEFER, Action.REPORT_OUTAGE}:
             with suppress(RoutingError, NotAManifestError):
-                if await self._is_in_scope(name, candidate):
+                if policy is ResolvePolicy.CLUSTER or await self._is_in_scope(name, candidate):
                     manifest = await manifests.get(candidate.digest, may_lease=False)
-                    self.catalog.adopt(name, candidate)
-                    await self.resolved_by_cluster(name, manifest, action.value, registry.detail)
-                    return manifest, _REASONS[action]
-            action = decide(registry.state, Origin.ABSENT)
-        self._defer(name, registry, is_held=is_held)
+                    await self._begin_cluster_pull(name, candidate, manifest, action)
+                    self._report(name, candidate.digest, action, registry.detail)
+                    return manifest, why
+            action, why = decide(registry.state, Origin.ABSENT), "no node could supply the manifest"
+        self._defer(name, known, registry, is_held=is_held)
         if action is Action.REPORT_OUTAGE:
             raise RegistryDownError(_describe(name.registry, registry, is_held=is_held))
-        raise DeferredToRegistryError(_REGISTRY_DECIDES, None if candidate is None else candidate.digest)
+        raise DeferredToRegistryError(why, None if candidate is None else candidate.digest)
+
+    async def _choose_by_policy(
+        self, name: Reference, known: Sequence[Candidate]
+    ) -> tuple[Candidate | None, str]:
+        """Apply the policy `cluster`: return the best held image that the tag policy accepts, and why."""
+        if (tag := name.tag_name) is None:
+            return known[0], "--resolve-policy lets the cluster resolve this image"
+        policy, now = self._config.tag_policies.policy_of(tag), self.catalog.cluster_ms() / 1000
+        if policy.is_never:
+            return None, "the policy for this tag is `never`"
+        for candidate in known:
+            # An estimated time does not make an image fresh.
+            confirmed_at = 0.0 if candidate.is_presumed else candidate.confirmed_at
+            why = policy.reason(confirmed_at, now)
+            if not candidate.is_accepted(policy, now) or not policy.accepts(confirmed_at, now):
+                return None, f"the digest that the cluster has for the tag is too old ({why})"
+            if await self.catalog.is_held(tag, candidate.digest):
+                return candidate, why
+        return None, "no node has a complete image with this tag"
+
+    def _count_refusal(self, tag: TagName, known: Sequence[Candidate]) -> None:
+        policy = self._config.tag_policies.policy_of(tag)
+        if policy.is_never or (known and policy.max_age is not None):
+            metrics.TAGS_REFUSED.labels(policy.kind).inc()
+
+    async def record_other_pull(self, name: Reference, served: Candidate | None) -> None:
+        """Record the response to a program that pulls a tag into this node's image layout."""
+        if served is None:
+            self._defer(name, await self.catalog.find(name), _NOT_PROBED)
+        elif served.confirmed_at_ms:
+            self.catalog.confirm(name, served.digest, served.confirmed_at_ms)
 
     async def resolve_anonymously(
         self, name: Reference, load: Callable[[Digest], Awaitable[VerifiedManifest]]
@@ -198,8 +219,10 @@ class Resolver:
         policy = effective_policy(name, self._config)
         if policy is ResolvePolicy.REGISTRY:
             raise DeferredToRegistryError(_STRICT)
-        await self.upstreams.refresh(name.registry)
-        probed_at_ms = self._unix_ms()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.upstreams.refresh, name.registry)
+            known = await self.catalog.find(name)
+        version = self.catalog.next_version(name, known)
         registry = await self.upstreams.assess_exactly(name)
 
         async def load_in_scope(digest: Digest) -> VerifiedManifest:
@@ -208,16 +231,17 @@ class Resolver:
             return await load(digest)
 
         if registry.state is RegistryState.HAS_IMAGE and (digest := name.digest or registry.digest):
-            self.catalog.confirm(name, digest, probed_at_ms)
+            self.catalog.confirm(name, digest, version)
             manifest = await load_in_scope(digest)
             await self._require_unsigned(name, manifest)
             return manifest, "the registry confirmed this public image"
-        if policy is ResolvePolicy.FALLBACK and (candidate := await self.catalog.find(name)):
+        if policy is ResolvePolicy.FALLBACK and known:
+            candidate = known[0]
             is_public = await self.upstreams.is_public(name)
             action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
             if action in _REASONS:
                 manifest = await load_in_scope(candidate.digest)
-                self._report(name, candidate.digest, action.value, registry.detail)
+                self._report(name, candidate.digest, action, registry.detail)
                 return manifest, _REASONS[action]
         raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
 
@@ -246,29 +270,38 @@ class Resolver:
         Return a tuple: the matching image that the cluster has (or None), whether the mirror would serve that
         image, and the reason for the decision.
         """
-        candidate = await self.catalog.find(name)
-        if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
+        known, policy = await self.catalog.find(name), effective_policy(name, self._config)
+        candidate = next(iter(known), None)
+        if policy is ResolvePolicy.REGISTRY:
             return candidate, False, _STRICT
+        if policy is ResolvePolicy.CLUSTER:
+            chosen, why = await self._choose_by_policy(name, known)
+            return chosen or candidate, chosen is not None, why
         action = decide(self.upstreams.last_assessment(name.registry).state, _origin_of(candidate))
         return candidate, action in _REASONS, _REASONS.get(action, _REGISTRY_DECIDES)
 
-    async def resolved_by_cluster(
-        self, name: Reference, manifest: VerifiedManifest, reason: str, detail: str
+    async def _begin_cluster_pull(
+        self, name: Reference, candidate: Candidate, manifest: VerifiedManifest, action: Action
     ) -> None:
-        """Record that the cluster resolved a runtime's pull instead of the registry."""
+        self.catalog.adopt(name, candidate)
         digests = {manifest.digest, *manifest.children}
         # containerd does not request the manifests that it already has.
         for child in digests & self._store.blobs().keys() if manifest.is_index else ():
             for visit in await walk_local(self._store, child):
                 digests.update(part.digest for part in (visit.manifest.children if visit.manifest else ()))
-        self._pulls.resolved_by_cluster(name, ClusterPull(self._unix_ms(), reason == "policy", digests))
-        self._report(name, manifest.digest, reason, detail)
+        is_by_choice = action is Action.SERVE_POLICY and candidate.origin is Origin.PULLED
+        self._pulls.resolved_by_cluster(name, ClusterPull(self._unix_ms(), is_by_choice, digests))
 
-    def _report(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
+    def _report(self, name: Reference, digest: Digest, action: Action, detail: str) -> None:
+        """Record, count and log that the cluster resolved an image name instead of the registry."""
         self.catalog.publish_estimate(name, digest, 0)
-        metrics.FALLBACKS.labels(reason).inc()
+        metrics.FALLBACKS.labels(action.value).inc()
         log.info(
-            "resolved without the registry", image=str(name), digest=str(digest), reason=reason, detail=detail
+            "resolved without the registry",
+            image=str(name),
+            digest=str(digest),
+            reason=action.value,
+            detail=detail,
         )
 
     async def fetch_manifest(self, name: Reference, digest: Digest, manifests: Manifests) -> VerifiedManifest:
@@ -376,7 +409,9 @@ class Resolver:
         is_strict = effective_policy(name, self._config) is ResolvePolicy.REGISTRY
         return self._filters.allows_image(name) and not is_strict
 
-    def _defer(self, name: Reference, registry: Assessment, *, is_held: bool = False) -> None:
+    def _defer(
+        self, name: Reference, known: Sequence[Candidate], registry: Assessment, *, is_held: bool = False
+    ) -> None:
         state = registry.state
         if registry.probe is not None:
             self.causes.name_probed(name, registry.probe)
@@ -384,6 +419,8 @@ class Resolver:
             DeferredPull(
                 name,
                 self._unix_ms(),
+                version=self.catalog.next_version(name, known),
+                is_watched=self.catalog.pull_sources is not None,
                 is_registry_down=state is RegistryState.DOWN
                 or (state is RegistryState.NEVER_REACHED and not is_held),
                 could_connect=not registry.cannot_connect,
@@ -391,112 +428,21 @@ class Resolver:
                 was_probed=registry.is_probed,
             )
         )
-        if name.tag_name is not None:
-            self._router.tag_answered(name.tag_name, None)
-
-    # -- the store's images ---------------------------------------------------------------------
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.upstreams.run)
             nursery.start_soon(self.causes.run)
-            while True:
-                await self._has_backlog.wait()
-                self._has_backlog = trio.Event()
-                async with trio.open_nursery() as workers:
-                    for _ in range(BACKLOG_WORKERS):
-                        workers.start_soon(self._publish_backlog)
-                self.is_publishing = self._has_backlog.is_set()
-
-    async def _publish_backlog(self) -> None:
-        while self._backlog:
-            await self._publish(self._backlog.popitem()[1])
-            await trio.lowlevel.checkpoint()
+            await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:
         self.causes.on_content(event)
-        match event:
-            case BlobAdded(digest):
-                # Other nodes may be pulling the same image, so this does not wait for the layers.
-                if (requested := self._pulls.manifest_stored(digest, self._unix_ms())) is not None:
-                    self.scope.add(requested, digest)
-            case BlobRemoved(digest):
-                self.scope.blob_removed(digest)
-            case ImageChanged(name) if self._filters.allows_image(name):
-                self._pulls.stored(name, event.digest)
-                self._forget(name)
-                self._images[name] = event
-                if name.tag is not None:
-                    self._tag_counts[pinned(name, event.digest)] += 1
-                await self._update(name)
-            case ImageRemoved(name):
-                self._forget(name)
-                self._replace_facts(name, {})
-            case TagChanged(tag) | TagRemoved(tag):
-                # The image became complete or incomplete.
-                await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
-            case _:
-                pass
+        await self._local.on_content(event)
 
-    def _forget(self, name: Reference) -> None:
-        if (image := self._images.pop(name, None)) is not None and name.tag is not None:
-            key = pinned(name, image.digest)
-            self._tag_counts[key] -= 1
-            if not self._tag_counts[key]:
-                del self._tag_counts[key]
-
-    async def _update(self, name: Reference) -> None:
-        """Publish the current state of a local image to the cluster.
-
-        Images that already existed at startup are published in the background, so that they do not delay the
-        handling of new changes.
-        """
-        if (image := self._images.get(name)) is None:
-            return
-        if image.updated_at * 1000 >= self.catalog.started_at_ms:
-            await self._publish(image)
-        else:
-            self._backlog[name] = image
-            self._has_backlog.set()
-            self.is_publishing = True
-
-    async def _publish(self, image: ImageChanged) -> None:
-        origin = await self.catalog.origin_in_store(image)
-        # containerd also stores a maintenance page as a tag's target, before it fails the pull.
-        if origin is Origin.PULLED and await local_manifest(self._store, image.digest) is not None:
-            if not image.is_spare:
-                self._finish_pull(image)
-            if self._may_survey(image):
-                self.upstreams.note_pulled_image(image.name, is_local=True)
-        facts = await self.catalog.describe(image, origin)
-        if self._images.get(image.name) == image:
-            self._replace_facts(image.name, facts)
-
-    def _may_survey(self, image: ImageChanged) -> bool:
-        """Return whether the image came from a registry that the mirror may probe."""
-        is_copy_of_import = self._facts.own(FactKey(FactKind.LOCAL, str(pinned(image.name, image.digest))))
-        is_probed = effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK
-        return self.catalog.pull_sources is not None and is_probed and not is_copy_of_import
-
-    def _finish_pull(self, image: ImageChanged) -> None:
-        pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
-        if pull is None:
-            has_other_tag = self._tag_counts[pinned(image.name, image.digest)] > 1
-            self.catalog.record_unseen_pull(image, has_other_tag=has_other_tag)
-            return
-        self.catalog.confirm(image.name, image.digest, pull.resolved_at_ms)
-        if effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK:
-            self.upstreams.pull_succeeded(
-                image.name, resolved_at_ms=pull.resolved_at_ms, could_connect=pull.could_connect
-            )
-
-    def _replace_facts(self, name: Reference, facts: dict[FactKey, Fact]) -> None:
-        for key in self._published.pop(name, {}).keys() - facts.keys():
-            self._facts.withdraw(key)
-        for key, fact in facts.items():
-            self._facts.publish(key, fact)
-        if facts:
-            self._published[name] = facts
+    @property
+    def is_publishing(self) -> bool:
+        """Whether images that existed at startup are still being published."""
+        return self._local.is_publishing
 
 
 def _describe(registry: str, assessment: Assessment, *, is_held: bool) -> str:
@@ -511,3 +457,10 @@ def _describe(registry: str, assessment: Assessment, *, is_held: bool) -> str:
 
 def _origin_of(candidate: Candidate | None) -> Origin:
     return Origin.ABSENT if candidate is None else candidate.origin
+
+
+def _is_pulled(name: Reference, candidate: Candidate | None) -> bool:
+    """Return whether the cluster is known to hold an image that was pulled under this name."""
+    if candidate is None or candidate.origin is not Origin.PULLED:
+        return False
+    return name.tag is not None or candidate.confirmed_at_ms > 0

@@ -55,7 +55,8 @@ class ManifestScope:
     def blob_removed(self, digest: Digest) -> None:
         for key in self._published.pop(digest, ()):
             self._facts.withdraw(key)
-            self._facts.withdraw(FactKey(FactKind.LOCAL, key.subject))
+            for kind in (FactKind.LOCAL, FactKind.IMPORTED):
+                self._facts.withdraw(FactKey(kind, key.subject))
 
     async def allows(self, name: Reference, digest: Digest) -> bool:
         if await self._is_published(pinned(name, digest)):

@@ -468,7 +468,12 @@ class Upstreams:
             self._facts.publish(FactKey(FactKind.SERVER_REACHED, name.registry), Fact(0))
         if not depth.is_check and result.outcome in {Outcome.FOUND, Outcome.DENIED}:
             kind = FactKind.PUBLIC if result.outcome is Outcome.FOUND else FactKind.PRIVATE
-            self._facts.publish(FactKey(kind, repository_of(name)), now)
+            self._tasks.send_nowait(partial(self._publish_visibility, name, kind, now.version))
+
+    async def _publish_visibility(self, name: Reference, kind: FactKind, at_ms: int) -> None:
+        """Publish a probe's result above all earlier ones, even if those came from a wrong clock."""
+        version = max(at_ms, max(await self._visibility(name)) + 1)
+        self._facts.publish(FactKey(kind, repository_of(name)), Fact(version))
 
     def _raise_progress(self, registry: str, progress: int) -> None:
         if progress > self._progress(registry):

@@ -192,11 +192,11 @@ class Directory:
         return self._next_id, encode(LookupRequest(self._next_id, purpose, (queried,)))
 
     def lookup_locally(
-        self, key: PackedKey, now: float, unix_ms: int, purpose: LookupPurpose = LookupPurpose.READ
+        self, key: PackedKey, now: float, purpose: LookupPurpose = LookupPurpose.READ
     ) -> KeyResult:
         """Answer a lookup from the records stored on this node, without sending a request."""
         queried = LookupKey(key, view_of(self.owners(key)))
-        return self._answer_key(queried, purpose, self.name, now, unix_ms)
+        return self._answer_key(queried, purpose, self.name, now)
 
     def holders_of(self, key: PackedKey) -> list[str]:
         """Return the live members that have a blob, according to this node's records."""
@@ -217,7 +217,7 @@ class Directory:
 
     # Input, timers and output.
 
-    def receive(self, data: bytes, sender: str, now: float, unix_ms: int) -> bytes | None:
+    def receive(self, data: bytes, sender: str, now: float) -> bytes | None:
         """Process a member's message and return the reply, if any.
 
         Raises:
@@ -235,7 +235,7 @@ class Directory:
                 if boot == self._roster.own_boot:
                     self._advertisement.resync(sender, now)
             case LookupRequest():
-                return self._answer(message, sender, now, unix_ms)
+                return self._answer(message, sender, now)
             case LookupResponse(id_, _, answers):
                 self._responses += [(sender, id_, answer) for answer in answers[:1]]
         return None
@@ -285,21 +285,17 @@ class Directory:
         """Return the changed payloads to piggyback on SWIM pings. See `Advertisement.notes`."""
         return self._advertisement.notes()
 
-    def _answer(self, request: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:
+    def _answer(self, request: LookupRequest, requester: str, now: float) -> bytes:
         answers = tuple(
-            self._answer_key(queried, request.purpose, requester, now, unix_ms) for queried in request.keys
+            self._answer_key(queried, request.purpose, requester, now) for queried in request.keys
         )
         return encode_response_within(
             LookupResponse(request.id, self._ring.epoch, answers), self._max_datagram
         )
 
-    def _answer_key(
-        self, queried: LookupKey, purpose: int, requester: str, now: float, unix_ms: int
-    ) -> KeyResult:
+    def _answer_key(self, queried: LookupKey, purpose: int, requester: str, now: float) -> KeyResult:
         own = None if requester == self.name else self._advertisement.held_record(queried.key)
-        return self._key_owner.answer(
-            queried, purpose, requester, self.owners(queried.key), own, now, unix_ms
-        )
+        return self._key_owner.answer(queried, purpose, requester, self.owners(queried.key), own, now)
 
     def _schedule_ring_change(self, now: float) -> None:
         if self._ring_change_at is None:

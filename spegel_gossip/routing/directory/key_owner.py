@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, is_tag, tag_text, token_of
-from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, PurgeOf
+from spegel_gossip.interfaces.routing import PurgeOf
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
@@ -97,7 +97,6 @@ class KeyOwner:
         owners: Sequence[str],
         own: Record | None,
         now: float,
-        unix_ms: int,
     ) -> KeyResult:
         """Build the lookup result for one key, listing the nodes that have the content.
 
@@ -113,7 +112,7 @@ class KeyOwner:
         if is_tag(key):
             if (purge := self._purge_of(tag_text(key))) is not None:
                 purged_at_ms = purge.at_ms
-            records = _valid_tag_records(found, unix_ms, purged_at_ms)
+            records = _valid_tag_records(found, purged_at_ms)
             versions = _tag_versions(records) if is_explained else ()
             digest, observed_at_ms, found = _newest(records)
         elif is_explained:
@@ -215,14 +214,13 @@ class AwaitedHolders:
             del self._unsynced[name]
 
 
-def _valid_tag_records(found: HolderRecords, unix_ms: int, purged_at_ms: int) -> TagRecords:
-    """Return a tag's valid records: those that are neither dated in the future nor purged."""
+def _valid_tag_records(found: HolderRecords, purged_at_ms: int) -> TagRecords:
+    """Return a tag's records, except purged ones."""
     return [
         (holder, record, record.digest)
         for holder, record in found
         if record.digest is not None
         and record.kind == RecordKind.COMPLETE
-        and record.observed_at_ms <= unix_ms + MAX_CLOCK_LEAD_MS
         and (record.observed_at_ms > purged_at_ms or not purged_at_ms)
     ]
 

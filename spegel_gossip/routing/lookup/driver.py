@@ -121,7 +121,7 @@ class DirectoryDriver:
         now = trio.current_time()
         if tag_of(body) >= FIRST_TAG:
             return self.on_swarm_message(body, sender)
-        reply = self._directory.receive(body, sender, now, self._client.unix_ms())
+        reply = self._directory.receive(body, sender, now)
         self._flush()
         self._schedule_metrics()
         return reply

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -41,6 +42,8 @@ class FactTable:
         self._query = query
         self._purge_of = purge_of
         self._wake_driver = wake_driver
+        self.on_confirmation: Callable[[str], None] = lambda _name: None
+        """Called with an image name whose `CONFIRMED` fact has changed on this node."""
         self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
         self.state_file = SavedTable(
             state_dir and state_dir / FILE_NAME,
@@ -62,6 +65,7 @@ class FactTable:
         if self._is_purged(key, fact):
             self.withdraw(key)
             return
+        fact = replace(fact, version=min(fact.version, MAX_U64))
         table = self._own[key.kind]
         if table.get(key) == fact:
             return
@@ -106,6 +110,8 @@ class FactTable:
         return [item for kind, table in self._own.items() if kind.is_durable for item in table.items()]
 
     def _note_change(self, key: FactKey) -> None:
+        if key.kind is FactKind.CONFIRMED:
+            self.on_confirmation(key.subject)
         self._wake_driver()
         if key.kind.is_durable:
             self.state_file.changed()

@@ -52,10 +52,7 @@ class _Query:
 
 
 class DirectoryClient:
-    def __init__(
-        self, directory: Directory, transport: Transport, rng: random.Random, unix_ms: Callable[[], int]
-    ) -> None:
-        self.unix_ms = unix_ms
+    def __init__(self, directory: Directory, transport: Transport, rng: random.Random) -> None:
         self._directory, self._transport, self._rng = directory, transport, rng
         self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
 
@@ -149,7 +146,7 @@ class DirectoryClient:
         directory, now = self._directory, trio.current_time()
         for member in members:
             if member == directory.name:
-                query.receive(member, directory.lookup_locally(query.key, now, self.unix_ms(), query.purpose))
+                query.receive(member, directory.lookup_locally(query.key, now, query.purpose))
             elif len(self._in_flight) < MAX_PENDING_LOOKUPS:
                 request = Outgoing(member, *directory.lookup_request(query.key, query.purpose), by_stream)
                 self._in_flight[request.id] = query, request

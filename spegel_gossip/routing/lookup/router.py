@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -36,7 +35,6 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL
@@ -48,7 +46,7 @@ from spegel_gossip.routing.lookup.driver import DirectoryDriver
 from spegel_gossip.routing.lookup.facts import FactTable
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.queries import DirectoryClient
-from spegel_gossip.routing.lookup.tags import TagAdvertiser
+from spegel_gossip.routing.lookup.tags import TagAdvertiser, read_saved_tags
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
 from spegel_gossip.routing.lookup.views import Survey, digest_of, survey
 from spegel_gossip.swim.address import Address
@@ -88,7 +86,6 @@ class Lookup:
         may_advertise: Callable[[TagName], bool],
         purge_of: PurgeOf,
         rng: random.Random,
-        wall_clock: Callable[[], float] = time.time,
         indexer: ImageIndexer | None = None,
         advertises_reached_only: bool = False,
         state_dir: Path | None = None,
@@ -108,10 +105,9 @@ class Lookup:
             may_advertise: returns whether the configured filters allow a tag
             purge_of: returns the purge in effect for a tag; report each new one to `on_purged`
             rng: the random generator; seed it for reproducible runs
-            wall_clock: returns the Unix time
             indexer: tracks which repositories reference a blob, for filters and `--repository-scope`
             advertises_reached_only: whether a blob must belong to an image that the filters allow
-            state_dir: where tags and facts are saved across restarts, if anywhere
+            state_dir: where facts are saved across restarts, if anywhere
             spread_interval: see `SPREAD_INTERVAL`
         """
         self._advertises_reached_only = advertises_reached_only
@@ -130,10 +126,8 @@ class Lookup:
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._finder = DirectoryClient(self.directory, self._transport, rng, lambda: int(wall_clock() * 1000))
+        self._finder = DirectoryClient(self.directory, self._transport, rng)
         self._driver = DirectoryDriver(self.directory, self._transport, self._finder, set_note)
-        self._tags = TagAdvertiser(self.directory, state_dir, purge_of=purge_of, wall_clock=wall_clock)
-        self.saved_purges = self._tags.saved_purges
         self.facts = FactTable(
             self.directory,
             state_dir,
@@ -141,6 +135,9 @@ class Lookup:
             purge_of=purge_of,
             wake_driver=self._driver.wake,
         )
+        self._tags = TagAdvertiser(self.directory, self.facts, purge_of=purge_of)
+        self.facts.on_confirmation = self._tags.refresh
+        self.saved_tags = read_saved_tags(state_dir)
         self._unreached: dict[Digest, int] = {}
         if indexer is not None:
             indexer.reach.on_reached = self._reached
@@ -166,11 +163,9 @@ class Lookup:
             raise NoHolderError(name)
         return TagHolders(digest, answer.observed_at_ms / 1000, peers)
 
-    def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        self._tags.answered(name, observed_at)
-
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        return self._tags.observed_at(name, digest)
+        at_ms = self._tags.confirmed_at_ms(name, digest)
+        return None if at_ms is None else at_ms / 1000
 
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
         self._choice.failed_at.pop(name, None)
@@ -233,9 +228,9 @@ class Lookup:
                 self._unreached.pop(digest, None)
                 self.directory.withdraw(pack_key(digest), now)
             case TagChanged():
-                self._tag_changed(event, now)
+                self._tag_changed(event)
             case TagRemoved(name):
-                self._tags.removed(name, now)
+                self._tags.removed(name)
             case ImageChanged():
                 if self._indexer is not None:
                     self._indexer.enqueue(event)
@@ -244,13 +239,9 @@ class Lookup:
 
     def on_purged(self, tag: str) -> None:
         """Discard what this node learned about a tag before an operator purged it."""
-        try:
-            name = TagName.parse(tag)
-        except InvalidReferenceError:
-            return
         if (purge := self._purge_of(tag)) is not None:
-            self._tags.purged(name, purge.local_ms, trio.current_time())
             self.facts.withdraw_purged(tag)
+            self._tags.refresh(tag)
             self._driver.wake()
             metrics.PURGES.inc()
             log.info(
@@ -280,7 +271,6 @@ class Lookup:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tags.state_file.run)
             nursery.start_soon(self.facts.state_file.run)
             if self._indexer is not None:
                 nursery.start_soon(self._indexer.run)
@@ -313,11 +303,10 @@ class Lookup:
             self.directory.put(pack_key(digest), trio.current_time(), size=size)
             self._driver.wake()
 
-    def _tag_changed(self, event: TagChanged, now: float) -> None:
+    def _tag_changed(self, event: TagChanged) -> None:
         if not self._may_advertise(event.name):
-            self.directory.withdraw(pack_key(event.name), now)
             return
         if self._indexer is not None:
             name = Reference(event.name.registry, event.name.repository, event.name.tag, None)
             self._indexer.enqueue(ImageChanged(name, event.target.digest, event.updated_at))
-        self._tags.changed(event, now)
+        self._tags.changed(event.name, event.target)

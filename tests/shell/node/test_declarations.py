@@ -68,7 +68,7 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     a.wait_for(members=1)
     assert a.cli("pause") == 0
     assert a.cli("outage", "start", "https://Registry-1.docker.io/v2/", "--for", "2h") == 0
-    capsys.readouterr()
+    assert "no node reports an image from docker.io" in capsys.readouterr().err
     a.cli("purge", "nginx", "--json")
     purged_at = json.loads(capsys.readouterr().out)["at"]
 

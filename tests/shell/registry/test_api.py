@@ -147,7 +147,7 @@ async def test_the_parameter_ns_names_the_registry(
     await client.ask("/v2/a/manifests/b?ns=")
     await client.ask("/v2/a/manifests/b")
 
-    assert [name for name, _ in router.told] == [
+    assert router.asked == [
         TagName("ghcr.io", "a", "b"),
         TagName("docker.io", "a", "b"),
         TagName("ghcr.io", "a", "b"),
@@ -165,7 +165,7 @@ class TestAnotherDefaultRegistry:
         await client.ask("/v2/a/manifests/b")
         await client.ask("/v2/a/manifests/b?ns=docker.io")
 
-        assert [name.registry for name, _ in router.told] == ["registry.lan:5000", "docker.io"]
+        assert [name.registry for name in router.asked] == ["registry.lan:5000", "docker.io"]
 
 
 class TestFilters:

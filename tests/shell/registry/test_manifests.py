@@ -175,7 +175,6 @@ class TestWhichObservationOfATagWins:
         reply = await client.ask(BY_TAG)
 
         assert reply.body == OTHER_IMAGE
-        assert router.told == [(NGINX, NOW - 50)]
 
     async def test_a_newer_local_digest_wins(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
@@ -184,7 +183,6 @@ class TestWhichObservationOfATagWins:
         router.add_tag(NGINX, fetcher.add_blob(OTHER_IMAGE), observed_at=NOW - 50)
 
         assert (await client.ask(BY_TAG)).body == IMAGE
-        assert router.told == [(NGINX, NOW - 10)]
 
     async def test_equal_digests_use_the_cluster_timestamp(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
@@ -194,7 +192,7 @@ class TestWhichObservationOfATagWins:
         reply = await client.ask(BY_TAG)
 
         assert reply.headers["spegel-gossip-source"] == "local"
-        assert router.told == [(NGINX, NOW - 50)]
+        assert "seen 50 s ago" in reply.headers["spegel-gossip-decision"]
 
     async def test_an_older_digest_is_used_if_the_newest_is_unavailable(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
@@ -203,7 +201,6 @@ class TestWhichObservationOfATagWins:
         router.add_tag(NGINX, Digest.of(OTHER_IMAGE), observed_at=NOW - 50)
 
         assert (await client.ask(BY_TAG)).body == IMAGE
-        assert router.told == [(NGINX, NOW - 100)]
 
     async def test_the_local_digest_is_used_if_the_owners_are_unreachable(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
@@ -229,23 +226,13 @@ async def test_a_tag_with_an_unavailable_manifest_is_left_to_the_registry(
     router.add_tag(NGINX, Digest.of(IMAGE), observed_at=NOW)
 
     assert (await client.ask(BY_TAG, method=method)).status == 404
-    assert router.told == [(NGINX, None)]
 
 
-async def test_an_unknown_tag_is_left_to_the_registry(client: HttpClient, router: MemoryRouter) -> None:
+async def test_an_unknown_tag_is_left_to_the_registry(client: HttpClient) -> None:
     reply = await client.ask(BY_TAG)
 
     assert reply.status == 404
     assert reply.json()["errors"][0]["code"] == "MANIFEST_UNKNOWN"
-    assert router.told == [(NGINX, None)]
-
-
-async def test_a_request_by_digest_reports_no_tag(
-    client: HttpClient, store: MemoryStore, router: MemoryRouter
-) -> None:
-    await client.ask(by_digest(hold(store, IMAGE)))
-
-    assert router.told == []
 
 
 async def test_an_incomplete_local_image_does_not_resolve_its_tag(
@@ -262,9 +249,7 @@ class TestPolicies:
     def config(self) -> RegistryConfig:
         return RegistryConfig(tag_policies=TagPolicies.parse([":never$=never", r":1\.27$=fresh:1m"]))
 
-    async def test_never_leaves_the_tag_to_upstream(
-        self, client: HttpClient, store: MemoryStore, router: MemoryRouter
-    ) -> None:
+    async def test_never_leaves_the_tag_to_upstream(self, client: HttpClient, store: MemoryStore) -> None:
         name = TagName("docker.io", "library/nginx", "never")
         digest = hold(store, IMAGE)
         store.tag(name, Descriptor(digest, len(IMAGE), types.OCI_MANIFEST), updated_at=NOW)
@@ -273,7 +258,6 @@ class TestPolicies:
 
         assert reply.status == 404
         assert "--tag-policy" in reply.json()["errors"][0]["message"]
-        assert router.told == [(name, None)]
         assert (await client.ask(by_digest(digest))).status == 200, "digests never go stale"
 
     @pytest.mark.parametrize(("age", "status"), [(0, 200), (60, 200), (61, 404)])

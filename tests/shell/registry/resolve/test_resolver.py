@@ -17,6 +17,7 @@ from shell.net.wire.endpoints import make_keyring
 from shell.routing.lookup.nodes import Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.interfaces.facts import FactKey, FactKind
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.ledger.resolutions import RETRY_AFTER
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
@@ -58,7 +59,7 @@ class Mirror:
         self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
         self.outcome, self.server_outcome, self.probes = Outcome.DENIED, None, 0
         self.is_declared, self.clock_offset, self.signatures = False, 0, set()
-        self.sources = {}
+        self.sources, self.correction = {}, 0
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
             facts=node.lookup.facts,
@@ -69,6 +70,8 @@ class Mirror:
             has_legacy=lambda: node.lookup.peer("legacy") is not None,
             platform=Platform("linux", "amd64"),
             wall_clock=lambda: clock() + self.clock_offset,
+            clock_offset=lambda: self.correction,
+            saved_times=node.lookup.saved_tags.resolved,
             **shared,
         )
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
@@ -287,6 +290,72 @@ async def test_a_copy_of_an_import_is_an_import_and_a_newer_import_wins(start):
     await b.eventually_resolves(NEW.root.digest)
 
 
+@pytest.mark.parametrize("rules", [[], [".*=cluster"]], ids=["fallback", "cluster"])
+@pytest.mark.parametrize("skew", [120, 86_400, -86_400])
+@pytest.mark.parametrize("how", ["pull", "add"], ids=["pulled", "imported"])
+async def test_the_later_image_wins_although_a_clock_is_wrong(start, how, skew, rules):
+    wrong, right = await start("a"), await start("b")
+    asker = await start("c", resolve_policies=ResolvePolicies.parse(rules))
+    wrong.clock_offset, asker.is_declared = skew, True
+    await getattr(wrong, how)(OLD)
+    await asker.eventually_resolves(OLD.root.digest)
+
+    await getattr(right, how)(NEW)
+
+    for mirror in (asker, right, wrong):
+        mirror.is_declared = True
+        await mirror.eventually_resolves(NEW.root.digest)
+
+
+async def test_a_slow_pull_on_a_fast_clock_does_not_roll_a_tag_back(start):
+    fast, right = await start("a"), await start("b")
+    fast.clock_offset, fast.correction = 120, -120
+    await fast.resolve()
+    await fast.request("GET", f"manifests/{OLD.root.digest}")
+    await right.pull(NEW)
+    await fast.add(OLD, SOURCE)
+    fast.is_declared = True
+
+    await fast.eventually_resolves(NEW.root.digest)
+
+
+async def test_a_restart_does_not_make_an_import_newer(start, tmp_path):
+    key = FactKey(FactKind.LOCAL, f"{NAME.registry}/{NAME.repository}@{OLD.root.digest}")
+    first = await start(state_dir=tmp_path)
+    imported_at = first.clock()
+    first.correction, first.clock = -120, lambda: imported_at
+    await first.add(OLD)
+    first.node.scope.cancel()
+    await until_true((tmp_path / "facts.json").exists)
+
+    again = await start(state_dir=tmp_path)
+    again.clock = first.clock
+    await again.add(OLD)
+    await until_true(lambda: not again.resolver.is_publishing)
+
+    assert again.node.lookup.facts.own(key) == first.node.lookup.facts.own(key)
+
+
+async def test_only_a_recent_confirmation_is_fresh(start):
+    mirror = await start(tag_policies=TagPolicies.parse([":v1$=fresh:1m"]))
+    await mirror.add(OLD, SOURCE)
+    assert await mirror.resolve() == 404
+    await mirror.pull(NEW)
+
+    for mirror.clock_offset, expected in ((0, NEW.root.digest), (61, 404), (-60, 404)):
+        assert await mirror.resolve() == expected
+
+
+async def test_the_time_that_an_earlier_release_saved_for_a_tag_becomes_its_confirmation(start, tmp_path):
+    saved = {"observed": [[str(NAME), OLD.root.digest, 1_700_000_000.5]], "purged": []}
+    (tmp_path / "tags.json").write_text(json.dumps(saved))
+    mirror = await start(state_dir=tmp_path)
+
+    await mirror.add(OLD, SOURCE)
+
+    assert mirror.node.lookup.tag_observed_at(NAME.tag_name, Digest.parse(OLD.root.digest)) == 1_700_000_000.5
+
+
 async def test_an_import_for_another_platform_is_not_served_even_in_an_outage(start):
     mirror = await start()
     await mirror.add(ARM)
@@ -333,7 +402,10 @@ async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reac
 
 async def test_images_of_an_older_release_are_served_in_an_outage(start):
     legacy, mirror = await start("legacy"), await start()
-    await legacy.pull(OLD)
+    await legacy.reach()
+    await legacy.add(OLD)
+    tag, digest = pack_key(NAME.tag_name), pack_key(Digest.parse(OLD.root.digest))
+    legacy.node.lookup.directory.put(tag, trio.current_time(), digest=digest, observed_at_ms=1_000)
     mirror.outcome = Outcome.FAILED
     await mirror.eventually_resolves(OLD.root.digest)
     await mirror.eventually_resolves(OLD.root.digest, OLD.root.digest)

@@ -14,7 +14,9 @@ import trio
 
 from fakes.swim_values import make_detail
 from spegel_gossip.diagnostics.admin.shapes import PurgeShape
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.keys import Key, pack_key
+from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -23,6 +25,7 @@ from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.node.declarations import DeclarationControl
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
@@ -88,6 +91,11 @@ class Node:
     async def purge(self, tag: TagName) -> PurgeShape:
         return await DeclarationControl(self.declarations).purge({"tag": str(tag)})
 
+    def confirm(self, tag: TagName, digest: Digest, *, ahead: float = 0.0) -> None:
+        """Record that the registry has just resolved a tag, on a clock that is `ahead` seconds fast."""
+        fact = Fact(int(1000 * (time.time() + ahead)), digest)
+        self.lookup.facts.publish(FactKey(FactKind.CONFIRMED, str(tag)), fact)
+
     def meets(self, *others: Node) -> None:
         """Have both sides know each other live."""
         for other in others:
@@ -121,10 +129,11 @@ class Nodes:
         indexer: ImageIndexer | None = None,
         version: str = "",
         clock: Callable[[], float] = time.time,
+        keyring: Keyring | None = None,
     ) -> Node:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
-        credentials = Credentials(name=name, boot=boot, cluster="test", keyring=self._keyring)
+        credentials = Credentials(name=name, boot=boot, cluster="test", keyring=keyring or self._keyring)
         record = MemberRecord(name, boot, (Address("127.0.0.1", sockets.port),), zone, version=version)
         datagrams = CountingDatagrams(sockets.udp, credentials)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
@@ -142,7 +151,8 @@ class Nodes:
             server=server,
             members=lambda: [self._made[member].detail for member in lookup.directory.members],
             on_purged=lambda tag: lookup.on_purged(tag),
-            clock=clock,
+            keyring=lambda: credentials.keyring,
+            clock=ClusterClock(clock),
             rng=random.Random(name),
         )
         lookup: Lookup = Lookup(
@@ -160,7 +170,7 @@ class Nodes:
             state_dir=state_dir,
             spread_interval=0.05,
         )
-        declarations.restore_purges(lookup.saved_purges)
+        declarations.restore_purges(lookup.saved_tags.purged)
         scope = trio.CancelScope()
         node = self._made[name] = Node(
             record, lookup, declarations, datagrams, server, client, scope, hidden, notes, blocked

@@ -286,26 +286,12 @@ async def test_holders_of_the_same_zone_come_first(nodes: Nodes) -> None:
 async def test_a_tag_resolves_to_its_most_recently_confirmed_digest(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await tag(a, BLOBS[1])  # imported: nobody knows when upstream said so
-    b.lookup.tag_answered(TAG, None)
-    await tag(b, BLOBS[2])  # our mirror answered 404, so this came from upstream
+    await tag(b, BLOBS[2])
+    b.confirm(TAG, BLOBS[2])
     await until_advertised(b, (c,), TAG)
     found = await until(finding_tag(c))
     assert (found.digest, names(found)) == (BLOBS[2], ["b"])
     assert found.observed_at > 0
-
-
-async def test_a_pull_resolved_by_the_mirror_inherits_the_observation_time(nodes: Nodes) -> None:
-    a, b, c = await nodes.three()
-    a.lookup.tag_answered(TAG, None)
-    await tag(a, BLOB)
-    await until_advertised(a, (b,), TAG)
-    first = await until(finding_tag(b))
-    b.lookup.tag_answered(TAG, first.observed_at)
-    await tag(b, BLOB)
-    await until_advertised(b, (c,), TAG)
-    both = await until(finding_tag(c))
-    assert names(both) == ["a", "b"]
-    assert both.observed_at == first.observed_at
 
 
 async def test_the_only_holder_of_a_tag_learns_that_it_is_the_newest(nodes: Nodes) -> None:

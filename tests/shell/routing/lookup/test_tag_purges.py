@@ -25,7 +25,7 @@ DAY = 86_400
 
 async def pulled(node: Node, digest: Digest, tag: TagName = TAG) -> None:
     """Have a node pull an image from upstream, as its mirror answered 404."""
-    node.lookup.tag_answered(tag, None)
+    node.confirm(tag, digest)
     await node.lookup.on_content(BlobAdded(digest, 500))
     target = Descriptor(digest, 500, "application/vnd.oci.image.manifest.v1+json")
     await node.lookup.on_content(TagChanged(tag, target, updated_at=0.0))
@@ -60,18 +60,16 @@ async def test_a_purged_tag_does_not_resolve_until_it_is_pulled_again(nodes: Nod
     assert (c.lookup.tag_observed_at(TAG, NEW) or 0) > view["at"]
 
 
-async def test_after_a_purge_the_old_image_is_not_answered_when_the_first_pull_of_the_new_one_fails(
-    nodes: Nodes,
-) -> None:
+async def test_a_purge_covers_a_confirmation_that_is_dated_in_the_future(nodes: Nodes) -> None:
     a, b, _ = await nodes.three()
     await pulled(a, OLD)
+    a.confirm(TAG, OLD, ahead=3_600)
     await until_named(b, OLD)
-    await b.purge(TAG)
-    await trio.sleep(0.01)
 
-    a.lookup.tag_answered(TAG, None)
+    await b.purge(TAG)
 
     assert a.lookup.tag_observed_at(TAG, OLD) is None
+    await until_named(b, None)
 
 
 async def test_an_unresponsive_member_is_counted_as_unacknowledged(nodes: Nodes) -> None:
@@ -180,7 +178,7 @@ async def test_observations_and_purges_survive_a_restart(nodes: Nodes, tmp_path:
     observed_at = first.lookup.tag_observed_at(TAG, OLD)
     await first.purge(ALIAS)
     first.scope.cancel()
-    await until_true((tmp_path / "tags.json").exists)
+    await until_true((tmp_path / "facts.json").exists)
 
     again = await nodes.make("a", boot=2, state_dir=tmp_path)
 

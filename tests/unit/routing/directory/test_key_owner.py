@@ -3,7 +3,7 @@ from __future__ import annotations
 import random
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
-from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, Purge
+from spegel_gossip.interfaces.routing import Purge
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.ring.ring import Ring
@@ -39,7 +39,7 @@ def owner_with(*records: tuple[str, str, Record], purge: Purge | None = None) ->
 
 def ask(owner: KeyOwner, key: PackedKey, *, requester: str = "owner", now: float = 0.0) -> KeyResult:
     queried = LookupKey(key, view_of(("owner",)))
-    return owner.answer(queried, LookupPurpose.READ, requester, ("owner",), None, now, UNIX_MS)
+    return owner.answer(queried, LookupPurpose.READ, requester, ("owner",), None, now)
 
 
 def blob(kind: int = RecordKind.COMPLETE, size: int = 5) -> Record:
@@ -93,13 +93,6 @@ def test_without_timestamps_the_most_common_digest_wins() -> None:
     assert ask(owner, TAG).digest == NEW
 
 
-def test_an_observation_from_the_future_is_refused() -> None:
-    lead = UNIX_MS + MAX_CLOCK_LEAD_MS
-    owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, lead + 1)))
-    assert ask(owner, TAG).digest == OLD
-    assert ask(owner_with(("b", "", tagged(NEW, lead))), TAG).digest == NEW
-
-
 def test_the_requesters_own_record_can_be_the_newest() -> None:
     owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, 2_000)))
     answer = ask(owner, TAG, requester="b")
@@ -109,5 +102,5 @@ def test_the_requesters_own_record_can_be_the_newest() -> None:
 def test_a_purge_hides_the_tag_records_up_to_its_time() -> None:
     held = ("a", "", Record(TAG, RecordKind.COMPLETE, 1, 5, OLD, UNIX_MS))
 
-    assert ask(owner_with(held, purge=Purge(UNIX_MS, 0)), TAG).digest is None
-    assert ask(owner_with(held, purge=Purge(UNIX_MS - 1, 0)), TAG).digest == OLD
+    assert ask(owner_with(held, purge=Purge(UNIX_MS, 0, 0)), TAG).digest is None
+    assert ask(owner_with(held, purge=Purge(UNIX_MS - 1, 0, 0)), TAG).digest == OLD
