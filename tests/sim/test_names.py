@@ -1,0 +1,106 @@
+"""Whole clusters resolve names to the right image, whatever their clocks and their containerd."""
+
+import pytest
+
+from simulation.oracle import judge
+from simulation.scenario import (
+    MB,
+    DeclareOutage,
+    Image,
+    Import,
+    Node,
+    NodeFault,
+    Pull,
+    Push,
+    Registry,
+    RegistryFault,
+    Scenario,
+    StepClock,
+    layers,
+)
+
+NAME = "registry.test/app:v1"
+OLD, NEW = Image(NAME, layers("old", MB)), Image(NAME, layers("new", MB))
+THREE = (Node(), Node(), Node())
+FAST_CLOCK = (Node(clock=120), Node(), Node())
+RESTARTS = tuple(NodeFault(20, node, "mirror stops", 1) for node in range(3))
+
+SCENARIOS = {
+    "parallel pulls under an anonymous rate limit": Scenario(
+        THREE,
+        (OLD,),
+        (
+            Pull(0, 0, NAME),
+            Push(5, NEW),
+            RegistryFault(5, 429, requests="anonymous"),
+            Pull(6, 1, NAME, has_login=True),
+            Pull(6.6, 1, NAME, has_login=True),
+        ),
+        (Registry(has_logins=True, hesitation=0.5),),
+    ),
+    "an expired outage and a slow clock": Scenario(
+        THREE,
+        (OLD,),
+        (
+            Pull(0, 0, NAME),
+            DeclareOutage(2, 0, 10),
+            Push(15, NEW),
+            *RESTARTS,
+            StepClock(20.5, 1, -3600),
+            Pull(25, 1, NAME),
+        ),
+    ),
+    "an outage that expires while all mirrors are down": Scenario(
+        THREE,
+        (OLD,),
+        (
+            Pull(0, 0, NAME),
+            DeclareOutage(2, 0, 18.5),
+            Push(15, NEW),
+            *RESTARTS,
+            StepClock(20.5, 1, -3600),
+            Pull(23, 1, NAME),
+        ),
+    ),
+    "a moved tag and a fast clock": Scenario(
+        FAST_CLOCK,
+        (OLD,),
+        (
+            Pull(0, 0, NAME),
+            Push(3, NEW),
+            Pull(4, 1, NAME),
+            RegistryFault(20, "refuses"),
+            Pull(21, 1, NAME),
+            Pull(21, 2, NAME),
+        ),
+    ),
+    "two imports and a fast clock": Scenario(
+        FAST_CLOCK,
+        (),
+        (Import(0, 0, OLD), Import(5, 1, NEW), Pull(10, 2, NAME), *RESTARTS, Pull(30, 2, NAME)),
+    ),
+    "silence without a response timeout": Scenario(
+        (Node(containerd="2.1.4"),) * 3,
+        (OLD,),
+        (Pull(0, 0, NAME), RegistryFault(5, "silent"), Pull(6, 1, NAME)),
+    ),
+    "the policy cluster and a holder that pauses": Scenario(
+        (Node(down=100),) * 3,
+        (Image(NAME, layers("large", 5 * MB, 5 * MB)),),
+        (
+            Pull(0, 0, NAME),
+            RegistryFault(5, "refuses"),
+            Pull(6, 1, NAME),
+            NodeFault(6.2, 0, "mirror hangs", 3),
+        ),
+        settings=(("resolve-policy", ".*=cluster"),),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_every_pull_gets_the_right_image_at_its_first_attempt(name):
+    verdict = judge(SCENARIOS[name])
+
+    assert [one.text for one in verdict.findings] == []
+    assert all(attempts[0].digest for attempts in verdict.mirrored.pulls.values())
