@@ -16,6 +16,10 @@ from spegel_gossip.errors import DecodeError, SpegelGossipError
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 """An integer from 0 to 2**64 - 1, which is the largest that MessagePack can hold."""
 
+FIRST_SWARM_TAG = 32
+"""The swarm's messages share a channel with the directory's, which have lower tags."""
+
+_ARRAY_16 = b"\xdc"
 _T = TypeVar("_T")
 
 
@@ -42,3 +46,9 @@ def decode_untrusted(data: bytes, kind: type[_T], *, what: str) -> _T:
         return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, SpegelGossipError) as exc:
         raise DecodeError(f"malformed {what}: {exc}") from exc
+
+
+def tag_of(data: bytes) -> int:
+    """Return the tag of an encoded routing message without decoding the rest, or 0 if it has none."""
+    at = 3 if data[:1] == _ARRAY_16 else 1
+    return data[at] if len(data) > at else 0

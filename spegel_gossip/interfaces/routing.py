@@ -185,6 +185,9 @@ class Router(TagRouter, Protocol):
             OwnersUnreachableError: the blob's ring owners did not respond.
         """
 
+    def peer(self, name: str) -> Peer | None:
+        """Return a live member by name."""
+
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
         """Record that a peer has sent bytes, or that it has not responded and must be skipped for a while."""
 

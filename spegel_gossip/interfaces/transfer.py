@@ -51,15 +51,12 @@ class Segment(Protocol):
     def is_wanted(self) -> bool:
         """Whether to keep reading from this source."""
 
-    def on_waiting(self) -> None:
-        """Record that the caller is about to wait for the source."""
-
     def on_received(self, count: int, waited: float) -> None:
         """Record that the caller has read `count` bytes, after waiting `waited` seconds for them."""
 
 
 class BlobStream(Protocol):
-    """The bytes `[start, stop)` of a blob, with failover between sources. Implemented by `Download`."""
+    """The bytes `[start, stop)` of a blob, with failover between sources. Implemented by `PeerDownload`."""
 
     @property
     def size(self) -> int:

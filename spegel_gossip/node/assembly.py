@@ -198,7 +198,6 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         config,
         store=store,
         lookup=lookup,
-        gossip=gossip,
         resolver=resolver,
         downloads=ledger.downloads,
         client=peer_client,

@@ -13,7 +13,6 @@ from spegel_gossip.net.wire.sockets import PeerSockets, open_peer_sockets
 from spegel_gossip.node.listeners import listen, listen_for_status
 from spegel_gossip.stores.containerd.config import OpenChannel
 from spegel_gossip.swim.address import Address
-from spegel_gossip.transfer.swarm import cpu_seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,5 +31,4 @@ class Machine:
     thread_clock: Callable[[], float] = time.monotonic
     """The monotonic clock of worker threads, which cannot read trio's."""
 
-    cpu_clock: Callable[[], float] = cpu_seconds
     rng: random.Random = field(default_factory=random.Random)

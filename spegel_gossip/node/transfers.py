@@ -2,29 +2,34 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
+
+import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
-from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.content import BlobRemoved, ContentStore
 from spegel_gossip.ledger.downloads import Downloads
-from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.splice.delivery import Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.routing.swarm.node import SwarmNode
+from spegel_gossip.swarm.node import SwarmNode
+from spegel_gossip.swarm.state import Fallback, Upstream
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.link_test import LinkTester
 from spegel_gossip.transfer.peers import Peers
+from spegel_gossip.transfer.saved_history import restore_history
 from spegel_gossip.transfer.server import TransferServer
 from spegel_gossip.transfer.swarm import Swarm
 
-_RELEASES_WITHOUT_PIECES: Final = ("0.1.", "0.2.", "0.3.")
+PROBE_TIMEOUT: Final = 0.5
+"""Seconds for which a late pull waits for a probe of the registry's blob store."""
 
 
 def make_transfers(
@@ -32,7 +37,6 @@ def make_transfers(
     *,
     store: ContentStore,
     lookup: Lookup,
-    gossip: Gossip,
     resolver: Resolver,
     downloads: Downloads,
     client: PeerClient,
@@ -44,40 +48,56 @@ def make_transfers(
 
     With `--no-swarm` the node stays out of swarms, but still coordinates the blobs that it owns.
     """
-
-    def has_pieces(name: str) -> bool:
-        member = gossip.get(name)
-        return member is None or not member.record.version.startswith(_RELEASES_WITHOUT_PIECES)
-
     limits = TransferConfig(
         max_uploads=config.max_uploads,
         max_partial_uploads=config.max_partial_uploads,
         upload_rate=config.upload_limit,
     )
     throttle = None if config.upload_limit is None else Throttle(config.upload_limit)
-    peers = Peers(
-        lookup, client, limits, zone=config.zone, downloads=downloads, registry_serves=resolver.serves_blob
-    )
+    peers = Peers(lookup, client, limits, zone=config.zone, downloads=downloads)
     engine = SwarmNode(
         lookup.directory,
         machine.rng,
         can_yield=config.store is Store.CONTAINERD,  # `pull` treats an empty response as a failure
         can_reach=lookup.can_reach,
-        is_blocked=lambda name: gossip.tcp_failure(name) is not None,
-        has_pieces=has_pieces,
+        reports=config.swarm,
     )
     swarm = Swarm(
         engine,
         store=store,
         peers=peers,
-        tester=LinkTester(client, server, find_peer=lookup.peer, throttle=throttle),
-        find_peer=lookup.peer,
         send=lookup.send_swarm_message,
-        bypass_registry=resolver.confirming_registry if config.bypass_slow_peers else lambda _digest: None,
-        lacks_registry=resolver.lacks_registry,
-        cpu_clock=machine.cpu_clock,
+        upstream_of=partial(_upstream_of, resolver, config),
+        registry_serves=partial(_registry_serves, resolver),
+        save_history=restore_history(engine.pulls.history, config.state_dir, machine.wall_clock).run,
     )
     lookup.carry_swarm(swarm.receive)
     lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)
-    TransferServer(store, server, limits, pump=pump, throttle=throttle, swarm=swarm)
-    return PeerBlobFetcher(peers, swarm if config.swarm else None), swarm
+    TransferServer(
+        store,
+        server,
+        limits,
+        pump=pump,
+        throttle=throttle,
+        swarm=swarm,
+        withdraw=lambda digest: lookup.on_content(BlobRemoved(digest)),
+    )
+    return PeerBlobFetcher(peers, swarm), swarm
+
+
+def _upstream_of(resolver: Resolver, config: NodeConfig, digest: Digest) -> Upstream:
+    if (name := resolver.requested_as(digest)) is None:
+        return Upstream()
+    if resolver.lacks_registry(digest):
+        return Upstream(name.registry, name.repository, Fallback.LAST_RESORT)
+    fallback = Fallback.WHEN_LATE if config.bypass_slow_peers else Fallback.WHEN_STALLED
+    return Upstream(name.registry, name.repository, fallback)
+
+
+async def _registry_serves(resolver: Resolver, digest: Digest) -> bool:
+    """In doubt, trust only a registry that has just resolved the image."""
+    if resolver.lacks_registry(digest):
+        return await resolver.serves_blob(digest)
+    with trio.move_on_after(PROBE_TIMEOUT):
+        return not await resolver.fails_blob(digest)
+    return True

@@ -3,18 +3,19 @@
 Downloading, in the order in which a request passes through:
 
     fetcher     the API that the registry endpoint calls
-    download    the loop that reads one blob, from whichever source is next
+    download    the loop that reads one blob, from whichever of its `sources` is next
     reader      the sources of containerd's requests, which the swarm deals
     links       one link to a source of pieces
-    holders     the sources of all other requests: complete copies, one after another
-    holder      one HTTP request to a peer
+    search      the sources of all other requests: complete copies, one after another
+    requests    one HTTP request to a peer
     peers       what all downloads share, and `suspects`, the senders of corrupt blobs
 
 Uploading:
 
     server      the routes, and their limits
     uploads     the active uploads, and the source's end of a link
+    integrity   checks a copy that a reader suspects
     priority    delays background uploads while pulls are served
 
-`swarm` drives the engine of `routing/swarm`, and `link_test` measures this node's link for it.
+`swarm` drives the engine of `spegel_gossip.swarm`. `saved_history` keeps its measurements across restarts.
 """

@@ -13,20 +13,13 @@ class TransferConfig:
     """Settings of the transfers between nodes."""
 
     first_byte_timeout: float = 1.5
-    """Seconds to connect to a peer and receive the first byte.
-
-    The timeout is halved after each peer that times out, so several unreachable peers delay a request by only
-    about twice this value.
-    """
+    """Seconds to connect to a holder and receive the first byte."""
 
     stall_timeout: float = 2.0
     """Seconds without data from a peer that has the whole blob, after which the next peer is tried."""
 
     search_timeout: float = 20.0
-    """Seconds that a request outside the swarm searches for a holder that sends the blob.
-
-    This is well below containerd's own timeout (1 to 5 minutes; none in 1.6).
-    """
+    """Seconds that a request outside the swarm searches for a holder, or waits for a holder's check."""
 
     slow_timeout: float = 10.0
     """Seconds that a stream may take for the smallest piece's worth of bytes before its peer is given up."""

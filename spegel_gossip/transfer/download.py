@@ -10,10 +10,12 @@ from functools import partial
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing.swarm.pieces import MIN_PIECE
+from spegel_gossip.swarm.pieces import MIN_PIECE
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.holder import (
+from spegel_gossip.transfer.peers import Peers
+from spegel_gossip.transfer.requests import (
     BlobRange,
     BlobResponse,
     HolderFailedError,
@@ -22,17 +24,16 @@ from spegel_gossip.transfer.holder import (
     open_blob,
     read_rest,
 )
-from spegel_gossip.transfer.holders import Holders
-from spegel_gossip.transfer.peers import Peers
+from spegel_gossip.transfer.sources import Sources, attempt
 
 SEVERAL_PEERS = "peer"
 """The name of the source of a blob that arrives in pieces."""
 
 
-class Download:
+class PeerDownload:
     """A `BlobStream`. Use it from one task: call `begin` first, and always finish with `aclose`."""
 
-    def __init__(self, wanted: BlobRange, sources: Holders, peers: Peers) -> None:
+    def __init__(self, wanted: BlobRange, sources: Sources, peers: Peers) -> None:
         self._wanted = wanted
         self._sources = sources
         self._peers = peers
@@ -75,16 +76,14 @@ class Download:
             return first
         if self._stream is not None:
             self._end_stream(offset, self._stream.failure())
-        with self._sources.searching():
-            while True:
-                source = await self._sources.next_source(offset)
-                if not isinstance(source, Peer):
-                    return source
-                opened = await self._sources.attempt(source, partial(self._request, offset))
-                if opened is not None:
-                    self.source = source.name
-                    self._stream = Stream(source, opened, self._sources, self._peers)
-                    return self._stream
+        while True:
+            source = await self._sources.next_source(offset)
+            if not isinstance(source, Peer):
+                return source
+            if (opened := await attempt(self._sources, source, partial(self._request, offset))) is not None:
+                self.source = source.name
+                self._stream = Stream(self._wanted.digest, source, opened, self._sources, self._peers)
+                return self._stream
 
     async def aclose(self, *, delivered: int) -> None:
         if not self._is_closed:
@@ -94,8 +93,8 @@ class Download:
             metrics.IN_FLIGHT.labels("received").dec(self._has_begun)
         await trio.lowlevel.cancel_shielded_checkpoint()
 
-    async def _request(self, offset: int, peer: Peer, time_limit: float) -> BlobResponse:
-        wanted = replace(self._wanted, start=offset, must_verify=self._sources.must_verify)
+    async def _request(self, offset: int, peer: Peer) -> BlobResponse:
+        wanted, time_limit = replace(self._wanted, start=offset), self._peers.config.first_byte_timeout
         try:
             return await open_blob(self._peers.client, peer, wanted, time_limit=time_limit)
         except InvalidRangeError as exc:
@@ -114,12 +113,14 @@ class Download:
 class Stream:
     """A `Segment`: one holder's response, whose body the kernel can splice to the client."""
 
-    def __init__(self, peer: Peer, opened: BlobResponse, sources: Holders, peers: Peers) -> None:
+    def __init__(
+        self, digest: Digest, peer: Peer, opened: BlobResponse, sources: Sources, peers: Peers
+    ) -> None:
         self.peer, self.opened = peer, opened
         self.head = opened.response.head
         self.length = opened.stop - opened.start
         self.stall_timeout = peers.config.stall_timeout
-        self._sources, self._peers = sources, peers
+        self._digest, self._sources, self._peers = digest, sources, peers
         self._counted = 0
         self._since_piece = 0, 0.0
         """The bytes, and the seconds spent waiting for them, since a piece's worth last arrived."""
@@ -138,12 +139,9 @@ class Stream:
     def set_low_watermark(self, count: int) -> None:
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
-    def on_waiting(self) -> None:
-        self._sources.on_stream(0, is_waiting=True)
-
     def on_received(self, count: int, waited: float) -> None:
         self._count(count)
-        self._sources.on_stream(count, is_waiting=False)
+        self._sources.received(count)
         moved, seconds = self._since_piece
         self._since_piece = (0, 0.0) if moved + count >= MIN_PIECE else (moved + count, seconds + waited)
         if self._since_piece[1] >= self._peers.config.slow_timeout:
@@ -161,7 +159,7 @@ class Stream:
     def _count(self, count: int) -> None:
         if count > 0:
             self._counted += count
-            self._peers.received(self._sources.digest, self.peer, count)
+            self._peers.received(self._digest, self.peer, count)
 
     def _interrupt(self, reason: Reason, detail: str) -> None:
         """Shut down the socket, which wakes the task that reads from it."""

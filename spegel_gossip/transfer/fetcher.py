@@ -9,15 +9,15 @@ from functools import partial
 import structlog
 import trio
 
-from spegel_gossip.interfaces.keys import pack_key
-from spegel_gossip.interfaces.routing import Peer, RoutingError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.download import Download, Stream
-from spegel_gossip.transfer.holder import BLOBS_PATH, BlobRange, manifest_from, send_request
-from spegel_gossip.transfer.holders import Holders
+from spegel_gossip.transfer.download import PeerDownload, Stream
 from spegel_gossip.transfer.peers import Peers
-from spegel_gossip.transfer.reader import Reader
+from spegel_gossip.transfer.requests import BlobRange, HolderFailedError, manifest_from, size_from
+from spegel_gossip.transfer.search import HolderSearch
+from spegel_gossip.transfer.sources import Sources, first_response
 from spegel_gossip.transfer.suspects import BAN_TIMEOUT
 from spegel_gossip.transfer.swarm import Swarm
 from spegel_gossip.util.findings import Check, Finding, format_names
@@ -31,13 +31,13 @@ class PeerBlobFetcher:
         self._peers = peers
         self._swarm = swarm
 
-    async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> Download:
+    async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerDownload:
         started_at = trio.current_time()
-        reader = None if stop is not None else await self._join_swarm(digest, start=start)
-        sources = reader or Holders(digest, self._peers)
-        size = None if reader is None else reader.size
-        wanted = BlobRange(digest, start, stop, size, is_background=self._peers.config.is_background)
-        download = Download(wanted, sources, self._peers)
+        sources = await self._sources(digest, start=start, may_lease=stop is None)
+        is_background = self._peers.config.is_background
+        download = PeerDownload(
+            BlobRange(digest, start, stop, sources.size or None, is_background), sources, self._peers
+        )
         try:
             with metrics.HELD.track_inprogress():
                 await download.begin()
@@ -59,53 +59,62 @@ class PeerBlobFetcher:
         return data, download.size
 
     async def size(self, digest: Digest) -> int:
-        async def ask(holder: Peer, time_limit: float) -> int:
-            path = f"{BLOBS_PATH}{digest}"
-            response = await send_request(
-                self._peers.client, holder, "HEAD", path, headers={}, time_limit=time_limit
-            )
-            response.close(drained=True)
-            return response.content_length
-
-        _, size = await Holders(digest, self._peers).first(ask)
-        return size
+        ask = partial(size_from, digest, self._peers.client, time_limit=self._peers.config.first_byte_timeout)
+        return (await first_response(HolderSearch(digest, self._peers), ask))[1]
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
-        started_at, data = trio.current_time(), b""
-        reader = await self._join_swarm(digest, start=0, is_manifest=True) if may_lease else None
-        sources = reader or Holders(digest, self._peers)
+        started_at, data, peers = trio.current_time(), b"", self._peers
+        sources = await self._sources(digest, start=0, may_lease=may_lease, is_manifest=True)
+        ask = partial(manifest_from, digest, peers.client, time_limit=peers.config.first_byte_timeout)
         try:
             with metrics.HELD.track_inprogress():
-                holder, data = await sources.first(partial(manifest_from, digest, self._peers.client))
+                holder, data = await first_response(sources, ask)
         finally:
             sources.close(len(data))
         metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - started_at)
-        self._peers.received(digest, holder, len(data))
+        peers.received(digest, holder, len(data))
         return data
 
-    async def _join_swarm(self, digest: Digest, *, start: int, is_manifest: bool = False) -> Reader | None:
-        swarm = self._swarm
-        # After a corrupt download, any relay might pass on the same bytes again.
-        if swarm is None or self._peers.suspects.of(digest):
-            return None
-        if not swarm.engine.owners_of(pack_key(digest)):
-            # Only the blob's owners know its holders, and they all run an older release.
-            with suppress(RoutingError):
-                await self._peers.router.lookup(digest)
-                return None
-        return await swarm.begin(digest, start=start, is_manifest=is_manifest)
+    async def _sources(
+        self, digest: Digest, *, start: int, may_lease: bool, is_manifest: bool = False
+    ) -> Sources:
+        """Join the swarm if this is containerd's request for the rest of a blob, and otherwise search."""
+        if self._peers.suspects.of(digest):
+            with trio.move_on_after(SLACK):
+                await self._have_copies_checked(digest)
+        if self._swarm is not None and may_lease:
+            reader = await self._swarm.begin(digest, start=start, is_manifest=is_manifest)
+            if reader is not None:
+                return reader
+        return HolderSearch(digest, self._peers)
 
     def reject(self, digest: Digest) -> None:
         """Record that the latest download of a blob did not match its digest."""
         for holder in self._peers.suspects.accuse_senders(digest):
             metrics.BANS.inc()
             log.warning(
-                "a downloaded blob was corrupt, so a peer that sent part of it is avoided for this blob; "
-                "check that node's disk",
+                "a downloaded blob was corrupt, so a peer that sent part of it must check its copy",
                 digest=str(digest),
                 holder=holder,
                 seconds=BAN_TIMEOUT,
             )
+        if self._swarm is not None:
+            self._swarm.start_soon(self._have_copies_checked, digest)
+
+    async def _have_copies_checked(self, digest: Digest) -> None:
+        """Ask each sender of a corrupt blob to check its copy. A sender withdraws a bad one."""
+        peers = self._peers
+
+        async def ask(peer: Peer) -> None:
+            with suppress(HolderFailedError):
+                await size_from(
+                    digest, peers.client, peer, time_limit=peers.config.search_timeout, must_verify=True
+                )
+                peers.suspects.acquit(digest, peer.name)
+
+        async with trio.open_nursery() as nursery:
+            for peer in filter(None, map(peers.router.peer, peers.suspects.of(digest))):
+                nursery.start_soon(ask, peer)
 
     def findings(self) -> Iterator[Finding]:
         """Report the peers that recently sent corrupt data."""

@@ -1,7 +1,7 @@
 """The reader's end of a link.
 
 `GET /pieces/<digest>?size=N` is signed like any request. After its empty 200 response, the connection carries
-the frames of `routing/swarm/pieces.py` in both directions, until both ends have sent END.
+the frames of `swarm/pieces.py` in both directions, until both ends have sent END.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT
-from spegel_gossip.routing.swarm.pieces import (
+from spegel_gossip.swarm.messages import SILENCE_TIMEOUT
+from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
     NONE,
@@ -32,8 +32,8 @@ from spegel_gossip.routing.swarm.pieces import (
     pack_frame,
     unpack_frame_untrusted,
 )
-from spegel_gossip.transfer.holder import PIECES_PATH, HolderFailedError, Reason, send_request
 from spegel_gossip.transfer.peers import Peers
+from spegel_gossip.transfer.requests import PIECES_PATH, HolderFailedError, Reason, send_request
 
 BATCH_TIMEOUT: Final = 0.2
 """Seconds for which the kernel may collect a piece before the task wakes. Waking once per piece saves CPU."""
@@ -103,12 +103,12 @@ class PeerLink:
                     self._expect(want.take)
                 os.write(self._sock.fileno(), pack_frame(want.take, NONE, want.wanted))
 
-    def check(self, now: float, is_silent: Callable[[float, float], bool]) -> None:
+    def check(self, now: float) -> None:
         """End a link whose source is silent. Call this periodically."""
         if (self.state.is_asking or self._sock is None) and now >= self._heard_at + BATCH_TIMEOUT:
             with suppress(OSError):
                 self._wake_at(1)
-            if is_silent(self._heard_at, now):
+            if now >= self._heard_at + SILENCE_TIMEOUT:
                 # Bytes that have arrived meanwhile get one more turn to lift the deadline.
                 self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
 from typing import Final
 
 import structlog
@@ -15,7 +14,7 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.holder import HolderFailedError, Reason
+from spegel_gossip.transfer.requests import HolderFailedError, Reason
 from spegel_gossip.transfer.suspects import Suspects
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -31,10 +30,6 @@ BUSY_RETRY_INTERVAL: Final = 0.25
 _ROUTINE: Final = frozenset({Reason.MISS, Reason.BUSY, Reason.REROUTED})
 
 
-async def _unknown(_digest: Digest) -> bool:
-    return False
-
-
 class Peers:
     def __init__(
         self,
@@ -44,13 +39,10 @@ class Peers:
         *,
         zone: str = "",
         downloads: Downloads | None = None,
-        registry_serves: Callable[[Digest], Awaitable[bool]] = _unknown,
     ) -> None:
-        """`registry_serves` checks whether containerd could fetch a blob from its registry instead."""
         self.router = router
         self.client = client
         self.config = config
-        self.registry_serves = registry_serves
         self.suspects = Suspects(trio.current_time)
         self.heard_at: BoundedTable[str, float] = BoundedTable(MAX_PEERS)
         """When each peer last sent a byte, for any request."""
@@ -70,15 +62,14 @@ class Peers:
         metrics.RECEIVED_BYTES.inc(count)
         metrics.ZONE_BYTES.labels(peer.zone if peer.zone in self._zones else "other", self._zone).inc(count)
 
-    def failed(self, digest: Digest, name: str, failure: HolderFailedError, *, is_overloaded: bool) -> bool:
+    def failed(self, digest: Digest, name: str, failure: HolderFailedError) -> bool:
         """Record why a peer stopped sending a blob, and return whether to try it again.
 
-        A timeout proves nothing if the peer is sending other blobs, or if this node is short of CPU.
+        A timeout proves nothing if the peer is sending other blobs.
         """
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
-        is_excused = is_overloaded or silence < self.config.first_byte_timeout / 2
-        if reason.is_timeout and is_excused and not failure.is_port_closed:
+        if reason.is_timeout and silence < self.config.first_byte_timeout and not failure.is_port_closed:
             reason = Reason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info

@@ -5,28 +5,24 @@ Manifests are exempt from the limit on concurrent uploads, because every pull st
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Final
 
 import structlog
-import trio
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import (
     BlobReader,
     ContentNotFoundError,
     ContentStore,
-    ContentStoreError,
     ContentStoreUnavailableError,
     PartialBlob,
     is_committed,
 )
 from spegel_gossip.net.http.head import NO_HEADERS
 from spegel_gossip.net.splice.delivery import Delivery, EndReason, Throttle
-from spegel_gossip.net.splice.pump import READ_CHUNK, Pump
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
@@ -34,7 +30,9 @@ from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.holder import (
+from spegel_gossip.transfer.integrity import CopyChecker
+from spegel_gossip.transfer.priority import UploadPriority
+from spegel_gossip.transfer.requests import (
     BACKGROUND_HEADER,
     BLOBS_PATH,
     BUSY_HEADER,
@@ -42,17 +40,10 @@ from spegel_gossip.transfer.holder import (
     PIECES_PATH,
     VERIFY_HEADER,
 )
-from spegel_gossip.transfer.priority import UploadPriority
 from spegel_gossip.transfer.swarm import Swarm
 from spegel_gossip.transfer.uploads import SourceLink, Uploads
-from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
-
-VERDICT_TTL: Final = 60.0
-"""Seconds for which the check of a copy is valid. After a corrupt download, a whole herd asks for one."""
-
-MAX_VERDICTS: Final = 256
 
 
 class _RefusedError(SpegelGossipError):
@@ -77,8 +68,12 @@ class TransferServer:
         pump: Pump,
         throttle: Throttle | None = None,
         swarm: Swarm | None = None,
+        withdraw: Callable[[Digest], Awaitable[None]] | None = None,
     ) -> None:
-        """Register the routes. Without `swarm`, only complete blobs are served."""
+        """Register the routes. Without `swarm`, only complete blobs are served.
+
+        `withdraw` stops advertising a blob that has turned out to be corrupt.
+        """
         self._store = store
         self._config = config
         self._pump = pump
@@ -86,8 +81,7 @@ class TransferServer:
         self._swarm = swarm
         self._active = self._partial = 0
         self._priority = UploadPriority()
-        self._verifying = trio.Lock()
-        self._verdicts: BoundedTable[Digest, tuple[float, bool]] = BoundedTable(MAX_VERDICTS)
+        self._checker = CopyChecker(withdraw)
         self.uploads = Uploads() if swarm is None else swarm.uploads
         for path in (BLOBS_PATH, MANIFESTS_PATH, PIECES_PATH):
             server.route(path, partial(self._serve, path))
@@ -108,6 +102,11 @@ class TransferServer:
         try:
             source = await self._open(digest, may_be_partial=path == PIECES_PATH)
             try:
+                is_suspected = VERIFY_HEADER.lower() in request.headers
+                if is_committed(source) and not await self._checker.may_send(
+                    digest, source, is_suspected=is_suspected
+                ):
+                    raise _RefusedError(404, "miss")
                 if self._swarm is not None and path == PIECES_PATH:
                     await self._serve_link(self._swarm, request, exchange, digest, source)
                 elif is_committed(source) and path != PIECES_PATH:
@@ -196,8 +195,6 @@ class TransferServer:
     async def _respond(
         self, request: PeerRequest, exchange: PeerExchange, digest: Digest, source: BlobReader
     ) -> None:
-        if VERIFY_HEADER.lower() in request.headers and not await self._is_intact(digest, source):
-            raise _RefusedError(404, "miss")
         size = source.size
         headers = {
             "Content-Type": OCTET_STREAM,
@@ -223,29 +220,6 @@ class TransferServer:
         )
         metrics.BYTES.labels("sent", kind).inc(delivery.moved)
         _record(delivery, digest, request.sender)
-
-    async def _is_intact(self, digest: Digest, source: BlobReader) -> bool:
-        async with self._verifying:
-            until, is_intact = self._verdicts.get(digest, (0.0, None))
-            if is_intact is None or trio.current_time() >= until:
-                is_intact = await _matches(digest, source)
-                self._verdicts[digest] = trio.current_time() + VERDICT_TTL, is_intact
-                if not is_intact:
-                    log.error(
-                        "this node's copy of a blob is corrupt: check the disk, and remove the blob with "
-                        "`ctr -n k8s.io content rm DIGEST`",
-                        digest=str(digest),
-                    )
-        return is_intact
-
-
-async def _matches(digest: Digest, source: BlobReader) -> bool:
-    hasher, offset = hashlib.new(digest.algorithm), 0
-    with suppress(ContentStoreError):
-        while data := await source.read_at(offset, READ_CHUNK):
-            hasher.update(data)
-            offset += len(data)
-    return hasher.hexdigest() == digest.hex
 
 
 def _record(delivery: Delivery, digest: Digest, peer: str) -> None:

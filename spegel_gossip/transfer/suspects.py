@@ -1,7 +1,7 @@
 """Remembers who sent each recent blob, and who sent one that turned out to be corrupt.
 
 containerd verifies only the whole blob. The sole sender of a corrupt blob is *banned* for that digest.
-Several senders are only *suspects*.
+Several senders are *suspects*, each until it has checked its copy.
 """
 
 from __future__ import annotations
@@ -37,6 +37,11 @@ class Suspects:
             accused = self.of(digest) | dict.fromkeys(senders, len(senders) == 1)
             self._accused[digest] = self._clock() + BAN_TIMEOUT, accused
         return senders
+
+    def acquit(self, digest: Digest, name: str) -> None:
+        """Record that a peer has found its copy intact. That does not lift a ban."""
+        if self.of(digest).get(name) is False:
+            del self.of(digest)[name]
 
     def of(self, digest: Digest) -> dict[str, bool]:
         """Return whether each peer that may have corrupted a blob is banned, by name."""

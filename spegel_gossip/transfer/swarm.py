@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from pathlib import Path
+from contextlib import suppress
 from typing import TypeVar
 
-import structlog
 import trio
 
 from spegel_gossip.interfaces import messages as wire
@@ -24,34 +22,21 @@ from spegel_gossip.interfaces.content import (
     PartialStatus,
 )
 from spegel_gossip.interfaces.keys import PackedKey
-from spegel_gossip.interfaces.routing import Peer
-from spegel_gossip.net.backlog import ReceiveBacklog
+from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm import legacy, messages
-from spegel_gossip.routing.swarm.bypass import LinkTest
-from spegel_gossip.routing.swarm.fetch import Fetch
-from spegel_gossip.routing.swarm.node import TICK_INTERVAL, SwarmNode
+from spegel_gossip.swarm import messages
+from spegel_gossip.swarm.node import SwarmNode
+from spegel_gossip.swarm.state import Fetch, Pull, Upstream
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.link_test import LinkTester
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Reader
 from spegel_gossip.transfer.uploads import Uploads
 
-log = structlog.get_logger(__name__)
-
 T = TypeVar("T")
 
-_SCHEDSTAT = Path("/proc/thread-self/schedstat")
 
-
-def cpu_seconds() -> float:
-    """Return the time for which the event loop's thread has run or waited for a CPU."""
-    try:
-        with _SCHEDSTAT.open("rb", buffering=0) as file:
-            running, waiting, *_ = file.read(128).split()
-        return (int(running) + int(waiting)) / 1e9 or time.thread_time()
-    except (OSError, ValueError):
-        return time.thread_time()
+async def _is_assumed_to_serve(_digest: Digest) -> bool:
+    return True
 
 
 class Swarm:
@@ -61,12 +46,10 @@ class Swarm:
         *,
         store: ContentStore,
         peers: Peers,
-        tester: LinkTester,
-        find_peer: Callable[[str], Peer | None],
         send: Callable[[str, bytes], None],
-        bypass_registry: Callable[[Digest], str | None] = lambda _digest: None,
-        lacks_registry: Callable[[Digest], bool] = lambda _digest: False,
-        cpu_clock: Callable[[], float] = cpu_seconds,
+        upstream_of: Callable[[Digest], Upstream] = lambda _digest: Upstream(),
+        registry_serves: Callable[[Digest], Awaitable[bool]] = _is_assumed_to_serve,
+        save_history: Callable[[], Awaitable[None]] = trio.sleep_forever,
     ) -> None:
         """Create the driver.
 
@@ -74,35 +57,30 @@ class Swarm:
             engine: makes the decisions
             store: shows containerd's downloads
             peers: shared with the node's other downloads
-            tester: runs link tests
-            find_peer: returns a live member by name
             send: sends a routing message to a member
-            bypass_registry: returns the registry that may replace a blob's slow origins, if one may
-            lacks_registry: returns whether only peers can supply a blob
-            cpu_clock: see `cpu_seconds`
+            upstream_of: returns where containerd would get a blob that it has requested
+            registry_serves: probes whether that would work
+            save_history: a task that runs as long as the driver
         """
-        self.engine, self.peers, self.find_peer = engine, peers, find_peer
-        self._store, self._tester, self._send = store, tester, send
-        self._bypass_registry, self._lacks_registry = bypass_registry, lacks_registry
-        self._cpu_clock = cpu_clock
+        self.engine, self.peers = engine, peers
+        self._store, self._send, self._save_history = store, send, save_history
+        self._upstream_of, self._registry_serves = upstream_of, registry_serves
         self._readers: dict[Fetch, Reader] = {}
-        self._backlog = ReceiveBacklog()
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
-        self._relaying = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Tick the engine while it has work, and host the tasks of links and tests, until cancelled."""
+        """Tick the engine while it has work, and host the tasks that it orders, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            self._nursery.start_soon(self._watch_backlog)
+            self._nursery.start_soon(self._save_history)
             self._nursery.start_soon(self.uploads.run)
             task_status.started()
             while True:
                 if self.engine.is_idle and not self.uploads.by_blob:
                     await self._wakeup.park()
-                await trio.sleep(TICK_INTERVAL)
+                await trio.sleep(messages.TICK_INTERVAL)
                 self._tick(trio.current_time())
 
     def start_soon(self, work: Callable[[T], Awaitable[None]], argument: T) -> None:
@@ -123,8 +101,8 @@ class Swarm:
             offset=start,
             can_serve=can_serve,
             is_manifest=is_manifest,
-            registry=self._bypass_registry(digest),
-            lacks_registry=self._lacks_registry(digest),
+            upstream=self._upstream_of(digest),
+            avoid=self.peers.suspects.of(digest),
         )
         reader = self._readers[fetch] = Reader(fetch, self)
         self.flush()
@@ -156,15 +134,10 @@ class Swarm:
         Raises:
             DecodeError: the message is malformed.
         """
-        now, response = trio.current_time(), None
-        if (message := messages.decode_untrusted(data)) is not None:
-            deal = self.engine.receive(message, sender, now)
-            response = None if deal is None else wire.encode(deal)
-        for report in legacy.decode_untrusted(data) or ():
-            deal = self.engine.receive(report, sender, now)
-            response = None if deal is None else legacy.encode(deal)
+        message = messages.decode_untrusted(data)
+        response = None if message is None else self.engine.receive(message, sender, trio.current_time())
         self.flush()
-        return response
+        return None if response is None else wire.encode(response)
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
         if key in self.engine.owner.rollouts:
@@ -191,58 +164,40 @@ class Swarm:
     def flush(self) -> None:
         """Carry out what the engine has decided."""
         engine = self.engine
-        outbox, engine.outbox = engine.outbox, []
-        for name, message in outbox:
-            if engine.has_pieces(name):
-                self._send(name, wire.encode(message))
-            elif isinstance(message, messages.Deal):
-                self._send(name, legacy.encode(message))
         while engine.changed:
             if (reader := self._readers.get(engine.changed.popitem()[0])) is not None:
                 reader.follow()
-        while engine.bypass.orders:
-            order = engine.bypass.orders.pop()
-            if isinstance(order, LinkTest):
-                self.start_soon(self._test_link, order)
-            else:
-                self.start_soon(self._check_registry, order)
+        outbox, engine.outbox = engine.outbox, []
+        for name, message in outbox:
+            self._send(name, wire.encode(message))
+        while engine.searches:
+            self.start_soon(self._search, engine.searches.pop())
+        while engine.pulls.checks:
+            self.start_soon(self._check_registry, engine.pulls.checks.pop())
         if not engine.is_idle:
             self._wakeup.unpark()
 
     def _tick(self, now: float) -> None:
-        engine, by_blob = self.engine, self.uploads.by_blob
-        readers = {
-            upload.reader for digest in by_blob if engine.is_origin(digest) for upload in by_blob[digest]
-        }
-        if self._is_relaying_a_lease():
-            self._relaying.unpark()
-        engine.bypass.unread_bytes = self._backlog.unread_bytes
-        engine.tick(now, readers=readers, uploaded=self.uploads.sent_bytes(), cpu_seconds=self._cpu_clock())
-        engine.changed.update(dict.fromkeys(self._readers))
+        self.engine.tick(now)
+        self.engine.changed.update(dict.fromkeys(self._readers))
         self.flush()
-        for digest in by_blob:
+        for digest in self.uploads.by_blob:
             for link in self.uploads.links(digest):
                 link.check(now)
         self._export_metrics()
 
-    async def _watch_backlog(self) -> None:
-        while True:
-            await self._relaying.park()
-            await self._backlog.sample_while(self._is_relaying_a_lease)
+    async def _search(self, fetch: Fetch) -> None:
+        holders: tuple[Peer, ...] = ()
+        with suppress(RoutingError):
+            holders = (await self.peers.router.lookup(fetch.digest)).holders
+        self.engine.found(fetch, (peer.name for peer in holders), trio.current_time())
+        self.flush()
 
-    def _is_relaying_a_lease(self) -> bool:
-        return any(lease.fetch.digest in self.uploads.by_blob for lease in self.engine.leases())
-
-    async def _test_link(self, test: LinkTest) -> None:
-        rate = await self._tester.measure(test)
-        log.debug(
-            "link tested", partners=test.partners, wanted=round(test.rate), bytes_per_second=round(rate)
-        )
-        self.engine.bypass.tested(rate, trio.current_time())
-
-    async def _check_registry(self, fetch: Fetch) -> None:
-        is_serving = await self.peers.registry_serves(fetch.digest)
-        self.engine.bypass.checked(fetch.registry or "", trio.current_time(), is_serving=is_serving)
+    async def _check_registry(self, check: tuple[Pull, Digest]) -> None:
+        pull, digest = check
+        is_serving = await self._registry_serves(digest)
+        self.engine.pulls.checked(pull, trio.current_time(), is_serving=is_serving)
+        self.flush()
 
     def _export_metrics(self) -> None:
         engine = self.engine

@@ -14,7 +14,7 @@ from spegel_gossip.interfaces.content import BlobReader, PartialBlob
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, ClientStalledError
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.pieces import (
+from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
     NONE,
@@ -126,7 +126,6 @@ class Uploads:
     def __init__(self, on_started: Callable[[], object] = lambda: None) -> None:
         self.by_blob: dict[Digest, list[ActiveUpload]] = {}
         self._on_started = on_started
-        self._finished_bytes = 0
         self._grown: set[Digest] = set()
         self._has_grown = trio.lowlevel.ParkingLot()
 
@@ -140,15 +139,9 @@ class Uploads:
         try:
             yield
         finally:
-            self._finished_bytes += writer.acknowledged()
             self.by_blob[digest].remove(upload)
             if not self.by_blob[digest]:
                 del self.by_blob[digest]
-
-    def sent_bytes(self) -> int:
-        """Return the number of bytes that peers have acknowledged since the start."""
-        active = (upload.writer.acknowledged() for uploads in self.by_blob.values() for upload in uploads)
-        return self._finished_bytes + sum(active)
 
     def links(self, digest: Digest) -> list[SourceLink]:
         return [upload.link for upload in self.by_blob.get(digest, ()) if upload.link is not None]

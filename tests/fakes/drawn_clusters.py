@@ -63,10 +63,12 @@ def draw(seed):
     )
 
 
-def simulate(cluster, *, has_mirrors=True):
+def simulate(cluster, *, has_mirrors=True, is_measured=False):
     """Return each pulling node's seconds, and the registry's copies."""
     hosts = [Host(down * MBIT, up * MBIT) for down, up in cluster.links]
     swarm = SimSwarm(hosts, registry_rate=cluster.registry * MBIT, seed=cluster.seed, has_mirrors=has_mirrors)
+    if is_measured:
+        swarm.measure_registry()
     image = Image.of(f"drawn {cluster.seed}", cluster.layers)
     pulling = [node for number, node in enumerate(swarm.nodes.values()) if number != cluster.holder]
     for number, (node, start) in enumerate(zip(swarm.nodes.values(), cluster.starts, strict=True)):

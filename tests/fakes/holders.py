@@ -40,6 +40,9 @@ class TableRouter(MemoryRouter):
             raise self._failure(digest) if not self.is_reachable else NoHolderError(digest)
         return Holders(tuple(holders), self.size)
 
+    def peer(self, name):
+        return next((peer for peer in self._answers[0] if peer.name == name), None)
+
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
         if not is_reachable:
             self.unreachable.append(name)

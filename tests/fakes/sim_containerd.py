@@ -20,6 +20,7 @@ RETRY_DELAY = 10.0
 class Blob:
     digest: Digest
     size: int
+    repository: str
     is_manifest: bool = False
 
 
@@ -30,8 +31,8 @@ class Image:
 
     @classmethod
     def of(cls, name, sizes):
-        layers = tuple(Blob(Digest.of(f"{name} {at}".encode()), size) for at, size in enumerate(sizes))
-        return cls(Blob(Digest.of(name.encode()), 2_000, is_manifest=True), layers)
+        layers = tuple(Blob(Digest.of(f"{name} {at}".encode()), size, name) for at, size in enumerate(sizes))
+        return cls(Blob(Digest.of(name.encode()), 2_000, name, is_manifest=True), layers)
 
     @property
     def size(self):

@@ -5,10 +5,10 @@ from functools import partial
 
 from fakes.sim_links import Flow
 from spegel_gossip.interfaces.keys import pack_key
-from spegel_gossip.routing.swarm.bypass import TEST_TIMEOUT, LinkTest
-from spegel_gossip.routing.swarm.fetch import Ending
-from spegel_gossip.routing.swarm.node import TICK_INTERVAL, SwarmNode
-from spegel_gossip.routing.swarm.pieces import Link, Upload
+from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, TICK_INTERVAL
+from spegel_gossip.swarm.node import SwarmNode
+from spegel_gossip.swarm.pieces import Link, Upload
+from spegel_gossip.swarm.state import Ending, Upstream
 
 
 @dataclass(eq=False)
@@ -38,7 +38,8 @@ class SimMirror:
         self.node, self.name, self.host = node, node.name, node.host
         self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng)
         self.is_running = swarm.has_mirrors
-        self.cpu_share = 0.0
+        self.tick_interval = TICK_INTERVAL
+        """Longer if the mirror is short of CPU."""
         self.responses = {}
         self.uploads = {}
         """The connections that read from this node, by digest."""
@@ -74,8 +75,7 @@ class SimMirror:
             offset=ingest.offset,
             can_serve=self.node.can_serve,
             is_manifest=blob.is_manifest,
-            registry="registry" if self._swarm.may_bypass else None,
-            lacks_registry=self._swarm.is_outage,
+            upstream=Upstream("registry", blob.repository, self._swarm.fallback),
         )
         self.responses[blob.digest] = Response(ingest, fetch)
         self._flush()
@@ -110,16 +110,10 @@ class SimMirror:
 
     def _tick(self):
         now = self._clock.now
-        readers = {
-            connection.reader.name: None
-            for digest, uploads in self.uploads.items()
-            for connection in uploads
-            if self.engine.is_origin(digest)
-        }
-        self.engine.tick(now, readers=readers, uploaded=self.host.sent, cpu_seconds=now * self.cpu_share)
+        self.engine.tick(now)
         for response in list(self.responses.values()):
             for connection in list(response.connections.values()):
-                if self.engine.is_silent(connection.heard_at, now):
+                if now >= connection.heard_at + SILENCE_TIMEOUT:
                     self._failed(connection)
             self._pump(response)
         self._is_ticking = False
@@ -127,7 +121,7 @@ class SimMirror:
 
     def _flush(self):
         engine, swarm = self.engine, self._swarm
-        while self.is_running and (engine.changed or engine.outbox or engine.bypass.orders):
+        while self.is_running and (engine.changed or engine.outbox or engine.searches or engine.pulls.checks):
             if engine.changed:
                 fetch, _ = engine.changed.popitem()
                 self._follow(self.responses[fetch.digest])
@@ -136,38 +130,18 @@ class SimMirror:
                 target = swarm.nodes[name].mirror
                 if not swarm.loss or swarm.rng.random() >= swarm.loss:
                     self._net.send(self.host, target.host, target.receive, message, self.name)
-            orders, engine.bypass.orders = engine.bypass.orders, []
-            for order in orders:
-                if isinstance(order, LinkTest):
-                    self._test(order)
-                else:
-                    self._clock.after(2 * swarm.registry_latency, self._checked, order.registry)
+            while engine.searches:
+                fetch = engine.searches.pop()
+                engine.found(fetch, swarm.directory_of(self.name).holders_of(fetch.key), self._clock.now)
+            while engine.pulls.checks:
+                self._clock.after(2 * swarm.registry_latency, self._checked, engine.pulls.checks.pop()[0])
         if self.is_running and not self._is_ticking and (self.uploads or not engine.is_idle):
             self._is_ticking = True
-            self._clock.after(TICK_INTERVAL, self._tick)
+            self._clock.after(self.tick_interval, self._tick)
 
-    def _checked(self, registry):
-        self.engine.bypass.checked(registry, self._clock.now, is_serving=self._swarm.serves_blobs)
-
-    def _test(self, test):
-        moved, flows, started_at = 0, [], self._clock.now
-
-        def finish():
-            if self.engine.bypass.test is test:
-                for flow in flows:
-                    flow.is_open = False
-                self.engine.bypass.tested(moved / (self._clock.now - started_at), self._clock.now)
-
-        def on_chunk(count, _is_last):
-            nonlocal moved
-            moved += count
-            if moved >= test.size:
-                finish()
-
-        for name in test.partners:
-            ends = self._swarm.nodes[name].host, self.host
-            flows.append(Flow(self._net, *(ends[::-1] if test.is_upload else ends), test.size, on_chunk))
-        self._clock.after(TEST_TIMEOUT, finish)
+    def _checked(self, pull):
+        self.engine.pulls.checked(pull, self._clock.now, is_serving=self._swarm.serves_blobs)
+        self._flush()
 
     # The reader.
 
@@ -203,7 +177,7 @@ class SimMirror:
     def on_stream(self, connection, count, is_last):
         response = connection.response
         connection.heard_at = self._clock.now
-        self.engine.streamed(response.fetch, count, self._clock.now, awaited=connection.source.name)
+        self.engine.received(response.fetch, count, is_streamed=True)
         self.node.containerd.write(response.ingest, count)
         if is_last:
             self._end(response)
@@ -307,7 +281,7 @@ class SimMirror:
         def on_chunk(count, is_last):
             connection.heard_at = self._clock.now
             self._swarm.between_peers += count
-            reader.engine.received(connection.response.fetch, count, self._clock.now)
+            reader.engine.received(connection.response.fetch, count, is_streamed=False)
             if is_last:
                 connection.flow = None
                 news = supply.news(connection.upload)

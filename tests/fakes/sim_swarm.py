@@ -3,10 +3,11 @@
 import random
 from collections import Counter, defaultdict
 
-from fakes.sim_containerd import SimContainerd
+from fakes.sim_containerd import Image, SimContainerd
 from fakes.sim_links import Host, Net
 from fakes.sim_mirror import SimMirror
 from spegel_gossip.interfaces.keys import pack_key, token_of
+from spegel_gossip.swarm.state import Fallback
 from spegel_gossip.swim.names import name_hash
 
 OWNERS = 3
@@ -61,9 +62,8 @@ class SimSwarm:
         self.clock = self.net.clock
         self.registry = Host(registry_rate, registry_rate)
         self.registry_latency = 0.02
-        self.has_mirrors, self.may_bypass, self.serves_blobs, self.is_young = has_mirrors, True, True, False
-        self.is_outage = False
-        """Whether the mirrors know that the registry is down."""
+        self.has_mirrors, self.serves_blobs, self.is_young = has_mirrors, True, False
+        self.fallback = Fallback.WHEN_LATE
         self.loss = 0.0
         """The fraction of datagrams that are lost."""
         self.members = {f"n{seed}-{number}": host.zone for number, host in enumerate(hosts)}
@@ -110,6 +110,15 @@ class SimSwarm:
             self.pulling[node] += 1
             self.clock.after(delay, node.containerd.pull, image)
 
+    def measure_registry(self):
+        """Let two nodes pull an image of their own, one after the other."""
+        for node in list(self.nodes.values())[-2:]:
+            self.pull([node], Image.of(f"earlier on {node.name}", [4 << 20] * 4))
+            self.run()
+            node.started_at = None
+        self.run_for(15)
+        return self
+
     def lose(self, node):
         """Stop waiting for a node's pull, and let gossip declare it dead in time."""
         self.pulling.pop(node, None)
@@ -126,7 +135,7 @@ class SimSwarm:
 
     def run(self, limit=3_600.0):
         """Run until all pulls have ended, and return the time."""
-        self.clock.run(limit, lambda: not self.pulling)
+        self.clock.run(self.clock.now + limit, lambda: not self.pulling)
         assert not self.pulling, f"unfinished after {limit} s: {[node.name for node in self.pulling]}"
         return self.clock.now
 

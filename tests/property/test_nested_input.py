@@ -17,8 +17,7 @@ from spegel_gossip.replication.prefetch import messages as prefetch
 from spegel_gossip.routing.directory import codec as directory
 from spegel_gossip.routing.directory import messages
 from spegel_gossip.routing.directory.messages import Record, Summary
-from spegel_gossip.routing.swarm import legacy
-from spegel_gossip.routing.swarm import messages as swarm_messages
+from spegel_gossip.swarm import messages as swarm_messages
 from spegel_gossip.swim import codec as swim
 from spegel_gossip.swim import exchange_codec
 from spegel_gossip.swim.claims import Claim
@@ -68,11 +67,10 @@ MESSAGES: list[tuple[Decode, bytes]] = [
         for one in (
             swarm_messages.Report(1, KEY, swarm_messages.Role.READING, failed=(1,)),
             swarm_messages.Deal(1, swarm_messages.Verdict.READ, (3,), (3,), (3,)),
-            swarm_messages.Limit(1, 2, 3),
+            swarm_messages.PullReport(1, "a", "b", (swarm_messages.Measurement(1, 2, 3, 4, 5, 6),)),
+            swarm_messages.Turn(1, (swarm_messages.Measurement(1, 2, 3, 4, 5, 6),), True, (7,), 8),
         )
     ),
-    (legacy.decode_untrusted, encode([32, 1, KEY, 2, 3, 4, 0, [5], [6]])),
-    (legacy.decode_untrusted, encode([34, 1, 2, 1, [[KEY, 1, 2, 3, 0]]])),
     *(
         (partial(decode_untrusted, kind=type(one), what="message"), encode(one))
         for one in (

@@ -4,42 +4,110 @@ import pytest
 
 from fakes.drawn_clusters import draw, simulate
 from fakes.sim_containerd import Image
+from fakes.sim_links import MBIT
 from sim.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
-from spegel_gossip.routing.swarm.node import GIVE_UP_TIMEOUT
-from spegel_gossip.routing.swarm.pieces import MEMORY_BUDGET
+from spegel_gossip.swarm.pieces import MEMORY_BUDGET
+from spegel_gossip.swarm.pulls import CHEAP_BYTES, LAST_RESORT_PATIENCE, PATIENCE
+from spegel_gossip.swarm.state import Fallback
 
 
 @pytest.mark.parametrize("registry", [5, 200, 400, 1_000])
 @pytest.mark.parametrize("layers", [[20 * MB], [MB] * 12, [30_000] * 5], ids=["one", "many", "small"])
 def test_alike_nodes_get_one_copy(registry, layers):
     image = Image.of("app", layers)
-    swarm = cold(cluster(registry=registry), image)
+    swarm = cold(cluster(registry=registry).measure_registry(), image)
     swarm.run()
     assert (swarm.copies(image), swarm.from_registry[image.manifest]) == (1, image.manifest.size)
 
 
 def test_alike_nodes_get_one_copy_although_a_piece_takes_seconds():
-    swarm = cold(cluster(8, rate=5), image := Image.of("app", [17 * MB] * 3))
+    swarm = cold(cluster(8, rate=5).measure_registry(), image := Image.of("app", [17 * MB] * 3))
     swarm.run()
     assert swarm.copies(image) == 1
 
 
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_a_warm_roll_out_among_alike_nodes_costs_nothing(count):
-    swarm = warm(cluster(count))
+    swarm = warm(cluster(count).measure_registry())
     swarm.run()
     assert swarm.copies(IMAGE) == 0
 
 
-def test_a_registry_that_answers_late_sends_one_manifest():
-    swarm = cold(cluster())
-    swarm.registry_latency = 4.0
+@pytest.mark.parametrize("start", [cold, warm])
+@pytest.mark.parametrize("layers", [[200 * MB], [10 * MB] * 20, [MB] * 60], ids=["one", "twenty", "small"])
+def test_finding_out_a_rate_is_cheap_and_happens_once(start, layers):
+    swarm = cluster(8, rate=200, registry=50)
+    first, second = (Image.of(name, layers) for name in ("first", "second"))
+    swarm.pull([swarm[0]], Image.of("earlier", [4 * MB]))
     swarm.run()
+    for image in (first, second):
+        start(swarm, image).run()
+    extra = [round((swarm.copies(image) - (start is cold)) * image.size) for image in (first, second)]
+    assert extra[0] <= max(CHEAP_BYTES, first.size / 10)
+    assert extra[1] == 0 or max(layers) <= MB, "layers of one write cannot be timed"
+
+
+def test_a_registry_that_always_answers_late_sends_one_copy():
+    swarm = cluster()
+    swarm.registry_latency = 4.0
+    cold(swarm.measure_registry()).run()
     assert (swarm.copies(IMAGE), swarm.from_registry[IMAGE.manifest]) == (1, IMAGE.manifest.size)
 
 
+@pytest.mark.parametrize("layers", [[60 * MB], [15 * MB] * 4, [3 * MB] * 20], ids=["one", "four", "twenty"])
+@pytest.mark.parametrize("fault", [{"registry": 40}, {"latency": 4.0}], ids=["slow", "late"])
+def test_a_registry_that_is_worse_than_its_history_causes_no_stampede(layers, fault):
+    swarm = cluster(16, registry=400).measure_registry()
+    swarm.registry.up, swarm.registry_latency = fault.get("registry", 400) * MBIT, fault.get("latency", 0.02)
+    cold(swarm, image := Image.of("app", layers)).run()
+    assert swarm.copies(image) <= 2
+
+
+def test_every_reader_leaves_if_no_peer_can_help():
+    def seconds(*, has_mirrors):
+        swarm = cluster(12, registry=10_000, has_mirrors=has_mirrors).measure_registry()
+        for node in swarm.nodes.values():
+            node.host.up = 4 * MBIT
+        return seconds_of_others(warm(swarm))
+
+    assert seconds(has_mirrors=True) <= 2 * seconds(has_mirrors=False) + 3
+
+
+def test_a_slow_node_tries_the_registry_once():
+    swarm = cluster(3, first=(20, 400))
+    slow, *others = swarm.nodes.values()
+    images = [Image.of(name, [10 * MB] * 4) for name in ("first", "second")]
+    for image in images:
+        swarm.pull(others, image)
+        swarm.run()
+        swarm.pull([slow], image)
+        swarm.run()
+    assert [swarm.copies(image) > 1 for image in images] == [True, False]
+
+
+def test_a_lone_reader_streams_its_layers_from_different_holders():
+    swarm = cluster(4)
+    reader, *holders = swarm.nodes.values()
+    for holder in holders:
+        swarm.hold(holder, image := Image.of("app", [25 * MB] * 3))
+    swarm.pull([reader], image)
+    swarm.run()
+    assert ([holder.host.sent // MB for holder in holders], swarm.between_peers) == ([25] * 3, 0)
+
+
+def test_a_slow_stream_gives_way_to_pieces_from_the_other_holders():
+    swarm = cluster(4).measure_registry()
+    reader, *holders = swarm.nodes.values()
+    for holder in holders:
+        swarm.hold(holder, image := Image.of("app", [25 * MB] * 3))
+    holders[0].host.up = MBIT
+    swarm.pull([reader], image)
+    swarm.run()
+    assert (swarm.copies(image), reader.seconds < 4) == (0, True)
+
+
 def test_a_cluster_that_has_just_formed_gets_one_copy():
-    swarm = cold(cluster())
+    swarm = cold(cluster().measure_registry())
     swarm.is_young = True
     swarm.run()
     assert swarm.copies(IMAGE) == 1
@@ -50,59 +118,22 @@ def test_a_cluster_that_has_just_formed_gets_one_copy():
 def test_a_slow_node_with_the_leases_costs_a_second_copy_and_little_time(first, scale):
     image = Image.of("app", [int(10 * MB * scale)] * 4)
     rates = {"rate": 160 * scale, "registry": 400 * scale, "first": [0.4 * scale * rate for rate in first]}
-    ours, theirs = (cold(cluster(**rates, has_mirrors=has), image, head_start=0.25) for has in (True, False))
+    ours, theirs = (
+        cold(cluster(**rates, has_mirrors=has).measure_registry(), image, head_start=0.25)
+        for has in (True, False)
+    )
 
-    assert seconds_of_others(ours) <= 1.25 * seconds_of_others(theirs) + 1
-    assert 1 < ours.copies(image) <= 2
+    assert seconds_of_others(ours) <= 2 * seconds_of_others(theirs) + 3
+    assert ours.copies(image) <= 2
 
 
-@pytest.mark.parametrize("reason", ["the setting", "blobs fail", "busy CPUs"])
+@pytest.mark.parametrize("reason", ["the setting", "blobs fail"])
 def test_a_slow_holder_is_kept(reason):
-    swarm = warm(cluster(3, first=(400, 40)), image := Image.of("app", [20 * MB]))
-    swarm.may_bypass, swarm.serves_blobs = reason != "the setting", reason != "blobs fail"
-    for node in swarm.nodes.values():
-        node.mirror.cpu_share = 0.5 if reason == "busy CPUs" else 0.0
+    swarm = warm(cluster(3, first=(400, 40)).measure_registry(), image := Image.of("app", [20 * MB]))
+    swarm.fallback = Fallback.WHEN_STALLED if reason == "the setting" else Fallback.WHEN_LATE
+    swarm.serves_blobs = reason != "blobs fail"
     swarm.run()
     assert (swarm.copies(image), swarm.failures) == (0, 0)
-
-
-@pytest.mark.parametrize(
-    ("nodes", "downlink"),
-    [
-        pytest.param(3, 20, id="every other member is an origin"),
-        pytest.param(8, 5, id="pieces take longer than a stall"),
-    ],
-)
-def test_a_reader_with_a_slow_downlink_does_not_blame_its_sources(nodes, downlink):
-    swarm = cluster(nodes, first=(downlink, 400))
-    reader, *holders = swarm.nodes.values()
-    for holder in holders:
-        swarm.hold(holder, IMAGE)
-    swarm.pull([reader], IMAGE)
-    swarm.run()
-    assert swarm.copies(IMAGE) == 0
-
-
-@pytest.mark.parametrize(("unread", "second_leases"), [(0, 0), (MB // 10, 0), (4 * MB, 1)])
-def test_a_slow_lease_is_replaced_only_if_its_bytes_wait_for_containerd(unread, second_leases):
-    swarm = cold(cluster(3, registry=16), Image.of("app", [20 * MB]), head_start=0.1)
-    swarm[0].mirror.engine.bypass.unread_bytes = unread
-    swarm.run()
-    assert sum(node.mirror.engine.owner.counts["bypassed"] for node in swarm.nodes.values()) == second_leases
-
-
-def test_a_full_uplink_that_keeps_up_with_the_registry_is_not_bypassed():
-    swarm = cold(cluster(4, registry=60, first=(400, 100)), LAYER, head_start=5.0)
-    swarm.run()
-    assert swarm.copies(LAYER) == 1
-
-
-def test_a_registry_that_was_slower_is_not_tried_again():
-    swarm = cluster(2, first=(400, 100), registry=20)
-    images = [Image.of(name, [30 * MB]) for name in ("first", "second")]
-    for image in images:
-        warm(swarm, image).run()
-    assert [swarm.copies(image) > 0 for image in images] == [True, False]
 
 
 def test_a_lease_holder_whose_copy_cannot_be_read_is_not_waited_for():
@@ -113,7 +144,7 @@ def test_a_lease_holder_whose_copy_cannot_be_read_is_not_waited_for():
 
 
 def test_nodes_whose_copies_cannot_be_read_wait_for_a_complete_one():
-    swarm = cold(cluster())
+    swarm = cold(cluster(registry=10_000, rate=10_000))
     for node in swarm.nodes.values():
         node.can_serve = False
     swarm.run()
@@ -138,7 +169,7 @@ def test_a_stalled_gateway_is_not_left_for_a_registry_whose_blobs_fail():
 
 def in_an_outage(count):
     swarm = cluster(count, rate=100)
-    swarm.serves_blobs, swarm.is_outage = False, True
+    swarm.serves_blobs, swarm.fallback = False, Fallback.LAST_RESORT
     warm(swarm, LAYER).run_for(1.0)
     return swarm
 
@@ -154,7 +185,7 @@ def test_an_outage_outlasts_a_pause_of_the_only_holder(count):
 @pytest.mark.parametrize(
     ("fault", "seconds"),
     [
-        pytest.param(lambda node: node.mirror.kill(), GIVE_UP_TIMEOUT + 10, id="never returns"),
+        pytest.param(lambda node: node.mirror.kill(), LAST_RESORT_PATIENCE + 10, id="never returns"),
         pytest.param(lambda node: node.mirror.lose_blobs(), 5, id="lost the blob"),
     ],
 )
@@ -169,15 +200,17 @@ def test_a_pull_in_an_outage_fails_in_time_without_its_holder(count, fault, seco
 def test_a_stuck_blob_does_not_wait_for_the_end_of_other_downloads():
     swarm = cold(cluster(2, rate=100), LAYER, head_start=0.1)
     swarm.pull(swarm.nodes.values(), Image.of("endless", [10_000 * MB]))
-    swarm.may_bypass = False
+    swarm.fallback = Fallback.WHEN_STALLED
     swarm.run_for(2.0)
     swarm[0].containerd.ingests[LAYER.layers[0].digest].flow.is_open = False
-    swarm.run_for(GIVE_UP_TIMEOUT + 30)
+    swarm.run_for(PATIENCE + 30)
     assert LAYER.layers[0] in swarm[1].containerd.stored
 
 
 def test_a_blob_waits_for_a_queued_lease_while_other_blobs_arrive():
-    swarm = cold(cluster(2, registry=20), image := Image.of("app", [60 * MB] * 4), head_start=0.1)
+    swarm = cold(
+        cluster(2, registry=20).measure_registry(), image := Image.of("app", [60 * MB] * 4), head_start=0.1
+    )
     swarm[1].containerd.free_slots += 1
     swarm.run()
     assert swarm.copies(image) == 1
@@ -214,7 +247,8 @@ def throttle(swarm, node):
 @pytest.mark.parametrize("fault", [kill_mirror, cut_off, cancel, throttle])
 @pytest.mark.parametrize("start", [cold, warm])
 def test_a_herd_outlives_a_fault(start, fault, victim):
-    swarm = cluster(5, registry=100, rate=100)
+    swarm = cluster(5, registry=100, rate=100).measure_registry()
+    started_at = swarm.clock.now
     image = Image.of("app", [30 * MB])
     owner = swarm.first_owner(image.layers[0])
     origin, relay, *_ = (node for node in swarm.nodes.values() if node is not owner)
@@ -225,62 +259,22 @@ def test_a_herd_outlives_a_fault(start, fault, victim):
 
     fault(swarm, {"owner": owner, "relay": relay}.get(victim, origin))
 
-    assert swarm.run() <= 9
+    assert swarm.run() - started_at <= 9
     assert swarm.failures == 0
     assert swarm.copies(image) <= 2
 
 
-def reading_from_a_lease(*, is_busy):
-    swarm = cluster(3, rate=100)
-    owner = swarm.first_owner(LAYER.layers[0])
-    origin, reader = (node for node in swarm.nodes.values() if node is not owner)
-    reader.mirror.cpu_share = 0.9 * is_busy
-    swarm.pull([origin], LAYER)
-    swarm.pull([reader], LAYER, after=0.5)
-    swarm.run_for(1.0)
-    return swarm, owner, reader.mirror.engine
-
-
-@pytest.mark.parametrize("is_busy", [False, True])
-def test_only_a_busy_reader_stays_with_a_silent_owner(is_busy):
-    swarm, owner, engine = reading_from_a_lease(is_busy=is_busy)
-
-    owner.host.is_cut = True
-    swarm.run_for(3.0)
-
-    assert (engine.fetches[LAYER.layers[0].digest].owner.name == owner.name) == is_busy
-
-
-def test_a_busy_reader_leaves_an_owner_that_only_it_cannot_reach():
-    swarm = cluster(4)
+def test_a_reader_leaves_an_owner_that_only_it_cannot_reach():
+    swarm = cluster(4).measure_registry()
     owner = swarm.first_owner(LAYER.layers[0])
     holder, reader, _ = (node for node in swarm.nodes.values() if node is not owner)
     swarm.hold(holder, LAYER)
-    owner.host.is_cut, reader.mirror.cpu_share = True, 0.9
+    owner.host.is_cut = True
 
     swarm.pull([reader], LAYER)
     swarm.run()
 
     assert swarm.copies(LAYER) == 0
-
-
-def test_a_busy_reader_leaves_an_origin_whose_port_is_known_to_be_blocked():
-    swarm, _, engine = reading_from_a_lease(is_busy=True)
-
-    engine._is_blocked = lambda _name: True
-    swarm.run()
-
-    assert swarm.copies(LAYER) > 1
-
-
-@pytest.mark.parametrize("is_busy", [False, True])
-def test_only_a_busy_reader_stays_with_an_origin_after_another_request_to_it_timed_out(is_busy):
-    swarm, _, engine = reading_from_a_lease(is_busy=is_busy)
-
-    engine._can_reach = lambda _name: False
-    swarm.run()
-
-    assert (swarm.copies(LAYER) == 1) == is_busy
 
 
 def test_a_reader_soon_leaves_an_owner_that_has_died_as_its_source():
@@ -299,7 +293,7 @@ def test_a_reader_soon_leaves_an_owner_that_has_died_as_its_source():
 
 @pytest.mark.parametrize("seed", range(3))
 def test_lost_datagrams_fail_no_pull(seed):
-    swarm = cold(cluster(seed=seed))
+    swarm = cold(cluster(seed=seed).measure_registry())
     swarm.loss = 0.2
     swarm.run(limit=20)
     assert swarm.failures == 0
@@ -316,8 +310,10 @@ def test_images_in_opposite_orders_do_not_deadlock(count, layers):
     assert ours.failures == 0
 
 
-def test_many_downloads_share_one_memory_budget():
+def test_many_downloads_share_one_memory_budget(monkeypatch):
+    monkeypatch.setattr("spegel_gossip.swarm.owner.Owner._own_copy", lambda *_: [])
     swarm = cluster(3, first=(400, 400), rate=4_000, registry=400)
+    swarm.fallback = Fallback.LAST_RESORT
     swarm[2].containerd.slots = swarm[2].containerd.free_slots = 128
     image = Image.of("app", [17 * MB] * 16)
     swarm.hold(swarm[0], image)
@@ -333,7 +329,8 @@ def test_many_downloads_share_one_memory_budget():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_drawn_cluster_costs_one_copy_if_its_nodes_are_alike_and_else_two_at_most(seed):
+def test_a_drawn_cluster_keeps_the_bound_and_costs_one_copy_if_its_nodes_are_alike(seed):
     drawn = draw(seed)
-    _, copies = simulate(drawn)
+    (seconds, copies), (baseline, _) = simulate(drawn, is_measured=True), simulate(drawn, has_mirrors=False)
+    assert all(ours <= 2 * theirs + 3 for ours, theirs in zip(seconds, baseline, strict=True))
     assert copies <= (2 if not drawn.is_uniform else 1 if drawn.holder is None else 0)

@@ -6,28 +6,34 @@ import pytest
 
 from fakes.sim_containerd import Image
 from sim.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
-from spegel_gossip.routing.swarm import bypass, fetch, mesh, owner, pieces, slots
+from spegel_gossip.swarm import history, mesh, owner, pieces, pulls, schedule, slots, turns
+from spegel_gossip.swarm.state import Fallback
+
+
+def peers_only(swarm):
+    swarm.fallback = Fallback.LAST_RESORT
+    return swarm
 
 
 def copies_for_a_herd():
-    swarm = cold(cluster())
+    swarm = cold(cluster().measure_registry())
     swarm.run()
     return swarm.copies(IMAGE)
 
 
 def seconds_for_one_layer():
-    return seconds_of_others(warm(cluster(12), LAYER))
+    return seconds_of_others(warm(peers_only(cluster(12)), LAYER))
 
 
 def seconds_with_a_slow_relay():
-    swarm = warm(cluster(8), LAYER)
+    swarm = warm(peers_only(cluster(8)), LAYER)
     swarm[1].host.up /= 100
     swarm.pulling.pop(swarm[1])
     return swarm.run()
 
 
 def longest_pause_on_slow_links():
-    swarm, image = cluster(12, rate=2), Image.of("app", [10 * MB] * 2)
+    swarm, image = peers_only(cluster(12, rate=2)), Image.of("app", [10 * MB] * 2)
     for number, node in enumerate(swarm.nodes.values()):
         swarm.pull([node], image, after=6 * number)
     swarm.run()
@@ -41,31 +47,50 @@ def copies_between_zones():
 
 
 def seconds_for_crossed_leases():
-    return in_opposite_orders(cluster(2), [Image.of(f"app {number}", [MB]) for number in range(12)]).run()
+    return in_opposite_orders(
+        peers_only(cluster(2)), [Image.of(f"app {number}", [MB]) for number in range(12)]
+    ).run()
 
 
 def seconds_behind_a_slow_holder():
-    return seconds_of_others(warm(cluster(3, first=(400, 40))))
+    return seconds_of_others(warm(cluster(3, first=(400, 40)).measure_registry()))
+
+
+def seconds_without_a_history():
+    return seconds_of_others(warm(cluster(3, first=(400, 20)), Image.of("app", [10 * MB] * 4)))
 
 
 def seconds_after_a_lease_stalls():
     swarm = cold(cluster(3), LAYER, head_start=0.1)
+    swarm.fallback = Fallback.WHEN_STALLED
     swarm.run_for(0.5)
     for ingest in swarm[0].containerd.ingests.values():
         ingest.flow.is_open = False
     swarm.pulling.pop(swarm[0])
-    swarm.may_bypass = False
     return swarm.run()
 
 
-def copies_on_an_overloaded_machine():
-    swarm = cold(cluster(3), LAYER, head_start=0.1)
+def copies_from_a_registry_that_has_slowed():
+    swarm = cluster(8, registry=400).measure_registry()
+    swarm.registry.up /= 10
+    cold(swarm, image := Image.of("app", [40 * MB])).run()
+    return swarm.copies(image)
+
+
+def seconds_for_starved_readers():
+    swarm = cluster(12, first=(4_000, 4), rate=4_000, registry=40_000).measure_registry()
     for node in swarm.nodes.values():
-        node.mirror.cpu_share = 0.9
-    swarm.run_for(0.5)
-    swarm[0].host.up_free_at = swarm.clock.now + 4
+        node.host.up, node.mirror.tick_interval = swarm[0].host.up, 0.5
+    return seconds_of_others(warm(swarm))
+
+
+def pieces_for_a_lone_reader():
+    swarm = cluster(3)
+    for holder in (swarm[1], swarm[2]):
+        swarm.hold(holder, LAYER)
+    swarm.pull([swarm[0]], LAYER)
     swarm.run()
-    return swarm.copies(LAYER)
+    return 1 + swarm.between_peers
 
 
 def suggest_the_lowest(supply, upload, piece):
@@ -79,13 +104,17 @@ def ignore_zones(patch):
 
 
 def never_step_aside(patch):
-    patch.setattr(slots.Slots, "must_step_aside", lambda *_: False)
+    patch.setattr(slots.Slots, "is_in_the_way", lambda *_: False)
     patch.setattr(slots.Slots, "must_fetch_itself", lambda *_: False)
 
 
-def never_stall(patch):
-    patch.setattr(fetch, "STALL_TIMEOUT", math.inf)
-    patch.setattr(bypass, "HEADROOM", 1e9)
+def never_be_late(patch):
+    patch.setattr(schedule.Schedule, "is_late", False)
+    patch.setattr(schedule.Schedule, "exceeds_bound", lambda *_: False)
+
+
+def trust_the_history(patch):
+    patch.setattr(turns.Turns, "triers", ())
 
 
 RULES = {
@@ -109,9 +138,25 @@ RULES = {
     ),
     "gateway": (copies_between_zones, ignore_zones, 2),
     "step aside": (seconds_for_crossed_leases, never_step_aside, 2),
-    "second lease": (seconds_behind_a_slow_holder, lambda patch: patch.setattr(bypass, "HEADROOM", 1e9), 3),
-    "stalls": (seconds_after_a_lease_stalls, never_stall, 3),
-    "busy": (copies_on_an_overloaded_machine, lambda patch: patch.setattr(bypass, "MAX_CPU_SHARE", 1.0), 1.5),
+    "streams": (
+        pieces_for_a_lone_reader,
+        lambda patch: patch.setattr(owner.Owner, "_own_copy", lambda *_: []),
+        2,
+    ),
+    "schedule": (seconds_behind_a_slow_holder, never_be_late, 3),
+    "doubt": (
+        seconds_without_a_history,
+        lambda patch: patch.setattr(history.History, "is_measured", lambda *_: True),
+        3,
+    ),
+    "patience": (seconds_after_a_lease_stalls, lambda patch: patch.setattr(pulls, "PATIENCE", 1e3), 3),
+    "turns": (
+        copies_from_a_registry_that_has_slowed,
+        lambda patch: patch.setattr(turns.Turns, "receive", lambda *_: True),
+        2,
+    ),
+    "a trial outranks the history": (copies_from_a_registry_that_has_slowed, trust_the_history, 1.3),
+    "starved": (seconds_for_starved_readers, lambda patch: patch.setattr(pulls, "TICK_INTERVAL", 1e3), 1.5),
 }
 
 

@@ -327,7 +327,7 @@ class SimulatedNode:
         return NodeConfig(**load_settings(dict.fromkeys([*SETTINGS, "config"]), environment))
 
     def _machine(self):
-        network, process = self._cluster.network, self.process
+        network = self._cluster.network
         return Machine(
             open_peer_sockets=lambda _host, port: PeerSockets(
                 Udp(network, port), Listener(network, port), port
@@ -339,7 +339,6 @@ class SimulatedNode:
             ),
             wall_clock=self._wall_clock,
             thread_clock=self._cluster.clock.current_time,
-            cpu_clock=lambda: process.busy_seconds,
             rng=random.Random(self._rng.random()),
         )
 

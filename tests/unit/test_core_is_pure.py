@@ -14,7 +14,7 @@ CORE = [
     "ring",
     "ledger",
     "routing/directory",
-    "routing/swarm",
+    "swarm",
     "membership/declarations/table.py",
     "replication/spares/placement.py",
     "util/health.py",

@@ -7,12 +7,9 @@ the caller decides whether to log it.
 
 from __future__ import annotations
 
-import fcntl
 import math
 import os
 import socket
-import sys
-import termios
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -196,14 +193,6 @@ class BodyWriter:
         self._limit_queue()
         self.moved += count
         self._progress_at = trio.current_time()
-
-    def acknowledged(self) -> int:
-        """Return the number of body bytes that have left the socket's send queue."""
-        try:
-            queued = fcntl.ioctl(self.fileno(), termios.TIOCOUTQ, bytes(4))
-        except (OSError, ValueError):  # closed, or a sandbox without this call
-            return self.moved
-        return max(0, self.moved - int.from_bytes(queued, sys.byteorder))
 
     async def wait_writable(self) -> None:
         """Wait until the socket is writable.

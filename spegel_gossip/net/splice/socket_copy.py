@@ -57,7 +57,6 @@ class PeerReader:
 
         Return False if the peer stalled, the socket was closed, or the deadline `until` passed.
         """
-        self.segment.on_waiting()
         wait_began_at = trio.current_time()
         rate = self._batch_bytes / max(wait_began_at - self._wait_began_at, 1e-6)
         self._wait_began_at, self._batch_bytes = wait_began_at, 0

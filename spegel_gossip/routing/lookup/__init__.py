@@ -7,7 +7,6 @@ driver     runs the timers and dispatches incoming messages
 transport  sends messages over UDP or HTTP
 facts      a cluster-wide key-value store for image and registry metadata
 tags       advertises and timestamps tags
-saved      writes the facts and the tags to the state directory
 indexer    records which digests each repository references
 views      collects data for diagnostic commands
 metrics    Prometheus metrics

@@ -14,6 +14,7 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.messages import FIRST_SWARM_TAG, tag_of
 from spegel_gossip.net.wire.datagrams import Sender
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
@@ -22,7 +23,6 @@ from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
-from spegel_gossip.routing.swarm.messages import FIRST_TAG, tag_of
 
 log = structlog.get_logger(__name__)
 
@@ -119,7 +119,7 @@ class DirectoryDriver:
     def _receive(self, body: bytes, sender: str) -> bytes | None:
         """Dispatch a message to the swarm or the directory, and return the encoded reply, if any."""
         now = trio.current_time()
-        if tag_of(body) >= FIRST_TAG:
+        if tag_of(body) >= FIRST_SWARM_TAG:
             return self.on_swarm_message(body, sender)
         reply = self._directory.receive(body, sender, now)
         self._flush()

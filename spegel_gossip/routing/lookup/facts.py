@@ -17,8 +17,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import MAX_U64, KeyResult
-from spegel_gossip.routing.lookup.saved import SavedTable
 from spegel_gossip.routing.lookup.views import digest_of
+from spegel_gossip.util.saved_table import SavedTable
 
 FILE_NAME: Final = "facts.json"
 

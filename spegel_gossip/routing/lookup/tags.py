@@ -20,8 +20,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.lookup.saved import MAX_FILE_BYTES
 from spegel_gossip.util.durable import StateFile
+from spegel_gossip.util.saved_table import MAX_FILE_BYTES
 
 FILE_NAME: Final = "tags.json"
 

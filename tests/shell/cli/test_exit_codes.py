@@ -239,7 +239,7 @@ def test_output_to_a_full_disk_prints_one_line(arguments: list[str]) -> None:
                 "rich",
                 "msgpack",
                 "spegel_gossip.routing.directory.engine",
-                "spegel_gossip.routing.swarm",
+                "spegel_gossip.swarm",
             },
         ),
     ],

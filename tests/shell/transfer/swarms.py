@@ -8,15 +8,15 @@ import trio
 
 from fakes.memory_store import MemoryStore
 from shell.routing.lookup.nodes import Node, until_true
+from spegel_gossip.interfaces.content import BlobRemoved
 from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.net.splice.delivery import Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.node import SwarmNode
+from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.link_test import LinkTester
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.server import TransferServer
 from spegel_gossip.transfer.swarm import Swarm
@@ -31,7 +31,6 @@ class Member:
     store: MemoryStore
     swarm: Swarm
     fetcher: PeerBlobFetcher
-    tester: LinkTester
     scope: trio.CancelScope
     from_registry: int = 0
 
@@ -84,9 +83,8 @@ async def _send(sock, stream):
         await Pump().send(sock, stream, stream.start, stream.stop - stream.start)
 
 
-async def join(nodes, nursery, *names, old=(), config=PATIENT, upload_rate=None):
-    """Start a cluster. The members named in `old` count as running a release without pieces."""
-    members = [await _start(await nodes.make(name), nursery, old, config, upload_rate) for name in names]
+async def join(nodes, nursery, *names, config=PATIENT, upload_rate=None):
+    members = [await _start(await nodes.make(name), nursery, config, upload_rate) for name in names]
     for number, member in enumerate(members):
         member.node.meets(*(other.node for other in members[number + 1 :]))
     await until_true(lambda: all(len(member.node.lookup.ring.zones) == len(names) for member in members))
@@ -101,21 +99,20 @@ async def hold(members, holders, data):
     await until_true(lambda: sum(one.node.lookup.counts().records["complete"] for one in members) >= records)
 
 
-async def _start(node, nursery, old, config, upload_rate):
+async def _start(node, nursery, config, upload_rate):
     store, lookup = MemoryStore(), node.lookup
     throttle = None if upload_rate is None else Throttle(upload_rate)
     peers = Peers(lookup, node.client, config)
-    engine = SwarmNode(lookup.directory, random.Random(node.name), has_pieces=lambda name: name not in old)
-    tester = LinkTester(node.client, node.server, find_peer=lookup.peer, throttle=throttle)
-    swarm = Swarm(
-        engine, store=store, peers=peers, tester=tester, find_peer=lookup.peer, send=lookup.send_swarm_message
-    )
-    if node.name not in old:
-        lookup.carry_swarm(swarm.receive)
-        lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)
-    serving = None if node.name in old else swarm
-    TransferServer(store, node.server, config, pump=Pump(), throttle=throttle, swarm=serving)
-    member = Member(node, store, swarm, PeerBlobFetcher(peers, serving), tester, trio.CancelScope())
+    engine = SwarmNode(lookup.directory, random.Random(node.name))
+    swarm = Swarm(engine, store=store, peers=peers, send=lookup.send_swarm_message)
+    lookup.carry_swarm(swarm.receive)
+    lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)
+
+    async def withdraw(digest):
+        await lookup.on_content(BlobRemoved(digest))
+
+    TransferServer(store, node.server, config, pump=Pump(), throttle=throttle, swarm=swarm, withdraw=withdraw)
+    member = Member(node, store, swarm, PeerBlobFetcher(peers, swarm), trio.CancelScope())
 
     async def on_content(event):
         await lookup.on_content(event)

@@ -15,8 +15,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.holder import HolderFailedError, Reason
 from spegel_gossip.transfer.peers import Peers
+from spegel_gossip.transfer.requests import HolderFailedError, Reason
 
 SIZE = (1 << 20) + 5
 
@@ -132,7 +132,7 @@ async def test_the_search_for_a_source_times_out(
 ) -> None:
     silent = [script_holder(f"silent-{number}", lambda head: None) for number in range(5)]
     router.name_holders([holder.peer for holder in silent])
-    hurried = TransferConfig(first_byte_timeout=2.0, search_timeout=0.5)
+    hurried = TransferConfig(first_byte_timeout=0.3, search_timeout=0.5)
     fetcher = PeerBlobFetcher(Peers(router, client, hurried))
     digest = Digest.of(blob(1))
 
@@ -142,11 +142,9 @@ async def test_the_search_for_a_source_times_out(
         assert caught.value.attempts[-1] == "no peer started sending within 0.5 s"
 
 
-@pytest.mark.parametrize(
-    ("silence", "is_overloaded", "is_retried"), [(0.1, False, True), (5, True, True), (5, False, False)]
-)
-async def test_a_timeout_counts_only_if_the_peer_is_silent_and_this_node_has_cpu(
-    client, config, script_holder, mock_clock, silence, is_overloaded, is_retried
+@pytest.mark.parametrize(("silence", "is_retried"), [(0.1, True), (5, False)])
+async def test_a_timeout_counts_only_if_the_peer_sends_nothing_else(
+    client, config, script_holder, mock_clock, silence, is_retried
 ):
     router, digest, peer = TableRouter(), Digest.of(b"blob"), script_holder("a", lambda _head: None).peer
     peers = Peers(router, client, config)
@@ -155,5 +153,5 @@ async def test_a_timeout_counts_only_if_the_peer_is_silent_and_this_node_has_cpu
 
     timeout = HolderFailedError(Reason.STALLED, "no data")
 
-    assert peers.failed(digest, "a", timeout, is_overloaded=is_overloaded) == is_retried
+    assert peers.failed(digest, "a", timeout) == is_retried
     assert router.unreachable == ([] if is_retried else ["a"])

@@ -10,11 +10,11 @@ import trio.testing
 
 from shell.routing.lookup.nodes import until_true
 from shell.transfer.swarms import PATIENT, hold, join
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.interfaces.routing import FetchLeasedError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.bypass import LinkTest
-from spegel_gossip.routing.swarm.pieces import END, FRAME, NONE, pack_frame, piece_size
+from spegel_gossip.swarm.pieces import END, FRAME, NONE, pack_frame, piece_size
 from spegel_gossip.transfer.download import Stream
 
 MIB = 1 << 20
@@ -31,6 +31,12 @@ async def pull_all(members, data, **options):
         for member in members:
             nursery.start_soon(pull, member)
     assert [result == data for result in results] == [True] * len(members)
+
+
+@pytest.fixture
+def in_pieces(monkeypatch):
+    """Deal every holder, as to a reader in a herd."""
+    monkeypatch.setattr("spegel_gossip.swarm.owner.Owner._own_copy", lambda *_: [])
 
 
 def progress(member, data):
@@ -66,7 +72,7 @@ async def test_a_lone_reader_streams_from_a_complete_copy(nodes, running, blob):
     await download.aclose(delivered=0)
 
 
-async def test_a_resumed_download_reads_pieces_from_its_offset(nodes, running, blob, consume):
+async def test_a_resumed_download_reads_pieces_from_its_offset(nodes, running, blob, consume, in_pieces):
     members = a, b, c = await join(nodes, running, "a", "b", "c")
     await hold(members, [a, b], blob(SIZE))
     c.store.begin_ingest(Digest.of(blob(SIZE)), total=SIZE).write(blob(SIZE)[:100_001])
@@ -76,7 +82,7 @@ async def test_a_resumed_download_reads_pieces_from_its_offset(nodes, running, b
     assert (download.source, (await consume(download))[1] == blob(SIZE)[100_001:]) == ("peer", True)
 
 
-async def test_containerd_gets_a_slow_piece_as_it_arrives(nodes, running, blob, monkeypatch):
+async def test_containerd_gets_a_slow_piece_as_it_arrives(nodes, running, blob, monkeypatch, in_pieces):
     is_open, turns = trio.Event(), Counter()
 
     async def take(throttle, _count):
@@ -152,18 +158,22 @@ async def test_a_request_ends_when_its_pull_is_cancelled(nodes, running, blob):
     assert second.swarm.engine.leases() == []
 
 
-async def test_a_corrupt_blob_from_several_sources_costs_one_pull(nodes, running, blob):
-    members = good, bad, reader = await join(nodes, running, "good", "bad", "reader")
+async def test_a_corrupt_copy_costs_the_cluster_one_pull(nodes, running, blob, in_pieces):
+    members = good, bad, first, second = await join(nodes, running, "good", "bad", "first", "second")
     data = blob(SIZE)
     await hold(members, [good, bad], data)
     bad.store.corrupt(Digest.of(data))
-    assert await reader.pull(data) != data
+    assert await first.pull(data) != data
+    await until_true(lambda: not bad.node.lookup.directory.has_advertised(pack_key(Digest.of(data))))
 
-    assert await reader.pull(data) == data
-    assert reader.from_registry == 0
+    await pull_all([second], data)
+    await pull_all([first], data)
+
+    assert (first.from_registry, second.from_registry) == (0, 0)
+    assert first.swarm.peers.suspects.names() == {"bad"}
 
 
-async def test_a_copy_of_another_size_is_not_a_source(nodes, running, blob):
+async def test_a_copy_of_another_size_is_not_a_source(nodes, running, blob, in_pieces):
     members = good, short, reader = await join(nodes, running, "good", "short", "reader")
     await hold(members, [good, short], blob(SIZE))
     short.store.corrupt(Digest.of(blob(SIZE)), size=SIZE - 1)
@@ -171,16 +181,6 @@ async def test_a_copy_of_another_size_is_not_a_source(nodes, running, blob):
     await pull_all([reader], blob(SIZE))
 
     assert reader.from_registry == 0
-
-
-@pytest.mark.parametrize("old", [("a",), ("a", "b", "c")], ids=["the holder", "most owners"])
-async def test_an_older_release_is_read_as_a_stream(nodes, running, blob, old):
-    members = await join(nodes, running, "a", "b", "c", "d", "e", old=old)
-    await hold(members, members[:1], blob(SIZE))
-
-    await pull_all(members[3:], blob(SIZE))
-
-    assert sum(member.from_registry for member in members) == 0
 
 
 async def test_a_node_with_a_queued_lease_does_not_wait_for_a_manifest(nodes, running):
@@ -209,23 +209,3 @@ async def test_a_source_ends_a_link(nodes, running, blob, frame, answer):
     assert await response.socket.recv(FRAME.size) == answer
     response.close(drained=False)
     await assert_at_rest(members)
-
-
-@pytest.mark.parametrize("is_upload", [False, True])
-async def test_a_link_test_measures_only_a_partner_that_responds(nodes, running, mock_clock, is_upload):
-    mock_clock.rate = 0.05  # a busy machine must not use up the test's time
-    a, b = await join(nodes, running, "a", "b")
-    test = LinkTest(("b",), 1.0, is_upload=is_upload)
-
-    assert await a.tester.measure(test) > 0
-    b.kill()
-    mock_clock.rate = 1.0
-    await trio.testing.wait_all_tasks_blocked()
-    assert await a.tester.measure(test) == 0
-
-
-@pytest.mark.parametrize("count", ["", "-1", "1e9", "9" * 30])
-async def test_a_link_test_needs_a_number(nodes, running, count):
-    a, _ = await join(nodes, running, "a", "b")
-    response = await a.node.client.call(a.node.lookup.peer("b"), "GET", f"/link-test/filler?bytes={count}")
-    assert response.status == 400

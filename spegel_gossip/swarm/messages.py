@@ -9,10 +9,10 @@ from msgspec import Meta
 
 from spegel_gossip.interfaces import messages as wire
 from spegel_gossip.interfaces.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
-from spegel_gossip.interfaces.messages import Unsigned, WireStruct
+from spegel_gossip.interfaces.messages import Unsigned, WireStruct, tag_of
 
-FIRST_TAG: Final = 32
-"""The directory's messages have lower tags."""
+TICK_INTERVAL: Final = 0.1
+"""Seconds between calls of `SwarmNode.tick`, unless the node is idle."""
 
 REPORT_INTERVAL: Final = 0.5
 """Seconds between a node's reports on a download."""
@@ -22,6 +22,9 @@ SILENCE_TIMEOUT: Final = 3.0
 
 MAX_NAMES: Final = 32
 """Maximum length of a list of members, so that a message fits in a datagram."""
+
+MAX_MEASUREMENTS: Final = 8
+"""Maximum number of nodes whose measurement of a registry is kept."""
 
 Key = Annotated[PackedKey, Meta(min_length=MIN_PACKED_KEY, max_length=MAX_PACKED_KEY)]
 Names = Annotated[tuple[Unsigned, ...], Meta(max_length=MAX_NAMES)]
@@ -35,7 +38,7 @@ class Role(IntEnum):
     """It reads pieces from peers."""
 
     WAITING = 1
-    """It reads only a complete copy, because the blob is small or the node runs an older release."""
+    """It reads only a complete copy, because the blob is small."""
 
     FETCHING = 2
     """It has a lease: its containerd downloads the blob from the registry."""
@@ -62,13 +65,19 @@ class Report(WireStruct, frozen=True, tag=40):
     """The sources that failed for this download."""
 
     wants_lease: bool = False
-    """Whether the reader would rather use the registry than its origins."""
+    """Set only by 0.4.0, and ignored."""
 
     is_queued: bool = False
     """Whether the lease has no byte because containerd is fetching other blobs first."""
 
     must_decide: bool = False
     """Whether every owner has declined, so that the recipient must decide."""
+
+    wants_pieces: bool = False
+    """Whether the reader reads pieces already, or its stream is too slow."""
+
+    slot: Unsigned = 0
+    """Differs among a node's concurrent requests, so that they stream from different holders."""
 
 
 class Verdict(IntEnum):
@@ -89,39 +98,68 @@ class Deal(WireStruct, frozen=True, tag=41):
     verdict: Verdict
     sources: Names = ()
     origins: Names = ()
-    """Those of `sources` that are origins."""
+    """The same as `holders`. Only 0.4.0 reads it."""
 
     holders: Names = ()
-    """Those of `origins` that have a complete copy."""
+    """Those of `sources` that have a complete copy."""
 
     is_queued: bool = False
-    """Whether every origin's lease is queued."""
-
-    is_held: bool = False
-    """Whether the blob has a holder in any zone, so that it does not depend on the registry."""
+    """Whether every entry point's lease is queued."""
 
 
-class Limit(WireStruct, frozen=True, tag=42):
-    """An origin's rates in bytes/s, sent to its readers."""
+Rate = Annotated[int, Meta(ge=1)]
+"""Bytes per second."""
+
+
+class Measurement(WireStruct, frozen=True):
+    """What a registry gave one node in that node's latest pull."""
+
+    node: Unsigned
+    age_ms: Unsigned
+    rate: Rate
+    blob_rate: Rate
+    latency_ms: Unsigned
+    capacity: Rate
+    """The best rate that the node has received from anywhere."""
+
+
+Measurements = Annotated[tuple[Measurement, ...], Meta(max_length=MAX_MEASUREMENTS)]
+Name = Annotated[str, Meta(max_length=512)]
+
+
+class PullReport(WireStruct, frozen=True, tag=43):
+    """A pull's state, sent to its registry's owner, which responds with a `Turn`."""
 
     id: Unsigned
-    upload_rate: Unsigned
-    downlink_rate: Unsigned = 0
-    """The origin's download rate if its own downlink or containerd is the limit, or else 0."""
+    registry: Name
+    repository: Name
+    measurements: Measurements = ()
+    trial_size: Unsigned = 0
+    """The bytes of the trial that the pull asks for, or 0."""
+
+    trials: Unsigned = 0
+    """How many trials the pull has started."""
+
+    has_won: bool = False
 
 
-Message = Report | Deal | Limit
+class Turn(WireStruct, frozen=True, tag=44):
+    id: Unsigned
+    measurements: Measurements
+    is_granted: bool
+    triers: Names
+    """The members that were granted a trial for the repository."""
+
+    spent: Unsigned
+    """The bytes that those trials have cost."""
+
+
+Message = Report | Deal | PullReport | Turn
+"""The tags 32 to 34 and 42 are retired."""
 
 _TYPES: Final[dict[object, type[Message]]] = {
-    kind.__struct_config__.tag: kind for kind in (Report, Deal, Limit)
+    kind.__struct_config__.tag: kind for kind in (Report, Deal, PullReport, Turn)
 }
-_ARRAY_16: Final = 0xDC
-
-
-def tag_of(data: bytes) -> int:
-    """Return the tag of an encoded routing message without decoding the rest, or 0 if it has none."""
-    at = 3 if data[:1] == bytes([_ARRAY_16]) else 1
-    return data[at] if len(data) > at else 0
 
 
 def decode_untrusted(data: bytes) -> Message | None:

@@ -1,6 +1,8 @@
 """A ring owner's part: it grants a blob's lease, and deals each reader its sources.
 
 All of its state comes from the nodes' periodic reports and expires without them, so any owner can take over.
+An *entry point* is a node through which a blob enters a zone: a holder, a lease holder, or the one reader
+that reads from another zone.
 """
 
 from __future__ import annotations
@@ -18,9 +20,9 @@ from spegel_gossip.routing.directory.messages import (
     DownloadProgress,
     SwarmState,
 )
-from spegel_gossip.routing.swarm.mesh import Mesh
-from spegel_gossip.routing.swarm.messages import SILENCE_TIMEOUT, Deal, Report, Role, Verdict
-from spegel_gossip.routing.swarm.pieces import WINDOW, piece_size
+from spegel_gossip.swarm.mesh import Mesh
+from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, Report, Role, Verdict
+from spegel_gossip.swarm.pieces import WINDOW, piece_size
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -53,7 +55,7 @@ class Participant:
     """The offset in the node's previous report, and the time of that report."""
 
     @property
-    def is_origin(self) -> bool:
+    def is_entry_point(self) -> bool:
         return self.is_gateway or self.role not in _ASKING
 
     @property
@@ -77,15 +79,15 @@ class Rollout:
 
     key: PackedKey
     nodes: dict[str, Participant] = field(default_factory=dict)
-    origins: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
-    """The origins by zone."""
+    entry_points: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    """The entry points by zone."""
 
     meshes: dict[str, Mesh] = field(default_factory=dict)
     unserved: dict[str, Participant] = field(default_factory=dict)
-    """The readers that were dealt no source. They get a new deal as soon as an origin appears."""
+    """The readers that were dealt no source. They get a new deal as soon as an entry point appears."""
 
-    bypasser: str | None = None
-    """The node that was granted the blob's one second lease."""
+    readers: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    """The nodes that are asking for sources, by zone."""
 
     def put(self, node: Participant) -> None:
         known = self.nodes.get(node.name)
@@ -95,14 +97,18 @@ class Rollout:
             self.mesh(node.zone).add(node.name)
         self.nodes[node.name] = node
         self.unserved.pop(node.name, None)
-        self.origins[node.zone].pop(node.name, None)
-        if node.is_origin:
-            self.origins[node.zone][node.name] = node
+        self.entry_points[node.zone].pop(node.name, None)
+        self.readers[node.zone].pop(node.name, None)
+        if node.role is Role.READING:
+            self.readers[node.zone][node.name] = node
+        if node.is_entry_point:
+            self.entry_points[node.zone][node.name] = node
 
     def remove(self, name: str) -> None:
         if (node := self.nodes.pop(name, None)) is not None:
             self.unserved.pop(name, None)
-            self.origins[node.zone].pop(name, None)
+            self.entry_points[node.zone].pop(name, None)
+            self.readers[node.zone].pop(name, None)
             if node.can_serve:
                 self.meshes[node.zone].remove(name)
 
@@ -146,7 +152,7 @@ class Owner:
             deal = self._deal(rollout, node, now, had_lease=had_lease)
         else:
             rollout.put(node)
-        if node.is_origin and (known is None or known.role is not node.role):
+        if node.is_entry_point and (known is None or known.role is not node.role):
             self._serve_unserved(rollout, now)
         return deal
 
@@ -169,29 +175,25 @@ class Owner:
 
     def _deal(self, rollout: Rollout, reader: Participant, now: float, *, had_lease: bool = False) -> Deal:
         report = reader.report
-        origin = self._origin_for(rollout, reader)
-        if origin is None:
+        entry_point = self._entry_point_for(rollout, reader)
+        if entry_point is None:
             # Holders may have been left out, or may have been unknown while this owner was new.
             self._add_holders(rollout, now, without=reader)
-            origin = self._origin_for(rollout, reader)
+            entry_point = self._entry_point_for(rollout, reader)
         may_grant = report.must_decide or self._is_in_charge(rollout.key, now)
-        is_bypass = origin is not None and report.wants_lease and rollout.bypasser in {None, reader.name}
-        if not may_grant and (origin is None or origin.role is not Role.HOLDING or is_bypass):
+        if not may_grant and (entry_point is None or entry_point.role is not Role.HOLDING):
             rollout.remove(reader.name)
             return Deal(report.id, Verdict.DECLINED)
-        # Without an origin, the reader that is furthest ahead resumes from the registry.
-        upstream = origin or next(self._ahead_of(rollout, reader), None)
-        if upstream is None or is_bypass:
-            if is_bypass:
-                rollout.bypasser = reader.name
+        # Without an entry point, the reader that is furthest ahead resumes from the registry.
+        upstream = entry_point or next(self._ahead_of(rollout, reader), None)
+        if upstream is None:
             if not had_lease:
                 self.counts["granted"] += 1
-                self.counts["bypassed"] += is_bypass
                 self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
             reader.role, reader.is_gateway, reader.sources = Role.FETCHING, False, ()
             rollout.put(reader)
             return Deal(report.id, Verdict.LEASE)
-        reader.is_gateway = origin is not None and origin.zone != reader.zone and report.can_serve
+        reader.is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
         rollout.put(reader)
         deal = self._read_from(rollout, reader, upstream)
         self.counts["attached"] += len(set(deal.sources) - set(reader.sources))
@@ -200,20 +202,20 @@ class Owner:
             rollout.unserved[reader.name] = reader
         return deal
 
-    def _origin_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
-        """Return an origin that the reader can use, in its own zone if there is one.
+    def _entry_point_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
+        """Return an entry point that the reader can use, in its own zone if there is one.
 
         A reader that cannot share a partial copy gains the cluster nothing by a lease, so it waits for any.
         """
-        for zone in sorted(rollout.origins, key=lambda zone: zone != reader.zone):
+        for zone in sorted(rollout.entry_points, key=lambda zone: zone != reader.zone):
             usable = (
                 node
-                for node in rollout.origins[zone].values()
+                for node in rollout.entry_points[zone].values()
                 if self._is_usable(node, reader)
                 and (node.can_serve or not reader.can_serve)
                 and (not node.is_gateway or (zone == reader.zone and reader.role is Role.READING))
             )
-            # A queued lease is returned only if the zone has no other origin.
+            # A queued lease is returned only if the zone has no other entry point.
             first = next(usable, None)
             if first is not None and first.report.is_queued:
                 return next((node for node in usable if not node.report.is_queued), first)
@@ -235,22 +237,31 @@ class Owner:
                 node, reader
             )
 
-        sources = [
-            rollout.nodes[name] for name in rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
-        ]
-        return Deal(
-            reader.report.id,
-            Verdict.READ,
-            sources=tuple(name_hash(node.name) for node in sources),
-            origins=tuple(name_hash(node.name) for node in sources if node.is_origin),
-            holders=tuple(name_hash(node.name) for node in sources if node.role is Role.HOLDING),
-            is_queued=upstream.report.is_queued,
-            is_held=any(
-                node.role is Role.HOLDING and self._is_usable(node, reader)
-                for origins in rollout.origins.values()
-                for node in origins.values()
-            ),
-        )
+        names = self._own_copy(rollout, reader, upstream.zone)
+        names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
+        holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is Role.HOLDING)
+        sources = tuple(map(name_hash, names))
+        return Deal(reader.report.id, Verdict.READ, sources, holders, holders, upstream.report.is_queued)
+
+    def _own_copy(self, rollout: Rollout, reader: Participant, zone: str) -> list[str]:
+        """Return a holder that serves this blob to no other reader, if there is one for every reader."""
+        readers, report = rollout.readers[reader.zone], reader.report
+        candidates = rollout.entry_points[zone]
+        if report.wants_pieces or reader.role is not Role.READING or len(readers) > len(candidates):
+            return []
+        holders = {
+            name_hash(node.name): node.name
+            for node in candidates.values()
+            if node.role is Role.HOLDING and self._is_usable(node, reader)
+        }
+        if len(readers) > len(holders):
+            return []
+        if len(reader.sources) == 1 and reader.sources[0] in holders:
+            return [holders[reader.sources[0]]]
+        taken = {other.sources[0] for other in readers.values() if len(other.sources) == 1}
+        # Each blob's owner ranks the holders alike, so a reader's concurrent requests get different ones.
+        free = sorted(holders.keys() - taken, key=lambda holder: holder ^ name_hash(reader.name))
+        return [holders[free[report.slot % len(free)]]] if free else []
 
     def _is_usable(self, node: Participant, reader: Participant) -> bool:
         return (
@@ -310,9 +321,6 @@ class Owner:
         node = rollout.nodes.get(name)
         if node is not None and node.role is Role.FETCHING:
             self.counts[f"lost_{why}"] += 1
-            # A second lease that containerd ended may have failed at the registry, and so would the next.
-            if rollout.bypasser == name and why == "silent":
-                rollout.bypasser = None
         rollout.remove(name)
 
     # Inspection.
@@ -349,11 +357,11 @@ class Owner:
         )
         zone = self._directory.members.get(requester, "")
         reader = Participant(requester, zone, Report(0, key, Role.READING, can_serve=True), now, Role.READING)
-        origin = self._origin_for(rollout, reader)
+        entry_point = self._entry_point_for(rollout, reader)
         sources: tuple[int, ...] = ()
         why = "no peer has the blob, so this node fetches it for the cluster"
-        if origin is not None:
-            deal = self._read_from(rollout, reader, origin)
+        if entry_point is not None:
+            deal = self._read_from(rollout, reader, entry_point)
             sources, why = deal.sources, "peers are downloading it, and share its pieces"
             if deal.holders == deal.sources:
                 why = "a peer has a complete copy"

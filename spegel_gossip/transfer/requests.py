@@ -105,7 +105,6 @@ class BlobRange:
     """The blob's size in bytes as reported by the first peer. Later peers must report the same size."""
 
     is_background: bool = False
-    must_verify: bool = False
 
     @property
     def range_header(self) -> str | None:
@@ -135,8 +134,6 @@ async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_l
     """
     range_header = wanted.range_header
     headers = {} if range_header is None else {"Range": range_header}
-    if wanted.must_verify:
-        headers[VERIFY_HEADER] = "1"
     if wanted.is_background:
         headers[BACKGROUND_HEADER] = "1"
     give_up_at = trio.current_time() + time_limit
@@ -154,7 +151,21 @@ async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_l
     return opened
 
 
-async def manifest_from(digest: Digest, client: PeerClient, peer: Peer, time_limit: float) -> bytes:
+async def size_from(
+    digest: Digest, client: PeerClient, peer: Peer, *, time_limit: float, must_verify: bool = False
+) -> int:
+    """Return the size of a peer's copy of a blob.
+
+    Raises:
+        HolderFailedError: the peer does not have the blob, or has found its copy corrupt.
+    """
+    path, headers = f"{BLOBS_PATH}{digest}", {VERIFY_HEADER: "1"} if must_verify else {}
+    response = await send_request(client, peer, "HEAD", path, headers=headers, time_limit=time_limit)
+    response.close(drained=True)
+    return response.content_length
+
+
+async def manifest_from(digest: Digest, client: PeerClient, peer: Peer, *, time_limit: float) -> bytes:
     """Fetch a manifest from a peer, and verify it against `digest`.
 
     Raises:

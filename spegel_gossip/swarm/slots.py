@@ -9,51 +9,19 @@ later.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.fetch import Fetch
+from spegel_gossip.swarm.state import MAX_BLOBS, Fetch, Lease
 from spegel_gossip.util.bounded import BoundedTable
 
 SLOTS: Final = 3
-
-STEP_BYTES: Final = 1 << 20
-"""containerd writes a blob in steps of this size, so a slower download shows no progress in between."""
 
 QUEUE_TIMEOUT: Final = 0.3
 """Seconds without a byte after which a lease counts as waiting for a slot."""
 
 MAX_EMPTY_RESPONSES: Final = 2
 """Maximum number of responses without a byte in a row. containerd fails the pull after the fourth."""
-
-MAX_BLOBS: Final = 1_024
-"""Maximum number of blobs for which a node remembers a lease or an early end."""
-
-
-@dataclass(slots=True, kw_only=True)
-class Lease:
-    """This node's download of a blob from the registry."""
-
-    fetch: Fetch
-    """The request that got the lease."""
-
-    offset: int
-    queued_at: float
-    """When the download last joined containerd's queue."""
-
-    is_announced: bool
-    """Whether containerd has had its 404. A response that has begun must end first."""
-
-    is_active: bool = True
-
-    @property
-    def has_bytes(self) -> bool:
-        return self.offset > self.fetch.offset
-
-    @property
-    def is_unfinished(self) -> bool:
-        return self.is_active and self.offset < self.fetch.size
 
 
 class Slots:
@@ -66,19 +34,25 @@ class Slots:
 
         self.yields = 0
 
-    def must_step_aside(self, fetch: Fetch, now: float) -> bool:
-        """Return whether a request must end, because a lease is waiting for a slot here or on an origin."""
-        ended_at, empty = self._ended.get(fetch.digest, (-math.inf, 0))
-        if not self._can_yield or (empty >= MAX_EMPTY_RESPONSES and not fetch.has_bytes):
-            return False
-        if _waits_for_queue(fetch, now):
-            return True
-        # A request that stepped aside after a lease was queued is behind that lease.
-        return any(ended_at < at <= now - QUEUE_TIMEOUT for at in self._queued_at())
+    def can_step_aside(self, fetch: Fetch) -> bool:
+        _, empty = self._ended.get(fetch.digest, (0.0, 0))
+        return self._can_yield and (empty < MAX_EMPTY_RESPONSES or fetch.has_bytes)
+
+    def is_in_the_way(self, fetch: Fetch, now: float) -> bool:
+        """Return whether a request should end, because a lease is waiting for a slot here or on a peer."""
+        return _waits_for_queue(fetch, now) or any(
+            self.blocks(fetch, one, now) for one in self.leases.values()
+        )
+
+    def blocks(self, fetch: Fetch, lease: Lease, now: float) -> bool:
+        """A request that stepped aside after a lease was queued is behind that lease."""
+        ended_at, _ = self._ended.get(fetch.digest, (-math.inf, 0))
+        return lease.is_waiting and ended_at < lease.queued_at <= now - QUEUE_TIMEOUT
 
     def must_fetch_itself(self, fetch: Fetch, now: float) -> bool:
         """Return whether to stop waiting for a manifest. A second copy costs less than a blocked slot."""
-        return not fetch.sources and (_waits_for_queue(fetch, now) or bool(self._queued_at()))
+        is_waiting = any(lease.is_waiting for lease in self.leases.values())
+        return not fetch.sources and (is_waiting or _waits_for_queue(fetch, now))
 
     def is_queued(self, lease: Lease) -> bool:
         """Return whether a lease has no byte while containerd is busy with this node's other leases."""
@@ -89,6 +63,9 @@ class Slots:
         return earlier >= SLOTS or any(other.has_bytes for other in others)
 
     def stepped_aside(self, fetch: Fetch, now: float) -> None:
+        for lease in self.leases.values():
+            if self.blocks(fetch, lease, now):
+                lease.started_at = now
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         self._ended[fetch.digest] = now, 0 if fetch.has_bytes else empty + 1
         self.yields += 1
@@ -96,9 +73,6 @@ class Slots:
     def forget(self, digest: Digest) -> None:
         """Forget a blob's early ends, because its download is over."""
         self._ended.pop(digest, None)
-
-    def _queued_at(self) -> list[float]:
-        return [lease.queued_at for lease in self.leases.values() if lease.is_active and not lease.has_bytes]
 
 
 def _waits_for_queue(fetch: Fetch, now: float) -> bool:

@@ -3,8 +3,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.routing.swarm.mesh import SOURCES, Mesh
-from spegel_gossip.routing.swarm.pieces import (
+from spegel_gossip.swarm.mesh import SOURCES, Mesh
+from spegel_gossip.swarm.pieces import (
     FRAME,
     MEMORY_BUDGET,
     NONE,

@@ -2,7 +2,7 @@
 
 A link joins a reader to one source and carries one piece at a time, so a slow source delivers fewer pieces
 without being diagnosed. The source suggests the wanted piece that it has sent least, which spreads an
-origin's uplink over different pieces (BitTorrent's super-seeding).
+entry point's uplink over different pieces (BitTorrent's super-seeding).
 
 A set of pieces is an integer in which bit N stands for piece N.
 """
@@ -16,6 +16,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from spegel_gossip.errors import DecodeError
+
+STEP_BYTES: Final = 1 << 20
+"""containerd writes a blob in steps of this size, so a slower download shows no progress in between."""
 
 PIECES_PER_BLOB: Final = 32
 MIN_PIECE: Final = 64 << 10

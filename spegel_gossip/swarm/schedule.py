@@ -1,0 +1,113 @@
+"""Decides when a pull is late, and whether its trial at the registry has won.
+
+A schedule is a token bucket of seconds. It compares quantities, and never asks why a pull is slow.
+
+| event                        | effect                                                                  |
+|------------------------------|-------------------------------------------------------------------------|
+| a request waits for a second | the pull falls a second behind                                          |
+| a byte or a blob arrives     | it catches up by `FACTOR` times what the registry would have needed     |
+| it is its whole slack behind | it is *late*                                                            |
+| it will take over `BOUND`    | it is *in doubt*, unless the cluster has measured the registry          |
+| a trial's bytes arrive       | the trial *wins* at `FACTOR` times the peers' rate since the delay began |
+
+A pull cannot get ahead of its schedule, so a stall makes it late however well it began.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from spegel_gossip.swarm.pieces import MIN_PIECE
+
+FACTOR: Final = 2.0
+BOUND: Final = 3.0
+"""A pull takes at most `FACTOR` times its time with no mirror, plus this many seconds."""
+
+SLACK: Final = BOUND / 2
+"""Seconds by which a pull may fall behind. The other half of the bound pays for the switch."""
+
+
+class Pace(NamedTuple):
+    """What a pull is measured against."""
+
+    rate: float
+    """Bytes per second."""
+
+    per_blob: float
+    """Seconds that each blob takes besides its bytes."""
+
+    slack: float
+
+    @classmethod
+    def of_registry(cls, *, rate: float, latency: float, requests: int, in_transit: int, size: int) -> Pace:
+        """Return the pace of a registry, for a pull of `size` bytes with `requests` running at once.
+
+        The slack also covers the bytes `in_transit`, as far as the bound allows.
+        """
+        return cls(rate, latency / requests, SLACK + latency + min(size, FACTOR * in_transit) / rate)
+
+    @classmethod
+    def of_any_progress(cls, patience: float) -> Pace:
+        """Return the pace that only a pull without a piece or a blob for `patience` seconds misses."""
+        return cls(MIN_PIECE / patience, patience, patience)
+
+
+class Progress(NamedTuple):
+    seconds: float = 0.0
+    """The time for which requests have waited."""
+
+    received: int = 0
+
+    def since(self, earlier: Progress) -> Progress:
+        return Progress(self.seconds - earlier.seconds, self.received - earlier.received)
+
+
+class Schedule:
+    def __init__(self) -> None:
+        self.progress = Progress()
+        self.delay_began = Progress()
+        """The progress when the pull was last on time."""
+
+        self._behind, self._slack = 0.0, SLACK
+
+    def advance(self, pace: Pace, *, seconds: float, received: int, blobs: int) -> None:
+        earned = FACTOR * (received / pace.rate + blobs * pace.per_blob)
+        self._behind, self._slack = min(pace.slack, max(0.0, self._behind + seconds - earned)), pace.slack
+        self.progress = Progress(self.progress.seconds + seconds, self.progress.received + received)
+        if not self._behind:
+            self.delay_began = self.progress
+
+    @property
+    def is_slipping(self) -> bool:
+        """Whether half of the slack is gone."""
+        return self._behind >= self._slack / 2
+
+    @property
+    def is_late(self) -> bool:
+        return self._behind >= self._slack
+
+    def exceeds_bound(self, remaining: int) -> bool:
+        """Return whether the pull would be too slow if the registry needed no time at all."""
+        seconds, received = self.progress
+        return seconds >= SLACK and seconds * (received + remaining) >= BOUND * received
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One blob of a late pull that goes to the registry, to find out whether the others should."""
+
+    began: Progress
+    compared_from: Progress
+    in_transit: int
+    """The bytes that the peers may have been just about to deliver."""
+
+    def is_urgent(self, schedule: Schedule) -> bool:
+        """Return whether the pull cannot afford to wait until this trial gets a download slot."""
+        return schedule.is_late or schedule.progress.received == self.began.received
+
+    def wins(self, trial: Progress, schedule: Schedule) -> bool:
+        """Return whether the trial's own progress beats that of the rest of the pull."""
+        seconds, received = schedule.progress.since(self.compared_from)
+        from_peers = max(0, received - trial.received) + self.in_transit
+        return trial.received > 0 and trial.received * seconds >= FACTOR * from_peers * trial.seconds

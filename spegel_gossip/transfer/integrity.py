@@ -1,0 +1,59 @@
+"""Checks this node's copy of a blob when a reader has received it corrupt, and withdraws a bad copy."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.interfaces.content import BlobReader, ContentStoreError
+from spegel_gossip.net.splice.pump import READ_CHUNK
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.util.bounded import BoundedTable
+
+log = structlog.get_logger(__name__)
+
+VERDICT_TTL: Final = 60.0
+"""Seconds for which the check of a copy is valid. After a corrupt download, a whole herd asks for one."""
+
+MAX_VERDICTS: Final = 256
+
+
+class CopyChecker:
+    def __init__(self, withdraw: Callable[[Digest], Awaitable[None]] | None) -> None:
+        self._withdraw = withdraw
+        self._checking = trio.Lock()
+        self._verdicts: BoundedTable[Digest, tuple[float, bool]] = BoundedTable(MAX_VERDICTS)
+
+    async def may_send(self, digest: Digest, source: BlobReader, *, is_suspected: bool) -> bool:
+        """Return whether a copy is fit to send. A suspected one is not sent until a check has passed."""
+        until, is_intact = self._verdicts.get(digest, (0.0, True))
+        if trio.current_time() < until or (is_intact and not is_suspected):
+            return is_intact
+        self._verdicts[digest] = 0.0, False
+        async with self._checking:
+            until, is_intact = self._verdicts.get(digest, (0.0, False))
+            if trio.current_time() >= until:
+                is_intact = await self._check(digest, source)
+                self._verdicts[digest] = trio.current_time() + VERDICT_TTL, is_intact
+        return is_intact
+
+    async def _check(self, digest: Digest, source: BlobReader) -> bool:
+        hasher, offset = digest.hasher(), 0
+        with suppress(ContentStoreError):
+            while data := await source.read_at(offset, READ_CHUNK):
+                hasher.update(data)
+                offset += len(data)
+        if hasher.hexdigest() == digest.hex:
+            return True
+        log.error(
+            "this node's copy of a blob is corrupt, and is no longer offered to peers: check the disk, and "
+            "remove the blob with `ctr -n k8s.io content rm DIGEST`",
+            digest=str(digest),
+        )
+        if self._withdraw is not None:
+            await self._withdraw(digest)
+        return False

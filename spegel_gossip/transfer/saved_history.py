@@ -1,0 +1,53 @@
+"""Keeps the measurements of registries across restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+
+from spegel_gossip.swarm.history import History
+from spegel_gossip.swarm.messages import Measurements
+from spegel_gossip.util.saved_table import SavedTable
+
+FILE_NAME: Final = "rates.json"
+
+
+class _Saved(msgspec.Struct):
+    saved_at: float
+    """The Unix time to which the measurements' ages refer."""
+
+    registries: dict[str, Measurements]
+
+
+def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], float]) -> SavedTable[_Saved]:
+    """Read the file into `history`, and return the table that writes it."""
+
+    def snapshot() -> _Saved:
+        now = trio.current_time()
+        return _Saved(
+            wall_clock(), {registry: history.of(registry, now) for registry in history.registries()}
+        )
+
+    table = SavedTable(
+        state_dir / FILE_NAME,
+        snapshot=snapshot,
+        to_json=msgspec.to_builtins,
+        loss="after a restart, this node relies on its peers for the rates of registries",
+    )
+    if (saved := table.read(_parse_untrusted)) is not None:
+        saved_at = trio.current_time() - max(0.0, wall_clock() - saved.saved_at)
+        for registry, measurements in saved.registries.items():
+            history.merge(registry, measurements, saved_at)
+    history.on_changed = table.changed
+    return table
+
+
+def _parse_untrusted(data: bytes) -> _Saved:
+    try:
+        return msgspec.json.decode(data, type=_Saved)
+    except (msgspec.DecodeError, RecursionError) as exc:
+        raise ValueError(f"malformed {FILE_NAME}: {exc}") from exc

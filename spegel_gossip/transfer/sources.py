@@ -1,0 +1,65 @@
+"""Where one request gets a blob from."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol, TypeVar
+
+import trio
+
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.transfer.requests import HolderFailedError
+
+T = TypeVar("T")
+
+
+class Sources(Protocol):
+    """Implemented by `Reader` and `HolderSearch`."""
+
+    @property
+    def size(self) -> int:
+        """The blob's size according to containerd or the directory, or 0 if unknown."""
+
+    async def next_source(self, offset: int) -> Peer | bytes:
+        """Return the holder from which to stream the blob from `offset`, or the bytes at that offset.
+
+        Raises:
+            RoutingError, SlotYieldedError: the request must end.
+        """
+
+    def streaming(self, peer: Peer, interrupt: Callable[[], None] | None) -> None:
+        """Record that a stream from `peer` has begun, with the means to end it, or has ended (None)."""
+
+    def received(self, count: int) -> None:
+        """Record bytes of the stream."""
+
+    def failed(self, peer: Peer, failure: HolderFailedError) -> None:
+        """Record why a holder did not send the rest."""
+
+    def close(self, offset: int) -> None:
+        """Record that the request has ended at `offset`."""
+
+
+async def attempt(sources: Sources, peer: Peer, request: Callable[[Peer], Awaitable[T]]) -> T | None:
+    """Send one request to a holder. Return None if it fails, or if `sources` no longer wants it."""
+    with trio.CancelScope() as scope:
+        sources.streaming(peer, scope.cancel)
+        try:
+            return await request(peer)
+        except HolderFailedError as exc:
+            sources.failed(peer, exc)
+        finally:
+            sources.streaming(peer, None)
+    return None
+
+
+async def first_response(sources: Sources, request: Callable[[Peer], Awaitable[T]]) -> tuple[Peer, T]:
+    """Try holders until one responds, for a request that is never read in pieces.
+
+    Raises:
+        RoutingError: no peer has the blob, the lookup got no response, or every holder failed.
+    """
+    while True:
+        peer = await sources.next_source(0)
+        if isinstance(peer, Peer) and (result := await attempt(sources, peer, request)) is not None:
+            return peer, result

@@ -1,0 +1,76 @@
+"""Situations in which a pull used to wait for its peers without a bound. Node 1's last pull is the one."""
+
+from simulation.scenario import (
+    MB,
+    Image,
+    Import,
+    Node,
+    NodeFault,
+    Pull,
+    Registry,
+    RegistryFault,
+    Scenario,
+    layers,
+)
+
+ALIKE = (Node(),) * 3
+ONE = Image("registry.test/one:v1", layers("one", 8 * MB))
+ELSEWHERE = Image("other.test/same:v1", ONE.layers)
+TEN = Image("registry.test/ten:v1", layers("ten", *[MB] * 10))
+SMALL = Image("registry.test/small:v1", layers("small", *[0.4 * MB] * 3))
+LARGE = Image("registry.test/large:v1", (*layers("large", *[12 * MB] * 3), *SMALL.layers))
+TWENTY = Image("registry.test/twenty:v1", layers("twenty", 20 * MB))
+TINY = Image("registry.test/tiny:v1", layers("tiny", 3 * MB))
+IMPORTED = Image("registry.test/ten:local", layers("local", *[MB] * 4))
+
+
+def after_node_0(image, delay=0.5):
+    return Pull(0, 0, image.name), Pull(delay, 1, image.name)
+
+
+slow_route = Scenario((Node(route=2), Node(), Node()), (ONE,), after_node_0(ONE))
+slow_route_to_another_registry = Scenario(
+    slow_route.nodes,
+    (ONE, ELSEWHERE),
+    (Pull(0, 0, ONE.name), Pull(12, 1, ELSEWHERE.name)),
+    registries=(Registry(), Registry("other.test")),
+)
+slow_route_measured_first = Scenario(slow_route.nodes, (ONE,), after_node_0(ONE, 12))
+queued_behind_a_large_pull = Scenario(
+    (Node(route=8), Node(), Node()), (LARGE, SMALL), (Pull(0, 0, LARGE.name), Pull(1, 1, SMALL.name))
+)
+lease_holder_hangs = Scenario(
+    ALIKE, (TEN,), (RegistryFault(0, "silent", 40, "blobs", node=0), *after_node_0(TEN))
+)
+lease_holder_is_rate_limited = Scenario(
+    ALIKE, (TEN,), (RegistryFault(0, 429, 40, "blobs", node=0), *after_node_0(TEN, 0.1))
+)
+registry_was_once_late = Scenario(
+    (Node(up=5), Node(), Node()),
+    (TINY, TWENTY),
+    (
+        RegistryFault(0, "late", 6, "blobs", delay=1.5),
+        Pull(0, 1, TINY.name),
+        Pull(7, 0, TWENTY.name),
+        Pull(10, 1, TWENTY.name),
+    ),
+)
+holder_drops_tcp_beside_an_import = Scenario(
+    ALIKE,
+    (TEN,),
+    (
+        Import(0, 0, IMPORTED),
+        Pull(0, 0, TEN.name),
+        NodeFault(4, 0, "tcp blocked"),
+        Pull(4, 1, IMPORTED.name, cancel_after=20),
+        Pull(4.2, 1, TEN.name),
+    ),
+)
+lease_holder_is_short_of_cpu = Scenario((Node(cpu=0.02), Node(), Node()), (TWENTY,), after_node_0(TWENTY, 2))
+reader_is_short_of_cpu_and_a_node_is_lost = Scenario(
+    (Node(), Node(cpu=0.1), Node(), Node()),
+    (TEN,),
+    (Pull(0, 0, TEN.name), NodeFault(3, 2, "node dies"), Pull(3.2, 1, TEN.name)),
+)
+reader_has_50m = Scenario((Node(), Node(cpu=0.05), Node()), (TWENTY,), after_node_0(TWENTY, 3))
+reader_has_20m = Scenario((Node(), Node(cpu=0.02), Node()), (TWENTY,), after_node_0(TWENTY, 3))

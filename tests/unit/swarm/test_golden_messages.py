@@ -1,0 +1,47 @@
+"""The swarm's datagrams keep their bytes, and those of earlier releases are understood or ignored."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.swarm.messages import (
+    Deal,
+    Measurement,
+    PullReport,
+    Report,
+    Role,
+    Turn,
+    Verdict,
+    decode_untrusted,
+)
+
+GOLDEN = json.loads((Path(__file__).parents[2] / "golden" / "swarm.json").read_text())
+KEY = bytes([1, *range(32)])
+MEASURED = (Measurement(2, 3, 4_000, 5_000, 6, 7_000),)
+MESSAGES = {
+    "0.4.0": {
+        "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), True, False, True),
+        "deal": Deal(1, Verdict.READ, (2, 3, 4), (2, 3), (2,), True),
+        "limit": None,
+    },
+    "0.5.0": {
+        "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), False, False, True, True, 2),
+        "deal": Deal(1, Verdict.READ, (2, 3, 4), (2,), (2,), True),
+        "pull report": PullReport(1, "registry.test", "app", MEASURED, 8, 9, True),
+        "turn": Turn(1, MEASURED, True, (2,), 8),
+    },
+}
+
+
+@pytest.mark.parametrize("name", MESSAGES["0.5.0"])
+def test_a_message_keeps_its_bytes(name):
+    assert encode(MESSAGES["0.5.0"][name]).hex() == GOLDEN["0.5.0"][name]
+
+
+@pytest.mark.parametrize(
+    ("release", "name"), [(release, name) for release in GOLDEN for name in GOLDEN[release]]
+)
+def test_a_message_is_understood_or_ignored(release, name):
+    assert decode_untrusted(bytes.fromhex(GOLDEN[release][name])) == MESSAGES.get(release, {}).get(name)
