@@ -105,24 +105,20 @@ class Process:
         self._held = []
         self._period = 0
         self._used = 0.0
-        self._held_since = 0.0
-        self.busy_seconds = 0.0
-        """The time for which the process has run or waited for its quota."""
         self.is_restricted = cpu is not None
 
     def charge(self, seconds):
         if self._cpu is not None:
             self._refill()
             self._used += seconds
-            self.busy_seconds += seconds
 
     def admit(self, task):
         """Return whether a task may run now. If not, it is resumed later."""
         if not (self._held or self._is_frozen or self._is_throttled()):
             self.charge(STEP_SECONDS)
             return True
-        if not self._held:
-            self._wait_for_quota()
+        if not (self._held or self._is_frozen):
+            self._clock.call_at((self._period + 1) * QUOTA_PERIOD, self._release)
         self._held.append(task)
         return False
 
@@ -147,15 +143,6 @@ class Process:
         period = int(self._clock.now / QUOTA_PERIOD + 1e-6)
         self._used = max(0.0, self._used - (period - self._period) * self._cpu * QUOTA_PERIOD)
         self._period = period
-
-    def _wait_for_quota(self):
-        self._held_since = self._clock.now
-        if not self._is_frozen:
-            self._clock.call_at((self._period + 1) * QUOTA_PERIOD, self._on_quota)
-
-    def _on_quota(self):
-        self.busy_seconds += self._clock.now - self._held_since
-        self._release()
 
     def _release(self):
         held, self._held = self._held, []

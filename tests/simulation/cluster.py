@@ -55,6 +55,8 @@ class Run:
     """The attempts for each `Pull`, by its position in the scenario's events."""
     holders: dict = field(default_factory=dict)
     """For each `Pull`: the digest that each node held completely under its name when it began."""
+    measured: set = field(default_factory=set)
+    """The positions of the pulls that began after some node had measured their registry."""
     timeline: list = field(default_factory=list)
     """Tuples of a time, a node, a text and whether it is a detail."""
     crashes: list = field(default_factory=list)
@@ -158,6 +160,8 @@ class Cluster:
             case plan.Pull():
                 held = {one.number: one.containerd.complete_image(event.name) for one in self.nodes}
                 self.result.holders[position] = {key: digest for key, digest in held.items() if digest}
+                if any(event.name.partition("/")[0] in one.puller.measured for one in self.nodes):
+                    self.result.measured.add(position)
                 await node.run_pod(event, self.result.pulls.setdefault(position, []))
             case plan.Push():
                 self._registries[event.image.registry].push(event.image)

@@ -189,7 +189,7 @@ class _Draw:
             pulls.append(self._pull(at + self._pick(-0.3, 0.3), pullers[-1], self._companion(at, image)))
         if self._chance(0.07):
             pulls[0] = replace(pulls[0], cancel_after=self._pick(0.1, 0.5, 1, 3))
-        faults = [fault for _ in range(2) for fault in self._faults(at, image)]
+        faults = [fault for _ in range(2) for fault in self._faults(at, image, pullers[0])]
         self._events += faults
         if any(isinstance(one, RegistryFault) and one.duration == math.inf for one in self._events):
             pulls = [replace(pull, retries=2) for pull in pulls]
@@ -256,8 +256,8 @@ class _Draw:
         repository = "private" if is_private else self._pick("app", "app", "tool")
         return Image(f"{registry.host}/{repository}:v{number}", parts, is_private)
 
-    def _faults(self, begins_at, image):
-        node, registry = self._suspect(), image.registry
+    def _faults(self, begins_at, image, first_puller):
+        node, registry = self._pick(self._suspect(), *image.held_by or [first_puller]), image.registry
         at = begins_at + self._pick(-2, -0.2, -0.05, 0.1, 0.3, 1)
         duration = self._pick(1, 3, 8, math.inf, math.inf)
         match self._weighted(_FAULTS):
@@ -272,8 +272,9 @@ class _Draw:
                 if requests == "manifests":
                     requests, node = self._pick("manifests", "all", "anonymous"), self._pick(node, None, None)
                     kind = 429 if requests == "anonymous" else kind
-                elif self._chance(0.3):
-                    node = None
+                else:
+                    node = self._pick(first_puller, first_puller, node, None)
+                    at = self._pick(begins_at - 0.1, at)
                 delay = self._pick(1.5, 4) if kind == "late" else 0
                 return [RegistryFault(at, kind, min(duration, 25), requests, node, delay, registry)]
             case "outage" if self._pullers or image.held_by:

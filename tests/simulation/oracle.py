@@ -35,6 +35,9 @@ SPREAD_SECONDS = 2
 TIMEOUT_MEMORY = 8.5
 """Seconds for which the cluster may resolve names after connections have timed out."""
 
+TRIAL_BYTES = 16 << 20
+"""What a cluster may spend on finding out how fast a registry is."""
+
 SHORT_PAUSE = 3
 _OWN_RUNTIME = {"node dies", "containerd dies", "containerd hangs"}
 
@@ -106,7 +109,8 @@ class _Judge:
             if one.image.name == pull.name
         ]
         self._is_allowed = pull.has_login or not any(one.image.is_private for one in pushes)
-        self._layer_count = max((len(one.image.layers) for one in pushes), default=0)
+        self._layers = max((one.image.layers for one in pushes), key=len, default=())
+        self._is_measured = position in verdict.mirrored.measured
         self._registry_faults = [
             one
             for one in self._events(RegistryFault)
@@ -240,20 +244,22 @@ class _Judge:
 
     def _late(self):
         without, actual = self._verdict.seconds(self._position)
-        must_stay = (
-            self._attempts[-1].is_resolved_by_mirror or self._settings.get("bypass-slow-peers") == "false"
-        )
-        if without == math.inf or must_stay or len(self._attempts) > len(self._control):
+        if without == math.inf or self._may_stay_with_peers() or len(self._attempts) > len(self._control):
             return None
         if self._pull.at + actual <= self._deadline() or self._meets_later_fault():
             return None
         return f"it takes {actual:.1f} s, against {without:.1f} s without mirrors"
 
+    def _may_stay_with_peers(self):
+        is_trial_costly = not self._is_measured and any(layer.size > TRIAL_BYTES for layer in self._layers)
+        is_forbidden = self._settings.get("bypass-slow-peers") == "false"
+        return is_trial_costly or is_forbidden or self._attempts[-1].is_resolved_by_mirror
+
     def _deadline(self):
         pull, ended_at = self._pull, min(self._attempts[-1].ended_at, 1e6)
         deadline = pull.at + 2 * (_success_at(self._control) - pull.at) + SLACK
         if (cpu := self._scenario.nodes[pull.node].cpu) is not None:
-            deadline += (self._layer_count + 3) * REQUEST_CPU_SECONDS / cpu
+            deadline += (len(self._layers) + 3) * REQUEST_CPU_SECONDS / cpu
         for fault in self._events(NodeFault):
             if fault.node == pull.node and fault.kind == "mirror hangs":
                 deadline += _overlap(fault, pull.at, ended_at)
@@ -330,7 +336,8 @@ class _Judge:
             "slow route to the registry": any(node.route for node in nodes),
             "uneven links": len({(node.down, node.up or node.down) for node in nodes}) > 1,
         }
-        return next((name for name, applies in traits.items() if applies), "no fault")
+        name = next((name for name, applies in traits.items() if applies), "no fault")
+        return name + ", registry not measured" * (rule == LATE and not self._is_measured)
 
 
 def _name(fault, node):

@@ -17,6 +17,9 @@ SLOTS = 3
 WRITE_BYTES = 1 << 20
 MAX_EMPTY_RESPONSES = 3
 DIAL_TIMEOUT = 30
+SAMPLE_BYTES = 2 << 20
+"""A download of this size shows a mirror how fast the registry is."""
+
 DISK_SECONDS = 0.003
 """The time for opening or committing a blob, which containerd's database does one at a time."""
 
@@ -35,6 +38,8 @@ class Puller:
         self.locks = defaultdict(trio.Lock)
         self.started = set()
         """The digests whose download has begun."""
+        self.measured = set()
+        """The registries that have sent `SAMPLE_BYTES` in one response."""
         self._synced_at = 0
         self._numbers = itertools.count()
         self._shared_slots = trio.Semaphore(SLOTS)
@@ -176,7 +181,8 @@ class _Pull:
                     self._request_slots or nullcontext(),
                     self._request(host, "GET", path, buffer.offset) as (response, connection),
                 ):
-                    skipped = buffer.offset * (response.status == 200)
+                    offset = buffer.offset
+                    skipped = offset * (response.status == 200)
                     while data := await connection.read():
                         await self._containerd.wait_until_thawed()
                         buffer.add(data[skipped:])
@@ -190,6 +196,8 @@ class _Pull:
             else:
                 if buffer.offset < buffer.ingest.total:
                     raise PullError("short read: the response is complete, but the blob is not")
+                if host != self._puller.mirror and buffer.offset - offset >= SAMPLE_BYTES:
+                    self._puller.measured.add(self._registry)
                 return
         raise errors[0]
 
