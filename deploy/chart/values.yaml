@@ -110,9 +110,11 @@ spegelGossip:
   minCopies: null
   # -- Regular expressions that limit minCopies to matching images.
   minCopiesMatches: []
-  # -- When a node pulls a new image, unpack it on the nodes that use an image of the same repository.
+  # -- When a node pulls the next version of an image, unpack it on the nodes that use that image.
   warmUpdates: false
-  # -- Regular expressions for repositories whose most recently pulled image every node keeps unpacked.
+  # -- Regular expressions that limit warmUpdates to matching images.
+  warmUpdatesMatches: []
+  # -- Regular expressions for images whose newest version every node keeps unpacked.
   warm: []
   # -- Maximum disk space per node for spare copies and warm images, such as 50GiB.
   spareBudget: null

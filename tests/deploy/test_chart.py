@@ -275,6 +275,15 @@ def test_sizes_and_durations_may_be_yaml_numbers(render: Render) -> None:
     assert config.min_free_space == FreeSpaceFloor()
 
 
+def test_only_a_node_that_warms_images_mounts_the_snapshots(render: Render) -> None:
+    updates = ("--set", "spegelGossip.warmUpdates=true,spegelGossip.warmUpdatesMatches={prod}")
+
+    assert "io.containerd.snapshotter" not in str(render())
+    assert "--warm-updates-match=prod" in str(render(*updates))
+    for values in (updates, ("--set", "spegelGossip.warm={prod}")):
+        assert "/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs" in str(render(*values))
+
+
 def test_the_startup_taint_can_wait_for_warm_images(render: Render) -> None:
     values = ("--set", "startupTaint.enabled=true")
 

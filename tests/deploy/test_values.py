@@ -20,6 +20,7 @@ EVERYTHING = [
     *("--set", ",".join(MONITORING)),
     *("--set", "zoneFromNode=true,discovery.kind=kubernetes,namespace.create=true,cleanup.removeState=true"),
     *("--set", "networkPolicy.cilium.enabled=true,startupTaint.enabled=true,priorityClassQuota=true"),
+    *("--set", "spegelGossip.warmUpdates=true"),
 ]
 STANDARD = ["name", "instance", "version", "component", "part-of", "managed-by"]
 

@@ -4,7 +4,7 @@
 {{- if ne (len (uniq $ports)) 3 }}
 {{- fail "service.registry.port, service.router.port and service.metrics.port must differ: two services cannot listen on one port." }}
 {{- end }}
-{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) }}
+{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) ($settings.warmUpdatesMatches | default list) }}
 {{- /* Go and Python accept different regular expressions, so only scripts/install can check them fully. */}}
 {{- if regexMatch "^[*+?]" . }}
 {{- fail (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." .) }}
@@ -24,6 +24,8 @@
 {{- $history := include "spegel-gossip.hostsHistory" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . $history) | fromYaml }}
 {{- $content := printf "%s/io.containerd.content.v1.content" $settings.containerdRoot }}
+{{- /* A node that warms images measures and flushes the file system of containerd's snapshots. */}}
+{{- $snapshotters := or $settings.warmUpdates $settings.warm | empty | ternary list (list "overlayfs" "native") }}
 {{- $resolvConf := hasKey .Values "nodeResolvConf" | ternary .Values.nodeResolvConf "/etc/resolv.conf" }}
 apiVersion: apps/v1
 kind: DaemonSet
@@ -180,6 +182,9 @@ spec:
             {{- end }}
             {{- if $settings.warmUpdates }}
             - --warm-updates
+            {{- range $settings.warmUpdatesMatches }}
+            - {{ printf "--warm-updates-match=%s" (include "spegel-gossip.literal" .) | quote }}
+            {{- end }}
             {{- end }}
             {{- range $settings.warm }}
             - {{ printf "--warm=%s" (include "spegel-gossip.literal" .) | quote }}
@@ -244,6 +249,11 @@ spec:
             - name: content
               mountPath: {{ $content | quote }}
               readOnly: true
+            {{- range $snapshotters }}
+            - name: snapshots-{{ . }}
+              mountPath: {{ printf "%s/io.containerd.snapshotter.v1.%s" $settings.containerdRoot . | quote }}
+              readOnly: true
+            {{- end }}
             {{- if $settings.containerdMirrorAdd }}
             {{- include "spegel-gossip.hostsMounts" . | nindent 12 }}
             {{- end }}
@@ -299,6 +309,12 @@ spec:
             path: {{ $content | quote }}
             # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
+        {{- range $snapshotters }}
+        - name: snapshots-{{ . }}
+          hostPath:
+            path: {{ printf "%s/io.containerd.snapshotter.v1.%s" $settings.containerdRoot . | quote }}
+            type: DirectoryOrCreate
+        {{- end }}
         {{- if and .Values.hostNetwork $resolvConf }}
         - name: resolver
           hostPath:
