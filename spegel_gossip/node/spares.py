@@ -121,7 +121,7 @@ class _Cluster:
         self._parts = parts
         self._passive_boots: BoundedTable[str, int] = BoundedTable(MAX_MEMBERS)
         facts = parts.lookup.facts
-        self.census = Census(facts=facts, advertisers=facts.advertisers, wall_clock=parts.machine.wall_clock)
+        self.census = Census(facts=facts, advertisers=facts.advertisers, wall_clock=parts.clock.now)
 
     async def is_used(self, image: Image) -> bool:
         return bool((await self.census.count(image, self.is_passive)).users)
