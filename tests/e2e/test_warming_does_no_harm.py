@@ -1,0 +1,197 @@
+"""A node that warms images, with a power loss, small file systems, and pulls that compete or have died."""
+
+import io
+import json
+import os
+import shutil
+import tarfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from lab import images, kubelet
+from lab.containerd import NEWEST, OLDEST
+from lab.images import MIB, Blob
+from lab.process import run, wait_until
+from lab.warming import ROOMY, boot, snapshot_root, snapshots, wait_finding, wait_idle, wait_warm, warm
+
+NODES = 2
+CONTAINERD_VERSIONS = (pytest.param(OLDEST, marks=pytest.mark.matrix), NEWEST)
+WARM = "--warm=team/app"
+
+
+def image_with_files(name, count, size):
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for number in range(count):
+            entry = tarfile.TarInfo(f"{name}-{number}")
+            entry.size = size
+            archive.addfile(entry, io.BytesIO(b"x" * size))
+    layer = Blob.of(images.LAYER, buffer.getvalue())
+    return images.image_of([(layer, layer.digest)], name, "amd64")
+
+
+@contextmanager
+def mounted(node, directory, *arguments):
+    """Restart a node's containerd empty, with a file system of its own at `directory`."""
+    node.containerd.delete()
+    directory.mkdir(parents=True)
+    run("mount", *arguments, str(directory))
+    try:
+        kubelet.enable_cri([node])
+        yield
+    finally:
+        node.end()
+        node.containerd.kill()
+        run("umount", "--lazy", str(directory))
+
+
+def pull(lab, node, image, repository="team/app"):
+    outcome = kubelet.pull(node, lab.registry.push(image, repository))
+    assert outcome.image_id, outcome.error
+
+
+@pytest.mark.matrix
+def test_a_warm_image_survives_a_power_loss(lab, tmp_path):
+    a, b = boot(lab)
+    disk, crashed = tmp_path / "disk", tmp_path / "crashed"
+    run("truncate", "--size=64M", str(disk))
+    run("mkfs.ext4", "-q", str(disk))
+    with mounted(b, b.containerd.root, "-o", "loop", str(disk)):
+        lab.start_nodes(WARM)
+        pull(lab, a, image := image_with_files("file", 50, 10_000))
+        wait_warm(b, image)
+        pull(lab, b, image)
+        shutil.copy(disk, crashed)  # It lacks what is only in the page cache.
+
+    with mounted(b, b.containerd.root, "-o", "loop", str(crashed)):
+        assert [path.read_bytes() for path in snapshot_root(b).glob("snapshots/*/fs/*")] == [
+            b"x" * 10_000
+        ] * 50
+
+
+def test_warm_images_leave_a_separate_image_file_system_to_pulls(lab):
+    a, b = boot(lab)
+    with mounted(b, snapshot_root(b), "-t", "tmpfs", "-o", "size=20m", "none"):
+        lab.start_nodes(WARM)
+        pull(lab, a, image_with_files("large", 18, MIB))
+        wait_finding(b, "no room for the image")
+        pull(lab, a, fitting := image_with_files("fitting", 14, MIB))
+        wait_warm(b, fitting)
+
+        pull(lab, b, image_with_files("pulled", 14, MIB), "other")
+
+        assert not warm(b)
+
+
+@pytest.mark.parametrize(
+    ("files", "finding"),
+    [(1850, "reached --min-free-space"), pytest.param(1200, "was removed", marks=pytest.mark.matrix)],
+)
+def test_warm_images_leave_inodes_to_pulls(lab, files, finding):
+    a, b = boot(lab)
+    with mounted(b, b.containerd.root, "-t", "tmpfs", "-o", "size=100m,nr_inodes=2000", "none"):
+        lab.start_nodes(WARM)
+        pull(lab, a, image_with_files("many", files, 0))
+        wait_finding(b, finding)
+        wait_until(lambda: os.statvfs(b.containerd.root).f_ffree > 1900, what="the inodes", logs=[b.log])
+        pull(lab, a, few := image_with_files("few", 600, 0))
+        wait_warm(b, few)
+
+        pull(lab, b, image_with_files("pulled", 1200, 0), "other")
+
+
+@pytest.mark.matrix
+def test_a_node_that_cannot_measure_its_snapshots_needs_a_budget(lab):
+    a, b = boot(lab)
+    lab.start_nodes(nodes=[a])
+    pull(lab, a, image := images.image(5301))
+
+    def start_without_snapshots(*flags):
+        b.containerd.kill()
+        b.start(WARM, ROOMY, *flags, seeds=[a.address])
+        b.wait_members("a", "b")
+        hide = ("mount", "--no-mtab", "-t", "tmpfs", "none", str(snapshot_root(b)))
+        run("nsenter", f"--target={b.process.pid}", "--mount", *hide)
+        kubelet.enable_cri([b])
+
+    start_without_snapshots()
+    wait_finding(b, "this node warms no images")
+    wait_idle(b)
+    assert not snapshots(b)
+
+    b.stop()
+    start_without_snapshots("--spare-budget=10MiB")
+    if lab.build.version.startswith("1.6."):
+        wait_finding(b, "can flush")
+    else:
+        wait_warm(b, image)
+
+
+@pytest.mark.matrix
+def test_a_warm_snapshot_has_the_labels_of_a_pulled_one(lab):
+    a, b = boot(lab)
+    lab.start_nodes(WARM, ROOMY)
+    pull(lab, a, image := images.image(5302, [0, 0]))
+    wait_warm(b, image)
+
+    def labels(node):
+        names = [row.split()[0] for row in node.containerd.ctr("snapshots", "ls").splitlines()[1:]]
+        infos = (json.loads(node.containerd.ctr("snapshots", "info", name)) for name in names)
+        return {(info["Name"], *label) for info in infos for label in info["Labels"].items()}
+
+    # containerd 1.6 sets fewer labels, and ignores the others.
+    assert labels(a) < labels(b) if lab.build.version.startswith("1.") else labels(a) == labels(b)
+
+
+def test_the_pull_of_a_killed_containerd_does_not_hold_up_warming(lab):
+    a, b = boot(lab)
+    b.namespace.limit_bandwidth(8)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(kubelet.pull, b, lab.registry.push(images.image(5303, [64 * MIB]), "other"))
+        wait_until(lambda: b.containerd.ingested_bytes() >= MIB, what="the layer to arrive")
+        kubelet.enable_cri([b])
+    b.namespace.lift_bandwidth_limit()
+    assert "extract-" in b.containerd.ctr("snapshots", "ls")
+    lab.start_nodes(WARM, ROOMY)
+
+    pull(lab, a, image := images.image(5304))
+
+    def is_warm():
+        assert "giving way" not in json.dumps(b.admin("/findings"))
+        return warm(b) == [image.root.digest]
+
+    wait_until(is_warm, what="the image to be warm", logs=[b.log])
+
+
+@pytest.mark.matrix
+def test_giving_way_shows_in_doctor_holds_up_no_spare_and_ends(lab):
+    a, b = boot(lab)
+    b.containerd.ctr("snapshots", "prepare", "extract-1 sha256:0")  # as a pull that hangs
+    lab.start_nodes(WARM, ROOMY, "--min-copies=2", "--min-copies-match=spared", "--spare-delay=1s")
+    pull(lab, a, image := images.image(5305))
+    wait_finding(b, "giving way to a pull")
+
+    pull(lab, a, spare := images.image(5306), "spared")
+
+    wait_until(lambda: spare.digests <= b.containerd.digests(), what="the spare", logs=[b.log])
+    assert "giving way to a pull" in b.cli("doctor")
+    wait_warm(b, image)
+
+
+@pytest.mark.matrix
+def test_frequent_small_pulls_restart_a_large_layer_at_most_once(lab):
+    a, b = boot(lab)
+    lab.start_nodes(WARM, ROOMY)
+    pull(lab, a, image := images.image(5307, [400 * MIB]))
+    wait_until(lambda: snapshots(b), what="the unpacking to start", logs=[b.log])
+    pulls = []
+
+    def pull_until_warm():
+        pull(lab, b, images.image(5400 + len(pulls), [8 * MIB]), "other")
+        pulls.append(None)
+        return warm(b) == [image.root.digest]
+
+    wait_until(pull_until_warm, what="the image to be warm", logs=[b.log])
+    assert max(map(int, snapshots(b))) <= len(pulls) + 2  # Each attempt takes the next number.
