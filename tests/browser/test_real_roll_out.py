@@ -1,0 +1,146 @@
+"""The status page of real containerds, against the registry's log and the nodes' network interfaces.
+
+`scripts/update-pictures` saves the manual's screenshot from this roll-out.
+"""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from browser.rollouts import pull_rows
+from browser.webdriver import chromium
+from lab import images, kubelet
+from lab.absent import not_run
+from lab.cluster import Lab, missing_for_lab
+from lab.containerd import OLDEST
+from lab.images import MIB
+from lab.node import STATUS_PORT
+from lab.process import wait_until
+
+ZONES = ("zone-a", "zone-a", "zone-a", "zone-b", "zone-b")
+PICTURE = os.environ.get("STATUS_PICTURE")
+
+
+@pytest.fixture
+def lab():
+    """Five nodes. The last keeps `shop/web` warm."""
+    if reason := missing_for_lab():
+        not_run(reason)
+    with Lab(nodes=len(ZONES), containerd=OLDEST) as lab:
+        kubelet.enable_cri(lab.nodes)
+        for number, (node, zone) in enumerate(zip(lab.nodes, ZONES, strict=True), start=1):
+            node.name = f"node-{number}"
+            warm = ["--warm=shop/web", "--min-free-space=1MiB"] if node is lab.nodes[-1] else []
+            node.start(f"--zone={zone}", *warm, seeds=[one.address for one in lab.nodes if one is not node])
+        for node in lab.nodes:
+            node.wait_ready()
+            node.wait_members(*(one.name for one in lab.nodes))
+            node.wait_settled()
+        yield lab
+
+
+@pytest.fixture
+def page(lab):
+    with lab.nodes[-1].namespace.entered(), chromium() as browser:
+        browser.emulate(width=1120, height=830)
+        browser.open(f"http://127.0.0.1:{STATUS_PORT}/")
+        yield browser
+
+
+def wait_for(page, id_, text):
+    wait_until(lambda: text in page.text(id_), what=f"{text!r} in #{id_}")
+
+
+def size_of(image):
+    return sum(blob.size for blob in image.blobs)
+
+
+def megabytes(count):
+    return f"{count / 1e6:.1f} MB"
+
+
+def rollout_of(lab, reference):
+    return next(one for one in lab.nodes[-1].admin("/cluster")["rollouts"] if one["image"] == reference)
+
+
+def warm_a_node(lab, page):
+    """Pull three releases in zone-a. The last node warms each, across zones, before it pulls it."""
+    first, second, *_, last = lab.nodes
+    crossed = 0
+    for number in (5, 6, 7):
+        image = images.image(5510 + number, [3 * MIB])
+        reference = lab.registry.push(image, "shop/web", f"v{number}")
+        for node in (first, second):
+            assert kubelet.pull(node, reference).image_id
+            last.wait_holders(reference, node.name)
+        wait_for(page, "rollouts", f"{reference}\n2 of 3 nodes done, 1 warm")
+        assert kubelet.pull(last, reference).image_id
+        wait_for(page, "rollouts", f"{reference}\n3 of 3 nodes done")
+        assert pull_rows(page, reference)[-1]["note"].startswith("was warm: node-")
+        crossed += size_of(image)
+    wait_for(page, "crossed", megabytes(crossed))
+    wait_for(page, "saved", megabytes(2 * crossed))
+    wait_for(page, "speed", "on average (3 pulls)")
+    assert page.text("speed").count("MB/s (3 pulls)") == 2
+    assert last.metrics()["spegel_gossip_pull_bytes_total"] == crossed
+
+
+def roll_out(lab, page, reference):
+    """Pull an image on all nodes, and keep the registry slow until the page has shown their progress."""
+    least = 50 if PICTURE else 1
+
+    def is_under_way():
+        rows = pull_rows(page, reference)
+        return len(rows) == len(ZONES) and all(least <= row["filled"] < 100 for row in rows)
+
+    lab.registry.namespace.limit_bandwidth(8)
+    with ThreadPoolExecutor(len(ZONES)) as pool:
+        pulls = [pool.submit(kubelet.pull, node, reference) for node in lab.nodes]
+        wait_until(is_under_way, what="a row with progress for each node")
+        assert [row["label"] for row in pull_rows(page, reference)] == [node.name for node in lab.nodes]
+        if PICTURE:
+            page.save(Path(PICTURE), is_whole=False)
+        lab.registry.namespace.lift_bandwidth_limit()
+    assert all(pull.result().image_id for pull in pulls)
+    wait_for(page, "rollouts", "5 of 5 nodes done")
+
+
+def test_the_page_shows_what_happened_on_the_wire(lab, page):
+    wait_for(page, "speed", "Too few pulls")
+    lab.registry.namespace.limit_bandwidth(100)
+    warm_a_node(lab, page)
+    image = images.image(5520, [16 * MIB, 10 * MIB, 6 * MIB])
+    reference = lab.registry.push(image, "shop/api", "v2")
+    before = {node.name: node.namespace.bytes_sent() for node in lab.nodes}
+
+    roll_out(lab, page, reference)
+
+    from_registry = lab.registry.blob_bytes(image)
+    from_peers = len(ZONES) * size_of(image) - from_registry
+    totals = f"done · {megabytes(from_registry)} from the registry, {megabytes(from_peers)} from peers"
+    wait_for(page, "rollouts", totals)
+    assert [round(row["filled"]) for row in pull_rows(page, reference)] == [100] * len(ZONES)
+    rows = {row["name"]: row for row in rollout_of(lab, reference)["tree"]}
+    assert sum(rows[node.name]["sent"] for node in lab.nodes) == from_peers
+    for node in lab.nodes:
+        # The interface also counts headers, gossip and pieces that arrived twice.
+        assert rows[node.name]["sent"] <= node.namespace.bytes_sent() - before[node.name], node.name
+
+    victim = max(
+        lab.nodes[:-1],
+        key=lambda node: sum(one["received"] for one in rows[node.name]["links"] if not one["source"]),
+    )
+    victim.kill()
+    wait_until(
+        lambda: f"{victim.name} gone" in [row["label"] for row in pull_rows(page, reference)], what="its row"
+    )
+    wait_for(page, "problems", f"{victim.name} stopped responding (seen by 4 nodes)")
+    assert totals in page.text("rollouts")
+    assert page.text("rows").count("problems: ") == 1
+    assert (page.text("healthy"), page.text("ready")) == ("4 of 5", "ready")
+    assert page.text("down") == "none seen"
+    if pictures := os.environ.get("PICTURES"):
+        page.save(Path(pictures) / "after-a-roll-out.png")
+    assert page.console_messages() == []
