@@ -33,7 +33,12 @@ def lab():
         for number, (node, zone) in enumerate(zip(lab.nodes, ZONES, strict=True), start=1):
             node.name = f"node-{number}"
             warm = ["--warm=shop/web", "--min-free-space=1MiB"] if node is lab.nodes[-1] else []
-            node.start(f"--zone={zone}", *warm, seeds=[one.address for one in lab.nodes if one is not node])
+            node.start(
+                f"--zone={zone}",
+                "--no-bypass-slow-peers",
+                *warm,
+                seeds=[one.address for one in lab.nodes if one is not node],
+            )
         for node in lab.nodes:
             node.wait_ready()
             node.wait_members(*(one.name for one in lab.nodes))

@@ -42,7 +42,11 @@ def start_cluster(lab: Lab) -> None:
     kubelet.enable_cri(lab.nodes)
     for number, (node, zone) in enumerate(zip(lab.nodes, ZONES, strict=True), start=1):
         node.name = f"node-{number}"
-        node.start(f"--zone={zone}", seeds=[other.address for other in lab.nodes if other is not node])
+        node.start(
+            f"--zone={zone}",
+            "--no-bypass-slow-peers",
+            seeds=[other.address for other in lab.nodes if other is not node],
+        )
     for node in lab.nodes:
         node.wait_ready()
         node.wait_members(*(one.name for one in lab.nodes))

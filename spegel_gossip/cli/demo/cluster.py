@@ -155,6 +155,8 @@ class Cluster:
         arguments += ["--cluster-key-file", str(self._key), "--default-registry", str(addresses.registry)]
         arguments += ["--advertise-address", addresses.peers.host, "--peer-listen", str(addresses.peers)]
         arguments += ["--registry-listen", str(addresses.registry), "--status-listen", str(addresses.status)]
+        # All nodes share this machine's CPUs, so trying the registry for a slow pull could gain nothing.
+        arguments.append("--no-bypass-slow-peers")
         for seed in seeds:
             arguments += ["--seed", str(seed.addresses.peers)]
         with node.folder.with_suffix(".log").open("ab") as log:
