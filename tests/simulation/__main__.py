@@ -72,7 +72,9 @@ class _Outcome:
     seed: int
     findings: list
     pulls: int
-    copies: float
+    cluster: str
+    copies: float | None
+    """None if so little was pulled that headers and probes would dominate."""
     registry_bytes: tuple
     cpu_seconds: float
 
@@ -86,7 +88,15 @@ def _try(seed):
         raise
     sent = verdict.control.registry_bytes, verdict.mirrored.registry_bytes
     pulls, cpu_seconds = len(verdict.mirrored.pulls), time.process_time() - began_at
-    return _Outcome(seed, verdict.findings, pulls, verdict.copies, sent, cpu_seconds)
+    copies = verdict.copies if verdict.mirrored.needed_bytes >= values.MB else None
+    return _Outcome(seed, verdict.findings, pulls, _cluster(verdict.scenario), copies, sent, cpu_seconds)
+
+
+def _cluster(scenario):
+    if not all(isinstance(one, values.Pull | values.Push | values.Import) for one in scenario.events):
+        return "faults"
+    links = {(node.down, node.up, node.route, node.cpu, node.latency) for node in scenario.nodes}
+    return "alike nodes" if len(links) == 1 else "uneven nodes"
 
 
 def _survey(seeds, options):
@@ -117,12 +127,17 @@ def _summarize(outcomes):
         print(f"{sum(count for _, count in kinds):5}  {rule}")
         for kind, count in kinds:
             print(f"{count:9}  {kind[1]} (seeds {' '.join(map(str, sorted(seeds[kind])[:6]))})")
-    copies = sorted(one.copies for one in outcomes)
     without, actual = (sum(one.registry_bytes[at] for one in outcomes) for at in (0, 1))
-    print(
-        f"registry copies: median {statistics.median(copies):.2f}, mean {statistics.mean(copies):.2f},",
-        f"most {copies[-1]:.2f}; {actual / max(without, 1):.0%} of the bytes without mirrors",
-    )
+    print(f"the registries sent {actual / max(without, 1):.0%} of the bytes that they send without mirrors")
+    for cluster in sorted({one.cluster for one in outcomes if one.copies is not None}):
+        ranked = sorted(
+            (one.copies, one.seed) for one in outcomes if one.copies is not None and one.cluster == cluster
+        )
+        copies = [number for number, _ in ranked]
+        print(
+            f"copies with {cluster} ({len(copies)} seeds): median {statistics.median(copies):.2f},",
+            f"mean {statistics.mean(copies):.2f}, most {copies[-1]:.2f} (seed {ranked[-1][1]})",
+        )
 
 
 if __name__ == "__main__":

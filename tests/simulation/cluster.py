@@ -103,6 +103,7 @@ class Cluster:
         if event.pop("exc_info", None):
             self.result.crashes.append((node, f"{event['event']}\n{traceback.format_exc()}"))
         text = " ".join([event.pop("event"), *(f"{key}={value}" for key, value in event.items())])
+        text = text.replace(str(self.directory), "")  # The directory's name is random.
         self.trace(node, f"mirror: {text}", is_detail=level in {"debug", "info"})
         raise structlog.DropEvent
 

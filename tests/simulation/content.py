@@ -2,6 +2,7 @@
 
 # ruff: noqa: PTH102, PTH103, PTH104, PTH106, PTH108, PTH123 - pathlib is slow
 
+import hashlib
 import json
 import os
 from contextlib import suppress
@@ -167,6 +168,8 @@ class Ingest:
             containerd.directory and f"{containerd.directory}/ingest/{digest_of(ref.encode())[7:]}"
         )
         self._file = None
+        # Comparing is much cheaper than hashing, which only the blobs that a mirror makes up need.
+        self._original, self._hash = containerd.catalog.blobs.get(digest), hashlib.sha256()
         self._is_intact = True
         self.offset = 0
         containerd.ingests[ref] = self
@@ -182,8 +185,10 @@ class Ingest:
 
     def write(self, chunks):
         for chunk in chunks:
-            # Comparing with the original is much cheaper than hashing.
-            self._is_intact &= self._containerd.catalog.blobs[self.digest].startswith(chunk, self.offset)
+            if self._original is None:
+                self._hash.update(chunk)
+            else:
+                self._is_intact &= self._original.startswith(chunk, self.offset)
             self.offset += len(chunk)
         if self._file is not None:
             for at in range(0, len(chunks), 1024):  # IOV_MAX
@@ -198,6 +203,8 @@ class Ingest:
     def commit(self, lease):
         containerd = self._containerd
         self.close()
+        if self._original is None:
+            self._is_intact = self.digest == f"sha256:{self._hash.hexdigest()}"
         if not self._is_intact or self.offset != self.total or self.ref not in containerd.ingests:
             raise DigestMismatchError("unexpected commit digest")
         if self.digest not in containerd.blobs:

@@ -67,8 +67,8 @@ _FAULTS = {
 _POLICIES = {None: (18, 14), "cluster": (1, 4), "registry": (1, 1)}
 _SETTINGS = (
     (0.06, {"min-copies": "2", "spare-delay": "2s"}),
-    (0.04, {"warm-updates": "true", "spare-budget": "1GB"}),
-    (0.04, {"warm": ".*", "spare-budget": "1GB"}),
+    (0.04, {"warm-updates": "true", "spare-budget": "1GiB"}),
+    (0.04, {"warm": ".*", "spare-budget": "1GiB"}),
     (0.02, {"bypass-slow-peers": "false"}),
 )
 

@@ -77,11 +77,15 @@ def judge(scenario):
     catalog = Catalog()
     control, mirrored = (run(scenario, catalog, has_mirrors=one) for one in (False, True))
     verdict = Verdict(scenario, control, mirrored, [])
-    for node, text in mirrored.crashes:
-        verdict.findings.append(Finding(CRASHED, text.strip().splitlines()[-1][:80], f"n{node}: {text}"))
-    for position in sorted(mirrored.pulls):
-        verdict.findings += _Judge(verdict, catalog, position).findings()
+    verdict.findings += findings_of(verdict, catalog)
     return verdict
+
+
+def findings_of(verdict, catalog):
+    for node, text in verdict.mirrored.crashes:
+        yield Finding(CRASHED, text.strip().splitlines()[-1][:80], f"n{node}: {text}")
+    for position in sorted(verdict.mirrored.pulls):
+        yield from _Judge(verdict, catalog, position).findings()
 
 
 def _success_at(attempts):

@@ -6,7 +6,7 @@ from simulation.oracle import judge
 from simulation.scenario import Import, Partition, Pull, Push
 
 
-def shrink(verdict, rule, *, runs=150):
+def shrink(verdict, rule, *, runs=150, judge=judge):
     """Return the verdict of the smallest scenario found that breaks `rule`."""
     has_shrunk = True
     while has_shrunk:

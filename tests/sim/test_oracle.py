@@ -1,0 +1,62 @@
+"""The oracle objects to each kind of bad pull. Shrinking keeps the failure and drops the rest."""
+
+from dataclasses import replace
+
+import pytest
+
+from simulation.cluster import Attempt, Run
+from simulation.oracle import FAILED, LATE, NO_COVER, WRONG, Finding, Verdict, findings_of
+from simulation.registry import Catalog
+from simulation.scenario import Image, Node, NodeFault, Pull, Push, RegistryFault, Scenario, layers
+from simulation.shrink import shrink
+
+OLD = Image("registry.test/app:v1", layers("old", 100))
+NEW = replace(OLD, layers=layers("new", 100))
+CATALOG = Catalog()
+OLD_DIGEST, NEW_DIGEST = (CATALOG.build(image).manifest["digest"] for image in (OLD, NEW))
+OUTAGE = RegistryFault(9, "refuses")
+
+
+def gets(digest, seconds=1, *, by_mirror=False):
+    return [Attempt(10, 10 + seconds, digest, "", is_resolved_by_mirror=by_mirror)]
+
+
+FAILS = [Attempt(at, at + 1, None, "not found") for at in (10, 21, 42)]
+
+
+@pytest.mark.parametrize(
+    ("events", "control", "mirrored", "rules"),
+    [
+        ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 4.9), []),
+        ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 5.1), [LATE]),
+        ((NodeFault(10, 0, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [LATE]),
+        ((NodeFault(10, 1, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), []),
+        ((), gets(NEW_DIGEST), FAILS, [FAILED]),
+        ((), gets(NEW_DIGEST), gets(OLD_DIGEST, by_mirror=True), [WRONG]),
+        ((OUTAGE,), FAILS, gets(NEW_DIGEST, by_mirror=True), []),
+        ((OUTAGE,), FAILS, gets(OLD_DIGEST, by_mirror=True), [WRONG]),
+        ((OUTAGE,), FAILS, FAILS, [NO_COVER]),
+    ],
+)
+def test_the_second_pull_of_a_moved_tag_is_judged(events, control, mirrored, rules):
+    pulls = Pull(1, 0, NEW.name), Pull(10, 1, NEW.name)
+    scenario = Scenario((Node(), Node()), (OLD,), (*pulls, Push(0, NEW), *events))
+    first = [Attempt(1, 2, NEW_DIGEST, "")]
+    runs = (Run({0: first, 1: second}, holders={0: {}, 1: {0: NEW_DIGEST}}) for second in (control, mirrored))
+
+    assert [finding.rule for finding in findings_of(Verdict(scenario, *runs, []), CATALOG)] == rules
+
+
+def test_shrinking_leaves_only_what_the_failure_needs():
+    def judge(scenario):
+        slow = {number for number, node in enumerate(scenario.nodes) if node.route}
+        fails = any(isinstance(one, Pull) and one.node in slow for one in scenario.events)
+        return Verdict(scenario, Run(), Run(), [Finding(LATE, "", "")] * fails)
+
+    image = replace(OLD, layers=layers("many", *[100] * 9))
+    events = (*(Pull(0, number, image.name) for number in range(3)), OUTAGE)
+    large = Scenario((Node(zone="a"), Node(route=2), Node(cpu=1)), (image,), events)
+
+    assert shrink(judge(large), LATE, judge=judge).scenario == Scenario(
+        (Node(route=2),), (replace(image, layers=image.layers[:1]),), (Pull(0, 0, image.name),)
+    )
