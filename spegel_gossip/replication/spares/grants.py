@@ -37,7 +37,9 @@ MIN_POLL_INTERVAL: Final = 0.1
 POLL_BACKOFF: Final = 0.25
 """A waiting reader asks again after this share of the time that it has waited, up to `RENEW_INTERVAL`."""
 
-WAIT_TIMEOUT: Final = 1_800.0
+WAIT_TIMEOUT: Final = 7_200.0
+"""Seconds that a reader waits for a grant. The last one waits for a whole copy at each level of the tree."""
+
 MAX_LAYERS: Final = 4_096
 
 
