@@ -96,7 +96,7 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, g
         on_evicted=lambda image: room.refuse(image),
     )
     room: Room = Room(spares)
-    router = cast("Router", grantee)  # Downloads use only the two methods that it has.
+    router = cast("Router", grantee)  # It lacks the methods for tags, which no download uses.
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
     fetcher = PeerBlobFetcher(
         Peers(

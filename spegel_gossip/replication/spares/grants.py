@@ -118,6 +118,9 @@ class Grantee:
         granted = self._grant[1]
         return replace(found, holders=(granted, *(one for one in found.holders if one.name != granted.name)))
 
+    def peer(self, name: str) -> Peer | None:
+        return self.router.peer(name)
+
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
         self.router.report_holder(name, is_reachable=is_reachable)
 
