@@ -353,11 +353,6 @@ class Resolver:
         """
         return bool(self._cluster_pulls(digest))
 
-    def confirming_registry(self, digest: Digest) -> str | None:
-        """Return the registry that resolved the pull of a requested blob, or None if none did."""
-        name = self._requested_as.get(digest)
-        return None if name is None or self.lacks_registry(digest) else name.registry
-
     async def serves_blob(self, digest: Digest) -> bool:
         """Return whether the registry serves a requested blob now, as far as a probe can tell.
 
@@ -397,9 +392,8 @@ class Resolver:
         is_retry = self._pulls.is_retry(name, self._unix_ms())
         registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
         if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
-            return replace(
-                registry, state=RegistryState.UNDISCLOSED
-            )  # the limit does not apply to containerd
+            # Another pull has just got through, so the limit does not apply to containerd.
+            return replace(registry, state=RegistryState.UNDISCLOSED)
         return registry
 
     async def _is_in_scope(self, name: Reference, candidate: Candidate) -> bool:

@@ -545,14 +545,14 @@ async def test_only_the_blobs_of_a_running_pull_that_the_cluster_resolved_lack_a
         layer = Digest.parse(image.blobs[1].digest)
         await mirror.request("GET", f"blobs/{layer}")
         found = mirror.resolver
-        return found.lacks_registry(layer), found.confirming_registry(layer), await found.serves_blob(layer)
+        return found.lacks_registry(layer), await found.serves_blob(layer)
 
     assert await mirror.resolve() == index.root.digest
     await mirror.resolve("v2")
-    assert await ask(index) == (True, None, reason == "policy")
-    assert await ask(NEW) == (False, NAME.registry, True)
+    assert await ask(index) == (True, reason == "policy")
+    assert await ask(NEW) == (False, True)
     await mirror.add(index, SOURCE)
-    assert await ask(index) == (False, NAME.registry, True)
+    assert await ask(index) == (False, True)
 
 
 @pytest.mark.parametrize(("agent", "status"), [("curl/8", 206), ("Go-http-client/1.1", 404)])
