@@ -40,7 +40,7 @@ class Containerd:
 
     def __init__(self, version, catalog, wall_clock, root=None, *, discards_layers=False):
         self.version, self.catalog, self.wall_clock = version, catalog, wall_clock
-        self.release = tuple(map(int, version.split(".")[:2]))
+        self.release = release_of(version)
         self.discards_layers = discards_layers
         self.directory = root and f"{root}/{CONTENT_PLUGIN}"
         self.blobs, self.images, self.snapshots, self.ingests = {}, {}, {}, {}
@@ -223,6 +223,10 @@ class Ingest:
                 with suppress(FileNotFoundError):
                     os.unlink(f"{self._directory}/{name}")
             os.rmdir(self._directory)
+
+
+def release_of(version):
+    return tuple(map(int, version.split(".")[:2]))
 
 
 def chain_of(layers):

@@ -43,7 +43,7 @@ _ODDITIES = {
     None: (8, 8),
     "down": (1, 0.1),
     "up": (3, 0.1),
-    "route": (2, 0.1),
+    "route": (3, 0.1),
     "cpu": (2.5, 0.2),
     "clock": (0.3, 5),
     "latency": (0.5, 0.2),
@@ -54,7 +54,7 @@ _PATTERNS = {"herd": (5, 1), "rolling": (3, 0.5), "lone": (2, 8), "crossed": (0.
 _FAULTS = {
     None: (16, 14),
     "node": (7, 1),
-    "pause": (0.5, 2),
+    "pause": (0.5, 0.5),
     "blobs": (4, 0.5),
     "manifests": (0.5, 3),
     "outage": (0.5, 5),
@@ -130,7 +130,7 @@ class _Draw:
 
     def _cluster(self):
         usual = Node(
-            down=self._pick(10, 50, 100, 1000, 1000, 1000, 10_000, 25_000),
+            down=self._pick(10, 100, *[1000] * 6, 10_000, 25_000),
             latency=self._pick(0.0001, 0.0001, 0.0001, 0.001, 0.01),
             containerd=self._pick("2.4.3", "2.4.3", "2.4.3", "2.4.3", "2.1.4", "1.6.20"),
             discards_layers=self._chance(0.1),
@@ -140,7 +140,7 @@ class _Draw:
         odd = {
             "down": (10, 20, 100),
             "up": (2, 5, 10),
-            "route": (2, 5, 20),
+            "route": (2, 2, 5, 20),
             "cpu": (0.02, 0.05, 0.1),
             "clock": (-3600, -120, 120, 3600),
             "latency": (0.04,),
@@ -156,10 +156,10 @@ class _Draw:
         has_logins = self._chance(0.4)
         return Registry(
             host,
-            rate=self._pick(20, 100, 100, 1000, 1000, 10_000),
-            per_connection=self._pick(None, None, None, 5, 100),
-            latency=self._pick(0.001, 0.01, 0.01, 0.01, 0.05, 0.15),
-            hesitation=self._pick(*[0] * 14, 0.3, 1.5),
+            rate=self._pick(20, 100, 1000, 1000, 1000, 1000, 10_000),
+            per_connection=self._pick(*[None] * 8, 5, 100),
+            latency=self._pick(0.001, 0.001, *[0.01] * 6, 0.05, 0.15),
+            hesitation=self._pick(*[0] * 22, 0.3, 1.5),
             has_logins=has_logins,
             has_html_root=not has_logins and self._chance(0.2),
         )
@@ -173,7 +173,9 @@ class _Draw:
             pullers = self._some_nodes(count, avoiding={*image.held_by, *self._pick(self._pullers, {0}, ())})
         else:
             pullers = [first := self._suspect(), *self._some_nodes(count, avoiding={first})][:count]
-        step = self._pick(1, 3, 6) * min(1, 3 / count) if pattern == "rolling" else self._pick(0, 0.05, 0.3)
+        step = (
+            self._pick(1, 3, 6) * min(1, 3 / count) if pattern == "rolling" else self._pick(0, 0.05, 0.3, 0.3)
+        )
         pulls = [self._pull(at + step * turn, node, image) for turn, node in enumerate(pullers)]
         if pattern == "crossed":
             images = [image, *(self._publish(self._new_image(4 * count)) for _ in range(self._pick(2, 4)))]
@@ -244,14 +246,15 @@ class _Draw:
         size = min(BYTES_PER_ROUND / pullers, 24 * MB, SECONDS_PER_ROUND * slowest * MB / 8)
         size *= self._pick(0.05, 0.5, 1, 1)
         if self._is_about_names and self._chance(0.9):
-            count, size = self._pick(1, 2), self._pick(10_000, 300_000)
+            count, size = self._pick(1, 2), self._pick(10_000, 300_000, 3 * MB)
         spread = self._pick(0.1, 1.5)
         weights = [self._rng.lognormvariate(0, spread) for _ in range(count)]
         parts = layers(f"i{number}-", *(max(100, round(size * one / sum(weights), -2)) for one in weights))
         if base is not None:
             shared = self._pick(1, 2, self._rng.randint(1, len(base.layers)))
             own = parts if self._chance(0.4) else layers(f"i{number}-", 50_000)
-            parts = (*self._pick(base.layers[:shared], base.layers[-shared:]), *own)
+            smallest = sorted(base.layers, key=lambda layer: layer.size)[:shared]
+            parts = (*self._pick(base.layers[:shared], base.layers[-shared:], smallest), *own)
         is_private = registry.has_logins and self._chance(0.4)
         repository = "private" if is_private else self._pick("app", "app", "tool")
         return Image(f"{registry.host}/{repository}:v{number}", parts, is_private)
@@ -266,7 +269,7 @@ class _Draw:
                 kind = self._pick(*kinds, "tcp blocked", "udp blocked", "containerd dies", "containerd hangs")
                 return [NodeFault(at, node, kind, min(duration, 15) if "hangs" in kind else duration)]
             case "pause":
-                return [NodeFault(begins_at + self._pick(-0.1, 0.05, 0.15), node, "mirror hangs", 3)]
+                return self._pause(begins_at, image)
             case "blobs" | "manifests" as requests:
                 kind = self._pick("late", "silent", 429, 429, 503)
                 if requests == "manifests":
@@ -279,7 +282,8 @@ class _Draw:
                 return [RegistryFault(at, kind, min(duration, 25), requests, node, delay, registry)]
             case "outage" if self._pullers or image.held_by:
                 kind = self._pick("refuses", "refuses", "unreachable", "no such host", 503, 503, "silent")
-                return [RegistryFault(begins_at - self._pick(0.05, 0.5), kind, registry=registry)]
+                outage = RegistryFault(begins_at - self._pick(0.05, 0.5), kind, registry=registry)
+                return [outage, *self._pause(begins_at, image) * self._chance(0.3)]
             case "corrupt":
                 return [Corrupt(begins_at - 0.1, node, max(image.layers, key=lambda layer: layer.size))]
             case "partition":
@@ -292,6 +296,11 @@ class _Draw:
             case "removal":
                 return [Remove(at, node, image.name)]
         return []
+
+    def _pause(self, at, image):
+        """A node that may have the image freezes briefly, around the time that it is asked for it."""
+        node = self._pick(*(image.held_by or sorted(self._pullers) or [0]))
+        return [NodeFault(at + self._pick(-0.1, 0.05, 0.1, 0.15), node, "mirror hangs", 3)]
 
     def _restart(self, at):
         """All mirrors restart, and one node's clock may be set meanwhile."""

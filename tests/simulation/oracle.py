@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass
 
 from simulation.cluster import Run, run
+from simulation.content import release_of
 from simulation.registry import Catalog
 from simulation.scenario import (
     Corrupt,
@@ -37,6 +38,9 @@ TIMEOUT_MEMORY = 8.5
 
 TRIAL_BYTES = 16 << 20
 """What a cluster may spend on finding out how fast a registry is."""
+
+CHECK_MEMORY = 10
+"""Seconds for which a mirror relies on a good check of a registry."""
 
 SHORT_PAUSE = 3
 _OWN_RUNTIME = {"node dies", "containerd dies", "containerd hangs"}
@@ -299,10 +303,27 @@ class _Judge:
             if is_plain and lasts and self._policy != "registry" and self._is_held(fault.at):
                 allowed = 3 if fault.kind == "silent" else 2
                 has_failed = len(self._attempts) > allowed or self._attempts[-1].digest is None
-                if has_failed and pull.retries + 1 >= allowed:
+                if has_failed and pull.retries + 1 >= allowed and not self._waits_for_timeouts(fault):
                     error = self._attempts[:allowed][-1].error
                     return f"the registry is down ({fault.kind}), and attempt {allowed} fails ({error})"
         return None
+
+    def _waits_for_timeouts(self, fault):
+        """Return whether containerd rightly tries first, and its timeouts outlast the run."""
+        node, events = self._pull.node, self._scenario.events
+        starts = [one.at + one.duration for one in self._events(NodeFault) if one.node == node]
+        pulls = [
+            one[-1].ended_at
+            for at, one in self._verdict.mirrored.pulls.items()
+            if events[at].node == node and events[at].at < fault.at
+        ]
+        is_checked = (
+            self._pull.at - max([-self._scenario.age, *starts, *pulls]) <= CHECK_MEMORY + SPREAD_SECONDS
+        )
+        times_out = release_of(self._scenario.nodes[node].containerd) >= (2, 3)
+        return self._attempts[-1].ended_at == math.inf and (
+            is_checked or (fault.kind == "silent" and times_out)
+        )
 
     def _is_held(self, down_at):
         """Return whether a working node has the tag's only candidate, which a pull has confirmed."""
