@@ -7,6 +7,8 @@ venv="$root/.venv"
 cd "$root"
 # Always cache bytecode, because the tests start the program hundreds of times.
 unset PYTHONDONTWRITEBYTECODE
+# The hash seed orders sets, and so decides what a simulated cluster does.
+export PYTHONHASHSEED=0
 
 say() { printf '\033[1m==>\033[0m %s\n' "$*"; }
 fail() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
