@@ -47,6 +47,17 @@ def test_the_second_pull_of_a_moved_tag_is_judged(events, control, mirrored, rul
     assert [finding.rule for finding in findings_of(Verdict(scenario, *runs, []), CATALOG)] == rules
 
 
+@pytest.mark.parametrize(("ends_at", "rules"), [(6, []), (30, [LATE, LATE])])
+def test_pulls_on_one_node_excuse_each_other_only_within_their_bounds(ends_at, rules):
+    scenario = Scenario((Node(),), (OLD,), (Pull(0, 0, OLD.name), Pull(2, 0, OLD.name)))
+    control, mirrored = (
+        Run({0: [Attempt(0, first, OLD_DIGEST, "")], 1: [Attempt(2, second, OLD_DIGEST, "")]})
+        for first, second in ((1, 2.1), (ends_at, ends_at))
+    )
+
+    assert [one.rule for one in findings_of(Verdict(scenario, control, mirrored, []), CATALOG)] == rules
+
+
 def test_shrinking_leaves_only_what_the_failure_needs():
     def judge(scenario):
         slow = {number for number, node in enumerate(scenario.nodes) if node.route}

@@ -265,7 +265,7 @@ class _Judge:
 
     def _deadline(self):
         pull, ended_at = self._pull, min(self._attempts[-1].ended_at, 1e6)
-        deadline = pull.at + 2 * (_success_at(self._control) - pull.at) + SLACK
+        deadline = self._bound(self._position)
         if (cpu := self._scenario.nodes[pull.node].cpu) is not None:
             deadline += (len(self._layers) + 3) * REQUEST_CPU_SECONDS / cpu
         for fault in self._events(NodeFault):
@@ -273,15 +273,30 @@ class _Judge:
                 deadline += _overlap(fault, pull.at, ended_at)
         return deadline + self._wait_for_other_pulls()
 
+    def _bound(self, position):
+        start, ended_at = (
+            self._scenario.events[position].at,
+            self._verdict.control.pulls[position][-1].ended_at,
+        )
+        return start + 2 * (ended_at - start) + SLACK
+
     def _wait_for_other_pulls(self):
-        """Return for how long this pull shares its node with pulls that it does not meet without mirrors."""
+        """Return for how long this pull shares its node with pulls that it does not meet without mirrors.
+
+        Only the time within the bounds counts, or else two late pulls would excuse each other.
+        """
         start, end, shared = self._pull.at, self._attempts[-1].ended_at, 0
         for position, attempts in self._verdict.mirrored.pulls.items():
-            other = self._scenario.events[position]
-            control_end = self._verdict.control.pulls[position][-1].ended_at
-            is_apart = control_end <= start or other.at >= _success_at(self._control)
+            other, control_end = (
+                self._scenario.events[position],
+                self._verdict.control.pulls[position][-1].ended_at,
+            )
+            is_apart = control_end <= start or _success_at(self._control) <= other.at < self._bound(
+                self._position
+            )
             if other.node == self._pull.node and position != self._position and is_apart:
-                shared = max(shared, min(end, attempts[-1].ended_at) - max(start, other.at))
+                until = min(end, attempts[-1].ended_at, self._bound(position))
+                shared = max(shared, until - max(start, other.at))
         return shared
 
     def _meets_later_fault(self):
