@@ -160,7 +160,8 @@ cleanup:
 
 resources:
   requests:
-    cpu: 20m
+    # On a node whose CPUs are all busy, the mirror gets no more than this (docs/installation.md#resources).
+    cpu: 100m
     memory: 96Mi
   limits:
     # Downloads keep up to 64 MiB of pieces in memory. The page cache counts towards this limit but is reclaimable.

@@ -164,7 +164,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -268,7 +268,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -357,7 +357,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false

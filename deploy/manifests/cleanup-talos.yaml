@@ -164,7 +164,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -266,7 +266,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -355,7 +355,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false

@@ -194,7 +194,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -295,7 +295,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false

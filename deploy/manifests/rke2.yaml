@@ -154,7 +154,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -256,7 +256,7 @@ spec:
             limits:
               memory: 256Mi
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           securityContext:
             allowPrivilegeEscalation: false
