@@ -11,6 +11,7 @@ import pytest
 from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, wait_until
+from shell.node.test_released_routes_and_files import Running
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 
@@ -96,6 +97,22 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     a.start(a)
     b.wait_for(members=2)
     assert "paused" not in b.refusal()
+
+
+def test_an_outage_of_a_misspelt_registry_suggests_the_near_name(tmp_path, capsys):
+    node = Running(tmp_path)
+    try:
+        wait_until(node.is_ready, what="the node", logs=[node.log])
+        registry = node.image.partition("/")[0]
+        warnings = []
+        for name in (registry, registry.replace("127.0.0.1", "127.0.0.11")):
+            assert run_cli(["outage", "start", name, "--state-dir", str(tmp_path)]) == 0
+            warnings.append(capsys.readouterr().err)
+    finally:
+        node.process.kill()
+
+    assert warnings[0] == ""
+    assert f"did you mean {registry}?" in warnings[1]
 
 
 @pytest.mark.parametrize(
