@@ -63,7 +63,7 @@ def test_only_a_node_behind_a_slow_link_is_marked(running_lab: Lab) -> None:
         rows = [row for one in a.admin("/cluster")["rollouts"] for row in one["tree"]]
         return [row["name"] for row in rows if row["slow"]]
 
-    wait_until(lambda: marked() == ["c"], what="node c to be marked")
+    wait_until(lambda: marked() == ["c"], what="node c to be marked", logs=[c.log])
 
 
 def test_a_healthy_node_reports_the_faults_of_the_others(running_lab: Lab) -> None:

@@ -93,10 +93,10 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
 
 
 def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:
-    """Return the nodes that download from peers much more slowly than the others.
+    """Return the nodes that download much more slowly than the others.
 
-    A node that downloads beside one that reads from the registry cannot be faster than that one, so the
-    registry's pace is no fault of its own.
+    Until the first download has ended, the image must come from the registry. Its pace is no fault of the
+    nodes that read from it then, nor of those that follow them.
     """
     downloads = {
         name: pull for name, pull in pulls.items() if pull.download_ms and pull.received and not pull.is_warm
@@ -105,8 +105,11 @@ def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:
         return set()
     paces = {name: pull.download_ms / pull.received for name, pull in downloads.items()}
     usual = median(paces.values())
+    first_end_age_ms = max(pull.age_ms - pull.download_ms for pull in downloads.values())
     origins = [
-        name for name, pull in downloads.items() if pull.from_registry > MIN_REGISTRY_SHARE * pull.received
+        name
+        for name, pull in downloads.items()
+        if pull.age_ms >= first_end_age_ms and pull.from_registry > MIN_REGISTRY_SHARE * pull.received
     ]
 
     def is_slower(pull: PullProgress, pace: float) -> bool:
@@ -116,10 +119,8 @@ def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:
     return {
         name
         for name, pull in downloads.items()
-        if is_slower(pull, usual) and 2 * pull.from_registry < pull.received
-        if all(
-            is_slower(pull, paces[one]) for one in origins if one != name and _overlap(pull, downloads[one])
-        )
+        if is_slower(pull, usual)
+        if all(is_slower(pull, paces[origin]) for origin in origins if _overlap(pull, downloads[origin]))
     }
 
 

@@ -75,6 +75,12 @@ def test_an_earlier_slow_pull_from_the_registry_excuses_no_node():
     ]
 
 
+def test_a_slow_node_is_marked_although_it_turned_to_the_registry():
+    assert slow(build(a=pull(registry=1000), b=pull(began=900), c=pull(60, began=800, registry=1000))) == [
+        "c"
+    ]
+
+
 def test_a_large_roll_out_is_cut_but_keeps_the_nodes_that_matter():
     many = pull(registry=1, **{f"n{number}": 9 for number in range(111)})
     shape = build(
