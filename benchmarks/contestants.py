@@ -54,15 +54,22 @@ def record_version(bench: Bench, name: str) -> None:
 
 
 @contextmanager
-def started(lab: Lab, name: str, *, zones: Sequence[str] = ()) -> Iterator[None]:
-    """Run a contestant on every node, without state from earlier runs. Nodes take the zones in turn."""
+def started(
+    lab: Lab, name: str, *, zones: Sequence[str] = (), flags: Sequence[str] = ()
+) -> Iterator[dict[Node, Process]]:
+    """Run a contestant on every node, without state from earlier runs, and yield its processes.
+
+    Nodes take the zones in turn. `flags` are for our releases.
+    """
     with ExitStack() as stack:
-        if name == "spegel":
-            _start_spegel(lab, stack)
-        elif name != "no_mirror":
+        if name == "no_mirror":
+            yield {}
+        elif name == "spegel":
+            yield _start_spegel(lab, stack)
+        else:
             stack.callback(lab.end_nodes)
-            _start_releases(lab, ["ours", "before"] if name == "mixed" else [name], zones)
-        yield
+            _start_releases(lab, ["ours", "before"] if name == "mixed" else [name], zones, flags)
+            yield {node: node.process for node in lab.nodes}
 
 
 def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Artifact) -> None:
@@ -75,10 +82,10 @@ def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Art
                 node.wait_holders(blob.digest, holder.name)
 
 
-def _start_releases(lab: Lab, releases: Sequence[str], zones: Sequence[str]) -> None:
+def _start_releases(lab: Lab, releases: Sequence[str], zones: Sequence[str], more: Sequence[str]) -> None:
     for node, release, zone in zip(lab.nodes, cycle(releases), cycle(zones or [""])):
-        # The lab's default is debug logging, which costs CPU time that a production node does not spend.
-        flags = ["--log-level=info", *([f"--zone={zone}"] if zone else [])]
+        # The lab's defaults differ from those of a production node.
+        flags = ["--log-level=info", "--bypass-slow-peers", *([f"--zone={zone}"] if zone else []), *more]
         with running(checkouts()[release]):
             node.start(*flags, seeds=[other.address for other in lab.nodes if other is not node])
     for node in lab.nodes:
@@ -87,7 +94,8 @@ def _start_releases(lab: Lab, releases: Sequence[str], zones: Sequence[str]) -> 
     lab.nodes[0].wait_settled()
 
 
-def _start_spegel(lab: Lab, stack: ExitStack) -> None:
+def _start_spegel(lab: Lab, stack: ExitStack) -> dict[Node, Process]:
+    processes = {}
     for node in lab.nodes:
         for port in (MIRROR_PORT, _BOOTSTRAP_PORT):
             rule = ("INPUT", "-p", "tcp", "--dport", str(port), "-j", "ACCEPT")
@@ -109,9 +117,11 @@ def _start_spegel(lab: Lab, stack: ExitStack) -> None:
             f"--containerd-content-path={node.containerd.content}",
             f"--containerd-registry-config-path={node.hosts}",
         )
-        stack.callback(Process(argv, log=node.log).kill)
+        processes[node] = Process(argv, log=node.log)
+        stack.callback(processes[node].kill)
     for node in lab.nodes:
         _wait_for_spegel(node, "GET", "/readyz")
+    return processes
 
 
 def _wait_for_spegel(node: Node, method: str, path: str) -> None:

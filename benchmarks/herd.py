@@ -1,7 +1,7 @@
 """Real containerds on equal links pull one image at the same time.
 
 Parts are named CASE-CONTESTANT, such as `cold-spegel`. The cases with eight nodes are `cold`, `warm`,
-`many_layers`, `cold_1.6` and `warm_1.6`. In `lone_1` and `lone_3`, one node pulls from one or three holders.
+`many_layers`, `cold_1.6` and `warm_1.6`.
 `crowd` has 48 nodes, and `large` needs 45 GB of disk and ten minutes. The contestants are `no_mirror`,
 `spegel`, `ours`, and `before` for the checkout at $BEFORE.
 """
@@ -29,21 +29,12 @@ WARM = replace(
     holders=1,
     limits={"registry copies": 0.0, "holder copies": 1.1},
 )
-LONE = replace(
-    WARM,
-    nodes=2,
-    links=Links(registry=10_000.0),
-    layers=[500 * MB],
-    contestants=["no_mirror", "ours", "before"],
-)
 CASES = {
     "cold": COLD,
     "warm": WARM,
     "many_layers": replace(COLD, layers=[5 * MB] * 20),
     "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
     "warm_1.6": replace(WARM, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
-    "lone_1": LONE,
-    "lone_3": replace(LONE, nodes=4, holders=3),
     "crowd": replace(COLD, nodes=48, layers=[5 * MB] * 4, timeout=300.0),
     "large": Case(
         nodes=4,

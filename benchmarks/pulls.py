@@ -1,4 +1,4 @@
-"""Times simultaneous pulls by real containerds, for the cases of `herd` and `uneven`."""
+"""Times simultaneous pulls by real containerds, for the cases of `herd`, `uneven` and `cost`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lab import images, kubelet
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.node import Node
-from lab.process import WAIT_TIMEOUT
+from lab.process import WAIT_TIMEOUT, Process
 from lab.sites import remote_site
 
 MB = 1_000_000
@@ -30,6 +30,8 @@ FAST_REGISTRY = Links(registry=1000.0, node=400.0)
 
 Samples = dict[str, list[float]]
 """One value per round, by the name of the figure."""
+
+Mirrors = Mapping[Node, Process]
 
 _image_numbers = count()
 
@@ -52,11 +54,17 @@ class Case:
     holders: int = 0
     """How many of the first nodes already have the image."""
 
+    pullers: int | None = None
+    """How many of the other nodes pull it, if not all."""
+
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
 
     has_sites: bool = False
     """Whether every other node is in a second site, behind `SITE_LINK`."""
+
+    flags: Sequence[str] = ()
+    """More flags for our releases."""
 
     max_rounds: int = 3
     timeout: float = WAIT_TIMEOUT
@@ -97,9 +105,10 @@ def _measure_case(bench: Bench, lab: Lab, name: str, case: Case) -> None:
         if contestant not in results:
             continue
         try:
-            with contestants.started(lab, contestant, zones=("near", "far") if case.has_sites else ()):
+            zones = ("near", "far") if case.has_sites else ()
+            with contestants.started(lab, contestant, zones=zones, flags=case.flags) as mirrors:
                 for number in numbers:
-                    for figure, value in _run_round(bench, lab, case, contestant, number).items():
+                    for figure, value in _run_round(bench, lab, case, contestant, mirrors, number).items():
                         results[contestant][figure].append(value)
         except Exception:  # noqa: BLE001 - the other contestants can still run
             bench.report_failure(f"{name}-{contestant}")
@@ -110,26 +119,34 @@ def _measure_case(bench: Bench, lab: Lab, name: str, case: Case) -> None:
                 _report(bench, case, contestant, results)
 
 
-def _run_round(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> dict[str, float]:
-    figures = _pull(bench, lab, case, contestant, number)
+def _run_round(
+    bench: Bench, lab: Lab, case: Case, contestant: str, mirrors: Mirrors, number: int
+) -> dict[str, float]:
+    figures = _pull(bench, lab, case, contestant, mirrors, number)
     if case.has_next_image and contestant not in BASELINES:
-        second = _pull(bench, lab, case, contestant, number)
+        second = _pull(bench, lab, case, contestant, mirrors, number)
         figures |= {f"next image, {figure}": value for figure, value in second.items()}
     return figures
 
 
-def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> dict[str, float]:
+def _pull(
+    bench: Bench, lab: Lab, case: Case, contestant: str, mirrors: Mirrors, number: int
+) -> dict[str, float]:
     """Pull a new image on all nodes. Bytes are counted until the last node, even a slow one, is done."""
     seed = bench.seed * 1000 + next(_image_numbers)
     image = images.image(seed, case.layers)
     reference = lab.registry.push(image, f"bench/app{seed}")
-    first, holders, pulling = lab.nodes[0], lab.nodes[: case.holders], lab.nodes[case.holders :]
+    first, holders, pulling = (
+        lab.nodes[0],
+        lab.nodes[: case.holders],
+        lab.nodes[case.holders :][: case.pullers],
+    )
     timed = [node for node in pulling if node is not first or not case.slow_link]
     for holder in holders:
         holder.containerd.pull(reference)
         contestants.wait_advertised(contestant, holder, pulling, image)
     os.sync()  # keep the writeback of earlier images out of the measurement
-    sent_before, cpu_before = _bytes_sent(holders), _mirror_cpu(lab)
+    sent_before, cpu_before = _bytes_sent(holders), _cpu_seconds(mirrors)
     with ExitStack() as stack:
         stack.callback(herds.lift, lab)
         herds.limit(lab, case.links)
@@ -142,7 +159,7 @@ def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> d
         herd.wait_ended(timed, timeout=case.timeout)
         first.namespace.lift_bandwidth_limit()
         herd.wait_ended()
-        cpu = _mirror_cpu(lab) - cpu_before
+        cpu = {node: seconds - cpu_before[node] for node, seconds in _cpu_seconds(mirrors).items()}
     result = herd.result()
     if result.failed:
         raise RuntimeError(f"pulls failed on nodes {', '.join(result.failed)}\n{lab.describe()}")
@@ -154,18 +171,22 @@ def _pull(bench: Bench, lab: Lab, case: Case, contestant: str, number: int) -> d
         figures["holder copies"] = (_bytes_sent(holders) - sent_before) / herd.size
     if site_link:
         figures["copies between sites"] = site_link.bytes / herd.size
-    if contestant not in BASELINES:
-        figures["mirror CPU seconds"] = cpu
-        figures["peak MiB of one mirror"] = (
-            max(node.process.peak_resident_bytes() for node in lab.nodes) >> 20
-        )
+    if mirrors:
+        per_node = median(cpu[node] for node in pulling) / (herd.size / 1e9)
+        figures["mirror CPU seconds"] = sum(cpu.values())
+        figures["CPU seconds per GB of the median reader"] = per_node
+        figures["Gbit/s that one core would read"] = 8 / per_node if per_node else 0.0
+        figures["peak MiB of one mirror"] = max(one.peak_resident_bytes() for one in mirrors.values()) >> 20
+    if mirrors and holders:
+        sent = (_bytes_sent(holders) - sent_before) / 1e9
+        figures["CPU seconds per GB of the holders together"] = sum(cpu[node] for node in holders) / sent
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda node: kubelet.remove(node, reference), lab.nodes))
     return figures
 
 
 def _start_pulls(herd: Herd, case: Case, round_number: int) -> None:
-    first, *others = herd.lab.nodes[case.holders :]
+    first, *others = herd.lab.nodes[case.holders :][: case.pullers]
     if case.head_start:
         herd.begin(first)
         herd.let_pass(case.head_start)
@@ -179,8 +200,8 @@ def _bytes_sent(nodes: Sequence[Node]) -> int:
     return sum(node.namespace.bytes_sent() for node in nodes)
 
 
-def _mirror_cpu(lab: Lab) -> float:
-    return sum(node.cpu_seconds() for node in lab.nodes)
+def _cpu_seconds(mirrors: Mirrors) -> dict[Node, float]:
+    return {node: process.cpu_seconds() for node, process in mirrors.items()}
 
 
 def _report(bench: Bench, case: Case, contestant: str, results: Mapping[str, Samples]) -> None:

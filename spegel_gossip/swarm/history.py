@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, REPORT_INTERVAL, Measurement
+from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, REPORT_INTERVAL, TICK_INTERVAL, Measurement
 from spegel_gossip.swarm.pieces import STEP_BYTES
 from spegel_gossip.swarm.schedule import FACTOR
 from spegel_gossip.util.bounded import BoundedTable
@@ -49,9 +49,10 @@ class Stopwatch:
     """The bytes that all of this node's leases had written by then."""
 
     def rates(self, now: float, *, offset: int, total: int) -> Rates | None:
-        if offset - self.offset < STEP_BYTES or now <= self.started_at:
+        if offset - self.offset < STEP_BYTES:
             return None
-        seconds = now - self.started_at
+        # The store's events can arrive in a burst, so shorter times mean nothing.
+        seconds = max(now - self.started_at, TICK_INTERVAL)
         per_blob = (offset - self.offset) / seconds
         return Rates((total - self.total) / seconds, per_blob, max(0.0, self.waited - STEP_BYTES / per_blob))
 

@@ -242,7 +242,7 @@ class SwarmNode:
         if (lease := self.slots.leases.get(digest)) is not None and lease.is_active:
             if is_done:
                 self.ingest_changed(digest, lease.fetch.size, now)
-            self.pulls.lease_ended(lease, now)
+            self.pulls.lease_ended(lease, now, is_done=is_done)
             lease.is_active = False
             self._tell(lease.fetch, role, now, lease)
         if is_done:
@@ -401,11 +401,11 @@ class SwarmNode:
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
         if pull.has_left or blocks_trial or must_fetch_itself:
             self._take_lease(fetch, now)
+        elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now):
+            self._finish(fetch, Ending.STEP_ASIDE)
         elif now >= fetch.owner.due_at or (pull.schedule.is_slipping and not fetch.wants_pieces):
             fetch.wants_pieces |= pull.schedule.is_slipping
             self._ask(fetch, now)
-        elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now):
-            self._finish(fetch, Ending.STEP_ASIDE)
 
     def _finish(self, fetch: Fetch, ending: Ending) -> None:
         fetch.ending, self.changed[fetch] = ending, None

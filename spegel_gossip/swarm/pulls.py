@@ -73,6 +73,10 @@ class Pulls:
         pull.active_at = now
         return pull
 
+    def _close(self, pull: Pull) -> None:
+        if self._latest.get(pull.upstream) is pull:
+            del self._latest[pull.upstream]
+
     def fallback_of(self, pull: Pull, now: float) -> Fallback:
         is_failing = now < self._failing_until.get(pull.upstream[:2], -math.inf)
         return Fallback.LAST_RESORT if is_failing else pull.fallback
@@ -94,8 +98,10 @@ class Pulls:
             pull.owner.due_at = min(pull.owner.due_at, pull.asked_at + REPORT_INTERVAL)
         lease.offset, lease.written_at = offset, now
 
-    def lease_ended(self, lease: Lease, now: float) -> None:
+    def lease_ended(self, lease: Lease, now: float, *, is_done: bool) -> None:
         pull = lease.fetch.pull
+        if not is_done:
+            self._close(pull)  # containerd has failed it, and a retry starts afresh
         if pull.trial is None or pull.trial[1].fetch.digest != lease.fetch.digest:
             return
         self._judge_trial(pull, now)
@@ -163,8 +169,7 @@ class Pulls:
                 self._review(pull, now)
             elif now >= pull.active_at + PATIENCE:
                 del self.active[pull]
-                if self._latest.get(pull.upstream) is pull:
-                    del self._latest[pull.upstream]
+                self._close(pull)
             elif pull.owner.due_at <= min(now, pull.active_at + SILENCE_TIMEOUT) and pull.rates:
                 self._report(pull, now)
 

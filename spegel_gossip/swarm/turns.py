@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from spegel_gossip.routing.directory.messages import MAX_U64
 from spegel_gossip.swarm.messages import MAX_NAMES, REPORT_INTERVAL, PullReport
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.util.bounded import BoundedTable
@@ -50,7 +51,7 @@ class Turns:
         if now < self._next_at:
             return False
         self._granted[pull], self._free = report.trials + 1, max(0, self._free - 1)
-        self.spent += report.trial_size
+        self.spent = min(self.spent + report.trial_size, MAX_U64)
         if not self._free:
             self._next_at, self._pause = now + self._pause, 2 * self._pause
         return True

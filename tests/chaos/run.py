@@ -87,7 +87,7 @@ class ChaosRun:
         kubelet.enable_cri(self._lab.nodes)
         registry.start(tokens=self._tokens)
         registry.namespace.limit_bandwidth(REGISTRY_MEGABITS)
-        self._lab.start_nodes(nodes=list(self._mirrored.values()))
+        self._lab.start_nodes("--bypass-slow-peers", nodes=list(self._mirrored.values()))
         self._began_at = time.monotonic()
 
     def _now(self):
@@ -149,7 +149,7 @@ class ChaosRun:
         send, set_link = node.process.signal, node.namespace.set_link
 
         def restart():
-            node.start()
+            node.start("--bypass-slow-peers")
             node.wait_ready()
 
         return {

@@ -236,9 +236,9 @@ class Herd:
             arrival.most, arrival.grown_at = here, now
 
 
-def start(lab: Lab) -> None:
+def start(lab: Lab, *flags: str) -> None:
     """Start the mirror on all nodes, and wait until the content directory has settled."""
-    lab.start_nodes()
+    lab.start_nodes(*flags)
     lab.nodes[0].wait_settled()
 
 

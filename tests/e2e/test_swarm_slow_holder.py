@@ -23,7 +23,7 @@ def copies_from_registry(lab, seed):
 
 
 def test_the_pull_continues_at_the_registry(lab):
-    herds.start(lab)
+    herds.start(lab, "--bypass-slow-peers")
     assert 0 < copies_from_registry(lab, 980) < 1
     assert sum(one["counts"]["bypassed"] for one in lab.leases()) == 1
 

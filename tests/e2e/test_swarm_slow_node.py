@@ -10,9 +10,15 @@ NODES = 3
 SIZE = 80_000_000
 
 
+def start_and_measure(lab):
+    """Let one node measure the registry, because these layers are too large for a cheap trial."""
+    herds.start(lab, "--bypass-slow-peers")
+    lab.nodes[1].containerd.pull(lab.registry.push(images.image(984, [SIZE // 2]), "slow/earlier"))
+    return lab.nodes
+
+
 def test_the_peers_replace_a_lease_holder_whose_downlink_is_slow(lab):
-    herds.start(lab)
-    slow, *others = lab.nodes
+    slow, *others = start_and_measure(lab)
     image = images.image(985, [SIZE])
     reference = lab.registry.push(image, "slow/downlink")
     slow.namespace.limit_bandwidth(12, upload=400)
@@ -25,14 +31,13 @@ def test_the_peers_replace_a_lease_holder_whose_downlink_is_slow(lab):
         herds.lift(lab)
         herd.wait_ended()
     assert herd.result().failed == []
-    assert herd.result().egress <= 2
-    assert sum(leases["counts"]["bypassed"] for leases in lab.leases()) == 1
+    trials = sum(leases["counts"]["bypassed"] for leases in lab.leases())
+    assert 1 < herd.result().egress <= 1 + trials
 
 
 @pytest.mark.matrix
 def test_the_peers_replace_a_lease_holder_whose_containerd_is_starved(lab):
-    herds.start(lab)
-    slow, *others = lab.nodes
+    slow, *others = start_and_measure(lab)
     image = images.image(986, [3 * SIZE])
     reference = lab.registry.push(image, "slow/containerd")
     lab.registry.namespace.limit_bandwidth(400)

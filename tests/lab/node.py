@@ -74,6 +74,8 @@ class Node:
             f"--containerd-root={self.containerd.root}",
             f"--hosts-dir={self.hosts}",
             "--no-write-hosts",
+            # The schedule depends on the speed of the machine, and most tests assert exact byte counts.
+            "--no-bypass-slow-peers",
             "--log-level=debug",
             "--log-format=console",
             *(f"--seed={seed}" for seed in self.seeds),
