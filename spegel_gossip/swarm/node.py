@@ -149,9 +149,10 @@ class SwarmNode:
         del self.fetches[fetch.digest], fetch.pull.fetches[fetch]
         self.changed.pop(fetch, None)
         if fetch.offset >= fetch.size:
-            self._progress_at, self._committing[fetch.digest] = now, fetch
             fetch.pull.completed += 1
-            self._tell(fetch, Role.COMMITTING, now)
+            if not fetch.is_small:  # otherwise nobody can read it before it is advertised
+                self._progress_at, self._committing[fetch.digest] = now, fetch
+                self._tell(fetch, Role.COMMITTING, now)
             if fetch.window is not None:
                 fetch.window.links.clear()
             return
@@ -225,6 +226,8 @@ class SwarmNode:
             # An interruption may be reported late, after another pull has resumed the download.
             lease.is_active, lease.is_announced, self._progress_at = True, True, now
             self.pulls.ingested(lease, offset, now)
+            if lease.is_queued and lease.is_unfinished:
+                self._report_lease(lease, now)
 
     def ingest_ended(self, digest: Digest, now: float, *, is_done: bool) -> None:
         """Record that containerd has committed a blob (`is_done`), or has stopped downloading it."""
@@ -325,13 +328,14 @@ class SwarmNode:
             fetch.size,
             can_serve=fetch.can_serve and not fetch.is_small,
             failed=tuple(map(name_hash, fetch.failed))[-MAX_NAMES:],
-            is_queued=lease is not None and self.slots.is_queued(lease),
+            is_queued=lease is not None and lease.is_queued,
             must_decide=fetch.owner.must_decide,
             wants_pieces=fetch.wants_pieces,
             slot=fetch.slot,
         )
-        # Every owner hears of a lease, so that the next one does not grant another.
-        others = self._directory.live_owners(fetch.key) if lease is not None and self._reports else ()
+        # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
+        is_for_all = lease is not None and role is not Role.HOLDING and self._reports
+        others = self._directory.live_owners(fetch.key) if is_for_all else ()
         for owner in filter(None, dict.fromkeys([fetch.owner.name, *others])):
             self._send(owner, report, now)
 
@@ -389,19 +393,19 @@ class SwarmNode:
         if fetch.ending is not None or not fetch.remaining:
             return
         self._move_window(fetch)
-        pull, slots = fetch.pull, self.slots
+        pull, slots, is_full = fetch.pull, self.slots, len(self.fetches) >= SLOTS
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         blocks_trial = (
             pull.trial is not None
             and pull.trial[0].is_urgent(pull.schedule)
             and not can_step_aside
-            and len(self.fetches) >= SLOTS
-            and slots.blocks(fetch, pull.trial[1], now)
+            and is_full
+            and slots.blocks(fetch, pull.trial[1])
         )
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
         if pull.has_left or blocks_trial or must_fetch_itself:
             self._take_lease(fetch, now)
-        elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now):
+        elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now, is_full=is_full):
             self._finish(fetch, Ending.STEP_ASIDE)
         elif now >= fetch.owner.due_at or (pull.schedule.is_slipping and not fetch.wants_pieces):
             fetch.wants_pieces |= pull.schedule.is_slipping
@@ -420,8 +424,15 @@ class SwarmNode:
         self._finish(fetch, Ending.REGISTRY)
         lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, started_at=now, is_announced=False)
         self.slots.leases[fetch.digest], self._progress_at = lease, now
-        self._tell(fetch, Role.FETCHING, now, lease)
+        self._report_lease(lease, now)
         return lease
+
+    def _report_lease(self, lease: Lease, now: float) -> None:
+        """Report a lease. One that stays queued has no progress to tell, and is reported half as often."""
+        was_queued, lease.is_queued = lease.is_queued, self.slots.is_queued(lease)
+        if not (was_queued and lease.is_queued and now < lease.reported_at + 2 * REPORT_INTERVAL):
+            lease.reported_at = now
+            self._tell(lease.fetch, Role.FETCHING, now, lease)
 
     def announced(self, fetch: Fetch) -> None:
         """Record that containerd gets a 404 for this request."""
@@ -432,8 +443,11 @@ class SwarmNode:
         """Report the downloads that containerd continues without a request, and forget stale ones."""
         is_fresh = now < self._progress_at + FORGET_TIMEOUT
         for lease in self.leases():
-            lease.is_active = is_fresh
-            self._tell(lease.fetch, Role.FETCHING if is_fresh else Role.GONE, now, lease)
+            if is_fresh:
+                self._report_lease(lease, now)
+            else:
+                lease.is_active = False
+                self._tell(lease.fetch, Role.GONE, now, lease)
         for fetch in list(self._committing.values()):
             if is_fresh:
                 self._tell(fetch, Role.COMMITTING, now)

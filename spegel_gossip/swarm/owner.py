@@ -152,7 +152,8 @@ class Owner:
             deal = self._deal(rollout, node, now, had_lease=had_lease)
         else:
             rollout.put(node)
-        if node.is_entry_point and (known is None or known.role is not node.role):
+        is_new = known is None or (known.role, known.report.is_queued) != (node.role, report.is_queued)
+        if node.is_entry_point and is_new:
             self._serve_unserved(rollout, now)
         return deal
 
@@ -237,11 +238,13 @@ class Owner:
                 node, reader
             )
 
+        if upstream.report.is_queued:
+            return Deal(reader.report.id, Verdict.READ, is_queued=True)  # links would carry nothing yet
         names = self._own_copy(rollout, reader, upstream.zone)
         names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
         holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is Role.HOLDING)
         sources = tuple(map(name_hash, names))
-        return Deal(reader.report.id, Verdict.READ, sources, holders, holders, upstream.report.is_queued)
+        return Deal(reader.report.id, Verdict.READ, sources, holders, holders)
 
     def _own_copy(self, rollout: Rollout, reader: Participant, zone: str) -> list[str]:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""

@@ -38,16 +38,20 @@ class Slots:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and (empty < MAX_EMPTY_RESPONSES or fetch.has_bytes)
 
-    def is_in_the_way(self, fetch: Fetch, now: float) -> bool:
-        """Return whether a request should end, because a lease is waiting for a slot here or on a peer."""
+    def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
+        """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
+
+        If requests fill all slots (`is_full`), one that has nothing to read yet does not wait to be sure.
+        """
+        is_idle = is_full and not (fetch.has_bytes or fetch.holders)
+        before = now if is_idle else now - QUEUE_TIMEOUT
         return _waits_for_queue(fetch, now) or any(
-            self.blocks(fetch, one, now) for one in self.leases.values()
+            self.blocks(fetch, lease) and lease.queued_at <= before for lease in self.leases.values()
         )
 
-    def blocks(self, fetch: Fetch, lease: Lease, now: float) -> bool:
+    def blocks(self, fetch: Fetch, lease: Lease) -> bool:
         """A request that stepped aside after a lease was queued is behind that lease."""
-        ended_at, _ = self._ended.get(fetch.digest, (-math.inf, 0))
-        return lease.is_waiting and ended_at < lease.queued_at <= now - QUEUE_TIMEOUT
+        return lease.is_waiting and self._ended.get(fetch.digest, (-math.inf, 0))[0] < lease.queued_at
 
     def must_fetch_itself(self, fetch: Fetch, now: float) -> bool:
         """Return whether to stop waiting for a manifest. A second copy costs less than a blocked slot."""
@@ -64,7 +68,7 @@ class Slots:
 
     def stepped_aside(self, fetch: Fetch, now: float) -> None:
         for lease in self.leases.values():
-            if self.blocks(fetch, lease, now):
+            if self.blocks(fetch, lease):
                 lease.started_at = now
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         self._ended[fetch.digest] = now, 0 if fetch.has_bytes else empty + 1

@@ -109,6 +109,10 @@ class Lease:
     """Whether containerd has had its 404. A response that has begun must end first."""
 
     is_active: bool = True
+    is_queued: bool = False
+    """What the owners were last told."""
+
+    reported_at: float = -math.inf
     written_at: float = -math.inf
     stopwatch: Stopwatch | None = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -69,6 +70,7 @@ class Swarm:
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
+        self._exported_at = -math.inf
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -184,7 +186,9 @@ class Swarm:
         for digest in self.uploads.by_blob:
             for link in self.uploads.links(digest):
                 link.check(now)
-        self._export_metrics()
+        if now >= self._exported_at + messages.REPORT_INTERVAL or self.engine.is_idle:
+            self._exported_at = now
+            self._export_metrics()
 
     async def _search(self, fetch: Fetch) -> None:
         holders: tuple[Peer, ...] = ()
