@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -31,12 +31,12 @@ MEMORY_BUDGET: Final = 64 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""
 
 OVERDUE_FACTOR: Final = 3.0
-"""A piece that takes this many times the mean piece time is wanted again."""
+"""A piece that takes this many times the median of the last `TIMED_PIECES` is wanted again."""
+
+TIMED_PIECES: Final = 5
 
 URGENT_AFTER: Final = 5.0
 """Seconds of waiting after which containerd's next piece goes first. containerd times out after 30."""
-
-_MEAN_WEIGHT: Final = 1 / 8
 
 NONE: Final = -1
 """In place of a piece number: no piece."""
@@ -143,7 +143,8 @@ class Window:
         self.have = 0
         self._next = self._first = layout.pieces_within(offset)
         self._length = 1
-        self._mean_time = math.inf
+        self._times: deque[float] = deque(maxlen=TIMED_PIECES)
+        self._usual_time = math.inf
         self._awaited = NONE, 0.0
         """The piece that containerd needs next, and since when."""
 
@@ -165,7 +166,7 @@ class Window:
 
     def wanted(self, now: float) -> int:
         wanted = self._span(self._next) & ~self.have
-        overdue_before = now - OVERDUE_FACTOR * self._mean_time
+        overdue_before = now - OVERDUE_FACTOR * self._usual_time
         for link in self.links.values():
             if link.taking != NONE and link.asked_at > overdue_before:
                 wanted &= ~(1 << link.taking)
@@ -199,9 +200,8 @@ class Window:
         link.taking, link.is_asking = NONE, False
         if offer.sent < 0 or not (self._span(self._next) & ~self.have) >> offer.sent & 1:
             return False
-        seconds = now - link.asked_at
-        mean = seconds if self._mean_time == math.inf else self._mean_time
-        self._mean_time = mean + _MEAN_WEIGHT * (seconds - mean)
+        self._times.append(now - link.asked_at)
+        self._usual_time = sorted(self._times)[len(self._times) // 2]
         self.pieces[offer.sent] = data
         self.have |= 1 << offer.sent
         return True

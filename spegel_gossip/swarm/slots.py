@@ -41,10 +41,12 @@ class Slots:
     def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
         """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
 
-        If requests fill all slots (`is_full`), one that has nothing to read yet does not wait to be sure.
+        If requests fill all slots (`is_full`), one that has nothing to read does not wait to be sure, and
+        neither does one whose pull has begun a trial.
         """
-        is_idle = is_full and not (fetch.has_bytes or fetch.holders)
-        before = now if is_idle else now - QUEUE_TIMEOUT
+        has_trial = fetch.pull.trial is not None and fetch.pull.trial[1].is_waiting
+        is_idle = not (fetch.has_bytes or fetch.holders)
+        before = now if is_full and (is_idle or has_trial) else now - QUEUE_TIMEOUT
         return _waits_for_queue(fetch, now) or any(
             self.blocks(fetch, lease) and lease.queued_at <= before for lease in self.leases.values()
         )
