@@ -100,9 +100,10 @@ class History:
         return list(self._tables)
 
     def is_measured(self, registry: str, now: float) -> bool:
-        """Return whether this node has measured a registry, or two that are not known to be slower."""
-        nodes = {one.node for one in self._comparable(registry, now)}
-        return self._own in nodes or len(nodes) > 1
+        """Return whether this node has measured a registry, or two others that are not both slower."""
+        known = self.of(registry, now)
+        is_own = any(one.node == self._own for one in known)
+        return is_own or (len(known) > 1 and bool(self._comparable(registry, now)))
 
     def expected(self, registry: str, now: float, *, triers: Collection[int], within: float) -> Rates | None:
         """Return what this node can expect. Trials of the last `within` seconds outrank the history."""

@@ -328,7 +328,7 @@ class SwarmNode:
             fetch.size,
             can_serve=fetch.can_serve and not fetch.is_small,
             failed=tuple(map(name_hash, fetch.failed))[-MAX_NAMES:],
-            is_queued=lease is not None and lease.is_queued,
+            is_queued=role is Role.FETCHING and lease is not None and lease.is_queued,
             must_decide=fetch.owner.must_decide,
             wants_pieces=fetch.wants_pieces,
             slot=fetch.slot,

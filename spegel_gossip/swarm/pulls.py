@@ -17,7 +17,7 @@ from spegel_gossip.swarm.history import History, Rates, Stopwatch
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, SILENCE_TIMEOUT, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import STEP_BYTES
-from spegel_gossip.swarm.schedule import FACTOR, Pace, Progress, Trial
+from spegel_gossip.swarm.schedule import FACTOR, SLACK, Pace, Progress, Schedule, Trial
 from spegel_gossip.swarm.slots import SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Fallback, Fetch, Lease, Pull, Upstream
 from spegel_gossip.swarm.turns import Turns
@@ -67,7 +67,10 @@ class Pulls:
             if not self.active:
                 self._ticked_at = now
             owner = self._choose_owner(pack_key(Digest.of(upstream.registry.encode())), now)
-            pull = Pull(upstream, next(self._ids), owner, now, now, upstream.fallback)
+            # It may have waited for a download slot for as long as the node's other pulls are behind.
+            others = (other.schedule.behind for other in self.active if other.active_at >= self._ticked_at)
+            schedule = Schedule(min(SLACK, max(others, default=0.0)))
+            pull = Pull(upstream, next(self._ids), owner, now, now, upstream.fallback, schedule)
             self._latest[upstream], self.active[pull] = pull, None
         pull.has_blobs |= not is_manifest
         pull.active_at = now
@@ -183,16 +186,19 @@ class Pulls:
             )
         else:
             rate = requests * min(rates.per_blob, rates.total / all_requests)
+            size = sum(pull.sizes.values())
+            pull.has_queued |= schedule.is_slipping and {fetch.is_queued for fetch in pull.fetches} == {True}
             pace = Pace.of_registry(
                 rate=rate,
                 latency=rates.latency,
                 requests=requests,
-                in_transit=pull.in_transit,
-                size=sum(pull.sizes.values()),
+                in_transit=size if pull.has_queued else pull.in_transit,
+                remaining=max(0, size - schedule.progress.received),
             )
         waited = min(seconds, now - pull.started_at) if pull.fetches else 0.0
         schedule.advance(pace, seconds=waited, received=pull.received, blobs=pull.completed)
-        pull.received, pull.completed, pull.ticks = 0, 0, pull.ticks + bool(pull.fetches)
+        pull.received = pull.completed = 0
+        pull.lag += waited and waited - FACTOR * TICK_INTERVAL
         if within >= REPORT_INTERVAL:
             self.history.received(schedule.progress.received / within, now)
 
@@ -200,7 +206,7 @@ class Pulls:
         self._judge_trial(pull, now)
         was_wanted = pull.wanted
         pull.wanted = was_wanted if pull.is_checking else self._trial_for(pull, now)
-        is_starved = pull.schedule.progress.seconds > FACTOR * TICK_INTERVAL * pull.ticks
+        is_starved = pull.lag > 0
         is_last_resort = self.fallback_of(pull, now) is Fallback.LAST_RESORT
         if (is_starved and self._is_slow(pull, now)) or (is_last_resort and pull.schedule.is_late):
             pull.has_left, pull.wanted = True, None

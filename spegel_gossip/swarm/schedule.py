@@ -15,6 +15,7 @@ A pull cannot get ahead of its schedule, so a stall makes it late however well i
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -40,12 +41,15 @@ class Pace(NamedTuple):
     slack: float
 
     @classmethod
-    def of_registry(cls, *, rate: float, latency: float, requests: int, in_transit: int, size: int) -> Pace:
-        """Return the pace of a registry, for a pull of `size` bytes with `requests` running at once.
+    def of_registry(
+        cls, *, rate: float, latency: float, requests: int, in_transit: int, remaining: int
+    ) -> Pace:
+        """Return the pace of a registry, for a pull that has `requests` running at once.
 
-        The slack also covers the bytes `in_transit`, as far as the bound allows.
+        The slack also covers the bytes `in_transit`, as far as the bound allows: a pull that leaves
+        after the registry's time for its `remaining` bytes takes twice that time.
         """
-        return cls(rate, latency / requests, SLACK + latency + min(size, FACTOR * in_transit) / rate)
+        return cls(rate, latency / requests, SLACK + latency + min(remaining, FACTOR * in_transit) / rate)
 
     @classmethod
     def of_any_progress(cls, patience: float) -> Pace:
@@ -64,28 +68,27 @@ class Progress(NamedTuple):
 
 
 class Schedule:
-    def __init__(self) -> None:
-        self.progress = Progress()
+    def __init__(self, behind: float = 0.0) -> None:
+        self.behind, self._slack = behind, math.inf
+        self.progress = Progress(behind)
         self.delay_began = Progress()
         """The progress when the pull was last on time."""
 
-        self._behind, self._slack = 0.0, SLACK
-
     def advance(self, pace: Pace, *, seconds: float, received: int, blobs: int) -> None:
         earned = FACTOR * (received / pace.rate + blobs * pace.per_blob)
-        self._behind, self._slack = min(pace.slack, max(0.0, self._behind + seconds - earned)), pace.slack
+        self.behind, self._slack = min(pace.slack, max(0.0, self.behind + seconds - earned)), pace.slack
         self.progress = Progress(self.progress.seconds + seconds, self.progress.received + received)
-        if not self._behind:
+        if not self.behind:
             self.delay_began = self.progress
 
     @property
     def is_slipping(self) -> bool:
         """Whether half of the slack is gone."""
-        return self._behind >= self._slack / 2
+        return self.behind >= self._slack / 2
 
     @property
     def is_late(self) -> bool:
-        return self._behind >= self._slack
+        return self.behind >= self._slack
 
     def exceeds_bound(self, remaining: int) -> bool:
         """Return whether the pull would be too slow if the registry needed no time at all."""

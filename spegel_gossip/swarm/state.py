@@ -156,7 +156,7 @@ class Pull:
     started_at: float
     active_at: float
     fallback: Fallback
-    schedule: Schedule = field(default_factory=Schedule)
+    schedule: Schedule
     fetches: dict[Fetch, None] = field(default_factory=dict)
     """The open requests."""
 
@@ -165,11 +165,16 @@ class Pull:
     has_blobs: bool = False
     """Whether the pull is past its manifests."""
 
+    has_queued: bool = False
+    """Whether it has waited for nothing but queued leases, so that any of its bytes may be in transit."""
+
     received: int = 0
     completed: int = 0
     """With `received`, the blobs and bytes that have arrived since the last tick."""
 
-    ticks: int = 0
+    lag: float = 0.0
+    """Positive if ticks have taken over twice their interval, so that the mirror is short of CPU."""
+
     turn: Turn | None = None
     """The owner's latest response."""
 

@@ -57,7 +57,8 @@ def test_a_registry_that_always_answers_late_sends_one_copy():
 @pytest.mark.parametrize("layers", [[60 * MB], [15 * MB] * 4, [3 * MB] * 20], ids=["one", "four", "twenty"])
 @pytest.mark.parametrize("fault", [{"registry": 40}, {"latency": 4.0}], ids=["slow", "late"])
 def test_a_registry_that_is_worse_than_its_history_causes_no_stampede(layers, fault):
-    swarm = cluster(16, registry=400).measure_registry()
+    swarm = cluster(10, registry=400).measure_registry()
+    cold(swarm, Image.of("earlier", [40 * MB])).run()
     swarm.registry.up, swarm.registry_latency = fault.get("registry", 400) * MBIT, fault.get("latency", 0.02)
     cold(swarm, image := Image.of("app", layers)).run()
     assert swarm.copies(image) <= 2

@@ -104,7 +104,7 @@ def ignore_zones(patch):
 
 
 def never_step_aside(patch):
-    patch.setattr(slots.Slots, "is_in_the_way", lambda *_: False)
+    patch.setattr(slots.Slots, "is_in_the_way", lambda *_, **__: False)
     patch.setattr(slots.Slots, "must_fetch_itself", lambda *_: False)
 
 
