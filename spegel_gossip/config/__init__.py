@@ -397,8 +397,8 @@ class NodeConfig:
     )
     bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
-        "Fetch a blob from the registry when this node could receive it at least twice as fast as its peers "
-        "can send it. Turn this off if the link to the registry is metered.",
+        "Continue a pull at the registry when the peers deliver less than half of the registry's rate. "
+        "Turn this off if the link to the registry is metered.",
         default=True,
         has_negative=True,
     )

@@ -188,13 +188,8 @@ class Pulls:
             rate = requests * min(rates.per_blob, rates.total / all_requests)
             size = sum(pull.sizes.values())
             pull.has_queued |= schedule.is_slipping and {fetch.is_queued for fetch in pull.fetches} == {True}
-            pace = Pace.of_registry(
-                rate=rate,
-                latency=rates.latency,
-                requests=requests,
-                in_transit=size if pull.has_queued else pull.in_transit,
-                remaining=max(0, size - schedule.progress.received),
-            )
+            in_transit = size if pull.has_queued else pull.in_transit
+            pace = Pace(rate, rates.latency / requests, SLACK + rates.latency, in_transit, size)
         waited = min(seconds, now - pull.started_at) if pull.fetches else 0.0
         schedule.advance(pace, seconds=waited, received=pull.received, blobs=pull.completed)
         pull.received = pull.completed = 0

@@ -10,7 +10,8 @@ A schedule is a token bucket of seconds. It compares quantities, and never asks 
 | it will take over `BOUND`    | it is *in doubt*, unless the cluster has measured the registry          |
 | a trial's bytes arrive       | the trial *wins* at `FACTOR` times the peers' rate since the delay began |
 
-A pull cannot get ahead of its schedule, so a stall makes it late however well it began.
+A pull cannot get ahead of its schedule, so a stall makes it late however well it began. Its slack is
+`SLACK`, the registry's latency, and as much time for the bytes in transit as the bound allows.
 """
 
 from __future__ import annotations
@@ -39,17 +40,10 @@ class Pace(NamedTuple):
     """Seconds that each blob takes besides its bytes."""
 
     slack: float
+    in_transit: int = 0
+    """Bytes by which healthy peers can trail the registry."""
 
-    @classmethod
-    def of_registry(
-        cls, *, rate: float, latency: float, requests: int, in_transit: int, remaining: int
-    ) -> Pace:
-        """Return the pace of a registry, for a pull that has `requests` running at once.
-
-        The slack also covers the bytes `in_transit`, as far as the bound allows: a pull that leaves
-        after the registry's time for its `remaining` bytes takes twice that time.
-        """
-        return cls(rate, latency / requests, SLACK + latency + min(remaining, FACTOR * in_transit) / rate)
+    size: int = 0
 
     @classmethod
     def of_any_progress(cls, patience: float) -> Pace:
@@ -76,7 +70,10 @@ class Schedule:
 
     def advance(self, pace: Pace, *, seconds: float, received: int, blobs: int) -> None:
         earned = FACTOR * (received / pace.rate + blobs * pace.per_blob)
-        self.behind, self._slack = min(pace.slack, max(0.0, self.behind + seconds - earned)), pace.slack
+        # A pull that leaves after the registry's time for all bytes, and for those received, keeps the bound.
+        spare = (pace.size + self.progress.received) / pace.rate - (self.progress.seconds - self.behind)
+        self._slack = pace.slack + max(0.0, min(spare, FACTOR * pace.in_transit / pace.rate))
+        self.behind = min(self._slack, max(0.0, self.behind + seconds - earned))
         self.progress = Progress(self.progress.seconds + seconds, self.progress.received + received)
         if not self.behind:
             self.delay_began = self.progress
