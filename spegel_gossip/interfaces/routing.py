@@ -174,8 +174,8 @@ class TagRouter(Protocol):
         """
 
 
-class Router(TagRouter, Protocol):
-    """Also finds the nodes that have a blob. Implemented by `Lookup`."""
+class BlobRouter(Protocol):
+    """Finds the nodes that have a blob."""
 
     async def lookup(self, digest: Digest) -> Holders:
         """Return the live peers that have a blob.
@@ -190,6 +190,10 @@ class Router(TagRouter, Protocol):
 
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
         """Record that a peer has sent bytes, or that it has not responded and must be skipped for a while."""
+
+
+class Router(TagRouter, BlobRouter, Protocol):
+    """Implemented by `Lookup`."""
 
 
 class Facts(Protocol):

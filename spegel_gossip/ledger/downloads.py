@@ -48,14 +48,14 @@ class SourceKind(StrEnum):
 class Relay:
     """The byte range of one response of the mirror. While it is open, `stop` is the promised end."""
 
-    download: Download
+    download: DownloadRecord
     start: int
     stop: int
     is_open: bool = True
 
 
 @dataclass(slots=True, eq=False)
-class Download:
+class DownloadRecord:
     digest: Digest
     requested_at: float | None = None
     """The time of the latest request. Bytes are counted only for requested blobs, which excludes imports."""
@@ -134,7 +134,7 @@ class Meter:
 class Downloads:
     def __init__(self, on_counted: Callable[[SourceKind, int], None] = lambda _kind, _count: None) -> None:
         self._on_counted = on_counted
-        self._downloads: BoundedTable[Digest, Download] = BoundedTable(MAX_DOWNLOADS)
+        self._downloads: BoundedTable[Digest, DownloadRecord] = BoundedTable(MAX_DOWNLOADS)
         self._meters: BoundedTable[str, Meter] = BoundedTable(MAX_SOURCES)
         self.totals: Counter[SourceKind] = Counter()
         """The bytes counted since startup."""
@@ -142,7 +142,7 @@ class Downloads:
         self.on_received: list[Callable[[str, int], None]] = []
         """Called with a peer's name and the bytes that it sent, whether or not the store writes them."""
 
-    def get(self, digest: Digest) -> Download | None:
+    def get(self, digest: Digest) -> DownloadRecord | None:
         """Return the latest download of a blob, if the blob was requested."""
         download = self._downloads.get(digest)
         return None if download is None or download.requested_at is None else download
@@ -165,7 +165,7 @@ class Downloads:
     def take_unwritten(self, digest: Digest, size: int) -> Counter[str]:
         """Forget a blob, and return up to `size` bytes that peers sent for it without a request, by peer."""
         senders: Counter[str] = Counter()
-        for (peer, _), count in self._downloads.pop(digest, Download(digest)).unwritten.items():
+        for (peer, _), count in self._downloads.pop(digest, DownloadRecord(digest)).unwritten.items():
             senders[peer] += min(count, size - senders.total())
         return senders
 
@@ -178,7 +178,9 @@ class Downloads:
         if len(failures) < MAX_FAILURES:
             failures[peer] = reason
 
-    def requested(self, digest: Digest, now: float, *, start: int = 0, is_writing: bool = False) -> Download:
+    def requested(
+        self, digest: Digest, now: float, *, start: int = 0, is_writing: bool = False
+    ) -> DownloadRecord:
         """Record a request for a blob from offset `start`. `is_writing` is whether the store has begun it."""
         if self._entry(digest).is_stored:
             self.removed(digest)
@@ -204,7 +206,9 @@ class Downloads:
         relay.stop, relay.is_open = relay.start + sent, False
         self._name_senders(relay.download, now)
 
-    def written(self, download: Download, offset: int, size: int, now: float, *, is_stored: bool) -> None:
+    def written(
+        self, download: DownloadRecord, offset: int, size: int, now: float, *, is_stored: bool
+    ) -> None:
         """Record how far the store has written a blob. A lower offset means that it has started over."""
         if download.is_stored:
             return
@@ -219,11 +223,11 @@ class Downloads:
     def removed(self, digest: Digest) -> None:
         self._downloads.pop(digest, None)
 
-    def _entry(self, digest: Digest) -> Download:
-        download = self._downloads[digest] = self._downloads.get(digest) or Download(digest)
+    def _entry(self, digest: Digest) -> DownloadRecord:
+        download = self._downloads[digest] = self._downloads.get(digest) or DownloadRecord(digest)
         return download
 
-    def _name_senders(self, download: Download, now: float) -> None:
+    def _name_senders(self, download: DownloadRecord, now: float) -> None:
         if not download.unnamed:
             return
         if download.is_stored and not download.is_relayed:
@@ -234,7 +238,7 @@ class Downloads:
             download.unnamed -= count
             self._count(download, peer, kind, count, now)
 
-    def _count(self, download: Download, source: str, kind: SourceKind, count: int, now: float) -> None:
+    def _count(self, download: DownloadRecord, source: str, kind: SourceKind, count: int, now: float) -> None:
         if not count:
             return
         download.sources[source] += count

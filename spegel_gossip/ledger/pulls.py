@@ -21,7 +21,14 @@ from spegel_gossip.interfaces.content import (
     ImageRemoved,
     PartialChanged,
 )
-from spegel_gossip.ledger.downloads import REGISTRY, UNNAMED_PEER, Download, Downloads, Relay, SourceKind
+from spegel_gossip.ledger.downloads import (
+    REGISTRY,
+    UNNAMED_PEER,
+    DownloadRecord,
+    Downloads,
+    Relay,
+    SourceKind,
+)
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import Reference
@@ -76,7 +83,7 @@ class Pull:
     has_root_by_tag: bool = False
     """Whether the client downloaded the root manifest by tag, so that no request names its digest."""
 
-    downloads: dict[Digest, Download] = field(default_factory=dict)
+    downloads: dict[Digest, DownloadRecord] = field(default_factory=dict)
     copied: Counter[str] = field(default_factory=Counter)
     """The bytes that the pull found in a warm image or a spare, by the peer that had sent them."""
 
@@ -86,12 +93,12 @@ class Pull:
     """Whether the pull waited for a blob that no node had in full."""
 
     @property
-    def blobs(self) -> list[Download]:
+    def blobs(self) -> list[DownloadRecord]:
         """The downloads other than manifests."""
         return [download for download in self.downloads.values() if not download.is_manifest]
 
     @property
-    def pending(self) -> list[Download]:
+    def pending(self) -> list[DownloadRecord]:
         """The downloads that are not stored yet, oldest first."""
         return [download for download in self.downloads.values() if not download.is_stored]
 
@@ -324,7 +331,7 @@ class Ledger:
     def _arrived_at(self, digest: Digest) -> float:
         return self._unrequested.get(digest, (0, -1.0))[1]
 
-    def _count_unrequested(self, digest: Digest, now: float, *, is_manifest: bool) -> Download:
+    def _count_unrequested(self, digest: Digest, now: float, *, is_manifest: bool) -> DownloadRecord:
         size, _ = self._unrequested.pop(digest)
         download = self.downloads.requested(digest, now)
         download.is_manifest = is_manifest

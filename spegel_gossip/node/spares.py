@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import cast
 
 import structlog
 import trio
@@ -13,7 +12,6 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError, Emit
-from spegel_gossip.interfaces.routing import Router
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
@@ -96,11 +94,10 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, g
         on_evicted=lambda image: room.refuse(image),
     )
     room: Room = Room(spares)
-    router = cast("Router", grantee)  # It lacks the methods for tags, which no download uses.
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
     fetcher = PeerBlobFetcher(
         Peers(
-            router, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone, downloads=parts.ledger.background
+            grantee, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone, downloads=parts.ledger.background
         )
     )
     return Receiver(

@@ -8,7 +8,7 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.interfaces.routing import Peer, Router
+from spegel_gossip.interfaces.routing import BlobRouter, Peer
 from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
@@ -33,7 +33,7 @@ _ROUTINE: Final = frozenset({Reason.MISS, Reason.BUSY, Reason.REROUTED})
 class Peers:
     def __init__(
         self,
-        router: Router,
+        router: BlobRouter,
         client: PeerClient,
         config: TransferConfig,
         *,

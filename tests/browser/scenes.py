@@ -14,9 +14,9 @@ import trio
 
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.cluster.reports import (
-    Link,
     PullProgress,
     ReportedFinding,
+    SourceProgress,
     StatusReport,
 )
 from spegel_gossip.diagnostics.status.app import create_status_app
@@ -50,7 +50,9 @@ PROBLEMS = [
     },
 ]
 PASSED = [{"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None}]
-FINISHED = PullProgress("registry.example/old:v1", "done", MB, (Link(REGISTRY, MB, MB, is_active=False),))
+FINISHED = PullProgress(
+    "registry.example/old:v1", "done", MB, (SourceProgress(REGISTRY, MB, MB, is_active=False),)
+)
 
 
 def member(number: int, state: str = "alive", **other: object) -> dict[str, Any]:
@@ -84,7 +86,7 @@ def pull(number: int, seconds: float) -> PullProgress:
     seconds = min(seconds + 20, 99)
     sources = [REGISTRY] if number == 1 else [f"node-{other}" for other in range(1, number)]
     rate = (MB // 4 if number == 3 else 2 * MB) // len(sources)
-    links = tuple(Link(source, int(seconds * rate), rate, is_active=True) for source in sources)
+    links = tuple(SourceProgress(source, int(seconds * rate), rate, is_active=True) for source in sources)
     return PullProgress(LONG_NAME, "pulling", 200 * MB, links, *[int(seconds * 1000)] * 3)
 
 
@@ -97,7 +99,9 @@ async def start_members(scene: str, cluster: ReportingMembers) -> None:
             (ReportedFinding("hosts-read", "fail", cause, HOSTILE_NAME, PROBLEMS[0]["remedy"]),),
             registries_down=("registry.example",),
             pulls=(
-                PullProgress(HOSTILE_NAME, "stalled", 9 * MB, (Link(HOSTILE_NAME, MB, 0, is_active=True),)),
+                PullProgress(
+                    HOSTILE_NAME, "stalled", 9 * MB, (SourceProgress(HOSTILE_NAME, MB, 0, is_active=True),)
+                ),
             ),
         )
         cluster.members[1].status = cluster.members[4].status = encode(report)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress, milliseconds
+from spegel_gossip.diagnostics.cluster.reports import PullProgress, SourceProgress, milliseconds
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.ledger.pulls import PULL_TTL, Ledger, MainSource, Pull
 from spegel_gossip.oci.filters import ContentFilter
@@ -64,7 +64,7 @@ def _progress(ledger: Ledger, image: str, pull: Pull, now: float) -> PullProgres
     )
 
 
-def _links(ledger: Ledger, pull: Pull, now: float) -> Iterator[Link]:
+def _links(ledger: Ledger, pull: Pull, now: float) -> Iterator[SourceProgress]:
     for source, received in (pull.sources + pull.copied).items():
         meter = ledger.downloads.meter(source)
         is_recent = meter.is_recent(now)
@@ -72,4 +72,4 @@ def _links(ledger: Ledger, pull: Pull, now: float) -> Iterator[Link]:
             download.latest_source == source or (is_recent and source in download.sources)
             for download in pull.pending
         )
-        yield Link(source, received, 0 if is_active and not is_recent else meter.rate, is_active)
+        yield SourceProgress(source, received, 0 if is_active and not is_recent else meter.rate, is_active)

@@ -26,7 +26,7 @@ class ReportedFinding(WireStruct, frozen=True):
             force_setattr(self, "level", "warn")
 
 
-class Link(WireStruct, frozen=True):
+class SourceProgress(WireStruct, frozen=True):
     """The bytes and transfer rate that a pull has received from one peer or from the registry."""
 
     source: str
@@ -47,7 +47,7 @@ class PullProgress(WireStruct, frozen=True):
     total: Unsigned
     """Bytes to download; blobs that the node already had do not count."""
 
-    links: tuple[Link, ...]
+    links: tuple[SourceProgress, ...]
 
     age_ms: Unsigned = 0
     """The time since the pull began. Releases before 0.5.0 send no times."""

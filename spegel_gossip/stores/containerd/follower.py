@@ -21,8 +21,8 @@ from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.stores.containerd.listing import ContentReader, Listing, list_content
 from spegel_gossip.stores.containerd.service import (
+    ContainerdLink,
     ContainerdService,
-    Link,
     ServiceEvent,
     Subscription,
     T,
@@ -79,7 +79,7 @@ class ContainerdFollower:
     ) -> None:
         self._config = config
         self._inventory = inventory
-        self.link = Link(config)
+        self.link = ContainerdLink(config)
         self.queue = WorkQueue()
         self._manifests = ManifestCache()
         self._images = Images(inventory, self._manifests)

@@ -19,7 +19,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.stores.containerd import config_toml
 from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
 from spegel_gossip.stores.containerd.config_toml import PluginTable, RegistrySettings, Release
-from spegel_gossip.stores.containerd.service import ContainerdService, Link
+from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.textfiles import TextFileError
 
@@ -272,7 +272,7 @@ def _joined(directories: Sequence[Path]) -> str:
 class ConfigurationFollower:
     """Reloads containerd's configuration periodically and on each reconnect."""
 
-    link: Link
+    link: ContainerdLink
     address: Path
     """The path of containerd's socket."""
 

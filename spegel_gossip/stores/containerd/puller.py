@@ -19,7 +19,7 @@ from spegel_gossip.interfaces.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFaile
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import ContainerdService, Link
+from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
 
 NAMESPACE: Final = "k8s.io"
 """The containerd namespace into which the CRI plugin pulls all images."""
@@ -40,7 +40,7 @@ _UNKNOWN = re.compile(_STATUS.format("404") + r"|\bnot found\b|manifest unknown|
 class ContainerdPuller:
     """An `ImagePuller` that pulls images through containerd's CRI API."""
 
-    def __init__(self, config: ContainerdConfig, link: Link) -> None:
+    def __init__(self, config: ContainerdConfig, link: ContainerdLink) -> None:
         self._config = config
         self._link = link
         self._limiter = trio.CapacityLimiter(MAX_PULLS)

@@ -476,7 +476,7 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
     return None
 
 
-class Link:
+class ContainerdLink:
     """The shared async connection to containerd, which `ContainerdFollower` opens and closes."""
 
     def __init__(self, config: ContainerdConfig) -> None:

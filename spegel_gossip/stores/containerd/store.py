@@ -25,7 +25,7 @@ from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.follower import ContainerdFollower
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
-from spegel_gossip.stores.containerd.service import Link
+from spegel_gossip.stores.containerd.service import ContainerdLink
 from spegel_gossip.stores.containerd.space import DiskSpace, measure
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.inventory import InventoriedStore
@@ -141,7 +141,7 @@ class ContainerdStore(InventoriedStore):
 class ServiceReader:
     """Reads a committed blob over gRPC when the content directory is not mounted."""
 
-    link: Link
+    link: ContainerdLink
     digest: Digest
     size: int
 

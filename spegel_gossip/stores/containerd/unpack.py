@@ -28,7 +28,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.stores.containerd import space
-from spegel_gossip.stores.containerd.service import AlreadyExistsError, Link
+from spegel_gossip.stores.containerd.service import AlreadyExistsError, ContainerdLink
 from spegel_gossip.stores.containerd.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 
 POLL_INTERVAL: Final = 0.1
@@ -99,7 +99,7 @@ def plan_layers(manifest: bytes, diff_ids: Sequence[Digest]) -> list[Layer]:
 
 
 class Unpacker:
-    def __init__(self, link: Link, *, wall_clock: Callable[[], float]) -> None:
+    def __init__(self, link: ContainerdLink, *, wall_clock: Callable[[], float]) -> None:
         self._link = link
         self._wall_clock = wall_clock
         self._found: tuple[trio.Event, Snapshotter] | None = None
@@ -163,7 +163,7 @@ class Unpacker:
 class _Unpacking:
     """The unpacking of one image. `lease` owns any leftovers."""
 
-    link: Link
+    link: ContainerdLink
     service: SnapshotService
     snapshotter: Snapshotter
     lease: str

@@ -26,7 +26,7 @@ import trio.from_thread
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
-from spegel_gossip.stores.containerd.service import ContainerdService, Link
+from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.ingests import IngestDirectory
 from spegel_gossip.stores.inventory import digest_of_ref
@@ -78,7 +78,7 @@ class _WatchedDownload:
 class IngestVerifier:
     """Verifies the digest of fully downloaded blobs that containerd has left uncommitted."""
 
-    def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
+    def __init__(self, link: ContainerdLink, on_wrong_blob: Callable[[Digest], None]) -> None:
         """`on_wrong_blob` is called with a corrupt download's expected digest, before it is aborted."""
         self._link = link
         self._on_wrong_blob = on_wrong_blob

@@ -10,7 +10,7 @@ from shell.stores.fake_containerd import FakeContainerd
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
-from spegel_gossip.stores.containerd.service import MAX_CALLS, Link
+from spegel_gossip.stores.containerd.service import MAX_CALLS, ContainerdLink
 
 APP = Reference.parse("registry.example.com/team/app:v1")
 WAIT_TIMEOUT = 30.0
@@ -27,7 +27,7 @@ def containerd(tmp_path: Path) -> Iterator[FakeContainerd]:
 async def test_a_queued_pull_fails_cleanly_when_the_connection_closes(
     containerd: FakeContainerd,
 ) -> None:
-    link = Link(containerd.config())
+    link = ContainerdLink(containerd.config())
     await link.connect()
     puller = ContainerdPuller(containerd.config(), link)
     may_answer = threading.Event()
@@ -53,7 +53,7 @@ async def test_a_queued_pull_fails_cleanly_when_the_connection_closes(
 async def test_a_running_pull_reports_unavailable_when_the_connection_closes(
     containerd: FakeContainerd,
 ) -> None:
-    link = Link(containerd.config())
+    link = ContainerdLink(containerd.config())
     await link.connect()
     containerd.answers.clear()
 
@@ -70,7 +70,7 @@ async def test_a_running_pull_reports_unavailable_when_the_connection_closes(
 
 
 async def test_a_successful_pull_returns(containerd: FakeContainerd) -> None:
-    link = Link(containerd.config())
+    link = ContainerdLink(containerd.config())
     await link.connect()
 
     with trio.fail_after(WAIT_TIMEOUT):

@@ -10,7 +10,7 @@ import pytest
 
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import Link, diagnose_socket
+from spegel_gossip.stores.containerd.service import ContainerdLink, diagnose_socket
 from spegel_gossip.stores.content_root import ContentRoot
 
 NOBODY = 65_534
@@ -90,6 +90,6 @@ def test_descriptor_exhaustion_is_reported(tmp_path: Path, monkeypatch: pytest.M
 
 
 async def test_a_disk_error_makes_the_store_unavailable(tmp_path: Path) -> None:
-    link = Link(ContainerdConfig(address=tmp_path / "sock", root=tmp_path))
+    link = ContainerdLink(ContainerdConfig(address=tmp_path / "sock", root=tmp_path))
     with pytest.raises(ContentStoreUnavailableError, match="Too many open files"):
         await link.run(without_descriptors)

@@ -10,7 +10,7 @@ from fakes.runtime import APP, Runtime
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import CONCURRENT_READS, ImageInventory
 from spegel_gossip.diagnostics.cluster.progress import pull_progress, warm_progress
-from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
+from spegel_gossip.diagnostics.cluster.reports import PullProgress, SourceProgress
 from spegel_gossip.interfaces.content import (
     ImageChanged,
     ImageRemoved,
@@ -110,7 +110,10 @@ async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, suffix):
     runtime.relay(layer, "b", start=1000)
     await runtime.write(layer, 6000)
 
-    links = Link(REGISTRY, 1000, 1000, is_active=False), Link("b", 5000, 1000, is_active=True)
+    links = (
+        SourceProgress(REGISTRY, 1000, 1000, is_active=False),
+        SourceProgress("b", 5000, 1000, is_active=True),
+    )
     total = sum(blob.size for blob in IMAGE.blobs)
     assert progress(runtime) == (PullProgress(APP + suffix, "pulling", total, links, 5000, 5000, 5000),)
     assert progress(runtime, ContentFilter.make(["app"])) == ()

@@ -9,7 +9,7 @@ from spegel_gossip.diagnostics.cluster import reports
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 
-LINK = reports.Link(source="b", received=4, rate=5, is_active=True)
+LINK = reports.SourceProgress(source="b", received=4, rate=5, is_active=True)
 PULL = reports.PullProgress(
     image="app", state="done", total=3, links=(LINK,), age_ms=10, download_ms=11, duration_ms=12, is_warm=True
 )

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
+from spegel_gossip.diagnostics.cluster.reports import PullProgress, SourceProgress
 from spegel_gossip.diagnostics.cluster.rollouts import MAX_LINKS, MAX_ROWS, rollout
 from spegel_gossip.ledger.downloads import REGISTRY
 
@@ -8,7 +8,7 @@ from spegel_gossip.ledger.downloads import REGISTRY
 def pull(seconds=10.0, *, began=1000, state="done", **sources):
     """Return a pull of 1,000 bytes that began `began` seconds ago."""
     links = tuple(
-        Link(REGISTRY if name == "registry" else name, count, 1, is_active=False)
+        SourceProgress(REGISTRY if name == "registry" else name, count, 1, is_active=False)
         for name, count in (sources or {"holder": 1000}).items()
     )
     took = round(seconds * 1000)
