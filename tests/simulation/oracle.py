@@ -86,8 +86,10 @@ def judge(scenario):
 
 
 def findings_of(verdict, catalog):
-    for node, text in verdict.mirrored.crashes:
-        yield Finding(CRASHED, text.strip().splitlines()[-1][:80], f"n{node}: {text}")
+    crashes = {
+        text.strip().splitlines()[-1][:80]: f"n{node}: {text}" for node, text in verdict.mirrored.crashes
+    }
+    yield from (Finding(CRASHED, *crash) for crash in crashes.items())
     for position in sorted(verdict.mirrored.pulls):
         yield from _Judge(verdict, catalog, position).findings()
 
@@ -316,6 +318,9 @@ class _Judge:
             is_plain = fault.node is None and fault.requests == "all" and fault.kind not in {"late", 429}
             lasts = fault.at <= pull.at and end <= fault.at + fault.duration
             if is_plain and lasts and self._policy != "registry" and self._is_held(fault.at):
+                for one in self._attempts:
+                    if one.is_resolved_by_mirror and one.digest is None:
+                        return f"the cluster resolves the name in an outage, but the pull fails ({one.error})"
                 allowed = 3 if fault.kind == "silent" else 2
                 has_failed = len(self._attempts) > allowed or self._attempts[-1].digest is None
                 if has_failed and pull.retries + 1 >= allowed and not self._waits_for_timeouts(fault):
