@@ -300,7 +300,7 @@ class _Draw:
     def _pause(self, at, image):
         """A node that may have the image freezes briefly, around the time that it is asked for it."""
         node = self._pick(*(image.held_by or sorted(self._pullers) or [0]))
-        return [NodeFault(at + self._pick(-0.1, 0.05, 0.1, 0.15), node, "mirror hangs", 3)]
+        return [NodeFault(at + self._pick(-0.1, 0.05, 1, 0.15), node, "mirror hangs", 3)]
 
     def _restart(self, at):
         """All mirrors restart, and one node's clock may be set meanwhile."""
