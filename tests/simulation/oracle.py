@@ -43,6 +43,7 @@ CHECK_MEMORY = 10
 """Seconds for which a mirror relies on a good check of a registry."""
 
 SHORT_PAUSE = 3
+_INSTANT = 0.001
 _OWN_RUNTIME = {"node dies", "containerd dies", "containerd hangs"}
 
 
@@ -305,9 +306,13 @@ class _Judge:
         own = [
             one for one in self._events(NodeFault) if one.node == self._pull.node and one.kind in _OWN_RUNTIME
         ]
-        until = min(self._deadline(), self._attempts[: len(self._control)][-1].ended_at)
+        pairs = list(zip(self._control, self._attempts, strict=False))
+        spans = [(control.ended_at, one.ended_at) for control, one in pairs]
+        spans.append((self._control[-1].started_at, pairs[-1][1].ended_at))
         return any(
-            self._control[-1].started_at < fault.at <= until for fault in (*own, *self._registry_faults)
+            start < fault.at <= min(end + _INSTANT, self._deadline())
+            for fault in (*own, *self._registry_faults)
+            for start, end in spans
         )
 
     # Rule 4: a held image pulls in a plain outage.
