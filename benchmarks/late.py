@@ -2,7 +2,8 @@
 
 Each part is a situation. It runs with no mirror, with this checkout, and with the checkout at $BEFORE, and
 times node B's pull through CRI. The parts are `slow_route`, `queued`, `hanging`, `rate_limited`, `once_late`,
-`blocked`, `starved_holder`, `starved_and_lost`, `starved_50m`, `starved_20m` and `corrupt`. Needs cgroup v1.
+`blocked`, `starved_holder`, `starved_and_lost`, `starved_50m`, `starved_20m`, `starved_and_cold` and
+`corrupt`. Needs cgroup v1.
 """
 
 from __future__ import annotations
@@ -155,6 +156,12 @@ def starved(millicores: int, scene: Scene) -> str:
     return reference
 
 
+def starved_and_cold(scene: Scene) -> str:
+    """No node has the image, so this shows what a starved mirror needs just to respond with 404."""
+    scene.starve(scene.lab.nodes[1], 20)
+    return scene.push([20 * MB])
+
+
 SITUATIONS = {
     "slow_route": slow_route,
     "queued": queued,
@@ -166,6 +173,7 @@ SITUATIONS = {
     "starved_and_lost": starved_and_lost,
     "starved_50m": partial(starved, 50),
     "starved_20m": partial(starved, 20),
+    "starved_and_cold": starved_and_cold,
 }
 
 
