@@ -39,9 +39,10 @@ class ClusterClock:
 
 
 def _median_offset(members: Sequence[MemberDetail]) -> int:
+    members = [one for one in members if one.member.is_live]
     measured = [one.clock_offset for one in members if one.clock_offset is not None]
     # This node has no measurement either. All other such members share one vote for the local clock, so that
     # the first member to be measured does not decide alone.
-    unmeasured = sum(one.clock_offset is None and one.member.is_live for one in members)
+    unmeasured = sum(one.clock_offset is None for one in members)
     # Of two clocks the earlier wins: a correction then makes ages grow. Rounding hides measurement noise.
     return round(statistics.median_low([*measured, *[0.0] * (2 if unmeasured > 1 else 1)]))

@@ -228,7 +228,7 @@ class RegistryServer:
             response = error_response(exc, kind)
             if response.status == 500:
                 log.exception("unhandled exception in request handler", path=request.path)
-            is_miss = response.status == 404
+            is_miss = response.status == 404 and not self._gate.is_paused()
             if self._causes and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
                 return self._causes.explain(response, parsed, containerd, is_head=is_head)
         else:

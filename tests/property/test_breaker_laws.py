@@ -86,8 +86,10 @@ class Node:
     async def probe(self, _name, depth=Depth.RESOLVE, **_):
         self.requests.append(depth)
         seconds, outcome, progress = self._respond(depth)
-        is_silent = self.current.registry is Registry.SILENT and depth is not Depth.CONNECT
-        if not depth.is_patient and outcome is not Outcome.UNREACHABLE and seconds > CHECK_PATIENCE:
+        is_silent = (
+            seconds >= (CHECK_PATIENCE if depth.is_check else PATIENCE) and outcome is not Outcome.UNREACHABLE
+        )
+        if depth.is_check and outcome is not Outcome.UNREACHABLE and seconds > CHECK_PATIENCE:
             seconds, outcome, progress = (
                 CHECK_PATIENCE,
                 Outcome.INCONCLUSIVE,
@@ -246,7 +248,7 @@ def test_a_containerd_without_a_timeout_is_not_sent_to_a_silent_registry(before)
 def test_a_containerd_without_a_timeout_waits_for_one_response_of_a_slow_registry():
     history, requests = run([Pull(Registry.HEALTHY), Pull(Registry.SLOW, has_timeout=False)])
 
-    assert (history[-1].resolver, requests[2:]) == ("registry", [Depth.PATIENT_PING])
+    assert (history[-1].resolver, requests[2:]) == ("registry", [Depth.PING, Depth.RESOLVE])
 
 
 def test_a_registry_that_was_slow_from_the_start_is_covered():

@@ -72,9 +72,6 @@ class Depth(Enum):
     PING = auto()
     """`GET /v2/`."""
 
-    PATIENT_PING = auto()
-    """The same, but silence is a failure: it waits as long as a probe."""
-
     RESOLVE = auto()
     """`HEAD` of the manifest, with an anonymous token if the registry asks for one."""
 
@@ -86,11 +83,7 @@ class Depth(Enum):
 
     @property
     def is_check(self) -> bool:
-        return self in {Depth.CONNECT, Depth.PING, Depth.PATIENT_PING}
-
-    @property
-    def is_patient(self) -> bool:
-        return self not in {Depth.CONNECT, Depth.PING}
+        return self in {Depth.CONNECT, Depth.PING}
 
 
 class Outcome(IntEnum):
@@ -266,7 +259,7 @@ class _Exchange:
         self._name = name
         self._depth = depth
         self._verify = verify
-        self._patience = PATIENCE if depth.is_patient else CHECK_PATIENCE
+        self._patience = CHECK_PATIENCE if depth.is_check else PATIENCE
         self._lookup_patience = CHECK_PATIENCE if depth.is_check else PATIENCE
         self._dialer = Dialer(view.root, self._lookup_patience, self._connected)
         self._deadline = trio.CancelScope()
@@ -324,7 +317,7 @@ class _Exchange:
             return Outcome.FAILED if str(exc).startswith("5") else Outcome.INCONCLUSIVE, f"proxy error {exc}"
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
             return Outcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
-        outcome = Outcome.FAILED if self._depth.is_patient else Outcome.INCONCLUSIVE
+        outcome = Outcome.INCONCLUSIVE if self._depth.is_check else Outcome.FAILED
         return outcome, f"no response within {self._patience:g} s"
 
     async def _exchange(self) -> tuple[Outcome, str]:

@@ -171,9 +171,11 @@ class Upstreams:
             )
             if is_checked and registry.result.round_trip > NEAR:
                 return self._assessment(name.registry, Step.DEFER)
-            depth = Depth.CONNECT if is_checked else Depth.PATIENT_PING if may_hang else Depth.PING
-            step, result = await self._await(name, depth, may_hang=may_hang)
-            if step is not Step.PROBE:
+            step, result = await self._await(
+                name, Depth.CONNECT if is_checked else Depth.PING, may_hang=False
+            )
+            # containerd never requests /v2/, so only the silence of the manifest is an outage.
+            if step is not Step.PROBE and not (may_hang and result.is_silent):
                 return self._assessment(name.registry, step, result)
         assessment = await self.assess_exactly(name, may_hang=may_hang)
         if assessment.state is RegistryState.RATE_LIMITED and not is_retry:
@@ -447,7 +449,7 @@ class Upstreams:
             registry.latest, registry.ended_at = probe, now
             if probe.result.outcome.is_failure or probe.result.has_bad_certificate:
                 registry.checked_at = -math.inf
-            elif probe.depth in {Depth.PING, Depth.PATIENT_PING}:
+            elif probe.depth is Depth.PING:
                 registry.checked_at = now
         is_closed = registry.breaker.state(now) is State.CLOSED
         if was_closed and not is_closed:

@@ -65,7 +65,7 @@ class FactTable:
         if self._is_purged(key, fact):
             self.withdraw(key)
             return
-        fact = replace(fact, version=min(fact.version, MAX_U64))
+        fact = replace(fact, version=max(0, min(fact.version, MAX_U64)))
         table = self._own[key.kind]
         if table.get(key) == fact:
             return

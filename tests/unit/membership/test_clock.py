@@ -29,3 +29,12 @@ async def test_all_nodes_read_the_same_time(clocks, expected):
 async def test_one_measured_member_does_not_decide_but_three_do():
     assert reading(0, [-3_600, None, None]) == 0
     assert reading(120, [0, 0, 0, *[None] * 100]) == 0
+
+
+async def test_dead_members_have_no_vote():
+    alive, dead = (
+        make_detail(Member(make_record("n"), state, 1)) for state in (MemberState.ALIVE, MemberState.DEAD)
+    )
+    clock = ClusterClock(lambda: 0)
+    clock.members = lambda: [replace(alive, clock_offset=None), *[replace(dead, clock_offset=-3_600)] * 4]
+    assert clock.now() == 0
