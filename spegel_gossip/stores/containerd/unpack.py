@@ -79,17 +79,18 @@ def plan_layers(manifest: bytes, diff_ids: Sequence[Digest]) -> list[Layer]:
         ContentStoreError: only containerd can unpack the image.
     """
     blobs, chain, layers = parse_manifest_untrusted(manifest).layers, chain_ids(diff_ids), []
-    if len(blobs) != len(diff_ids):
+    entries = json.loads(manifest).get("layers") or ()
+    if not len(blobs) == len(entries) == len(diff_ids):
         raise ContentStoreError("the image's config does not list its layers: rebuild the image")
-    for position, (blob, entry) in enumerate(
-        zip(blobs, json.loads(manifest).get("layers") or (), strict=True)
-    ):
+    for position, (blob, entry) in enumerate(zip(blobs, entries, strict=True)):
         annotations = found if isinstance(found := entry.get("annotations"), dict) else {}
         labels = {key: str(value) for key, value in annotations.items() if key.startswith(_INHERITED)}
         if not _PLAIN_LAYER.fullmatch(blob.media_type):
             raise ContentStoreError(f"only a pull can unpack a layer of the type {blob.media_type}")
         if not _ID_MAPPINGS.isdisjoint(labels):
             raise ContentStoreError("only a pull can unpack a layer that maps user or group IDs")
+        if not all(map(str.isascii, (*labels, *labels.values()))):
+            raise ContentStoreError("only a pull can unpack a layer whose annotations are not ASCII")
         diff_id, chain_id, parent = diff_ids[position], chain[position], "".join(chain[:position][-1:])
         labels |= {"containerd.io/snapshot.ref": chain_id, f"{_INHERITED}diff-id": str(diff_id)}
         if parent:

@@ -43,6 +43,7 @@ def test_a_snapshot_inherits_only_the_annotations_that_are_meant_for_it(media_ty
     [
         {"mediaType": "application/vnd.oci.image.layer.v1.tar+gzip+encrypted"},
         {"annotations": {"containerd.io/snapshot/uidmapping": "0:1000:1"}},
+        {"annotations": {"containerd.io/snapshot/x": "\ud800"}},
     ],
 )
 def test_a_layer_whose_result_depends_on_containerd_is_declined(layer):
