@@ -27,7 +27,8 @@ from spegel_gossip.swarm.owner import Owner
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, Supply, Upload, Want, Window
 from spegel_gossip.swarm.pulls import Pulls
-from spegel_gossip.swarm.slots import SLOTS, Slots
+from spegel_gossip.swarm.schedule import SLACK
+from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, SLOTS, Slots
 from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
@@ -68,7 +69,7 @@ class SwarmNode:
         self._ids = count(rng.getrandbits(62))
         self._silent_until: BoundedTable[str, float] = BoundedTable(MAX_BLOBS)
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
-        self._progress_at = self._reported_at = -math.inf
+        self._progress_at = self._reported_at = self._opened_at = -math.inf
         self.owner = Owner(directory)
         self.slots = Slots(can_yield=can_yield)
         self.pulls = Pulls(
@@ -137,21 +138,30 @@ class SwarmNode:
             fetch.owner, lease.fetch, lease.offset = lease.fetch.owner, fetch, offset
             lease.queued_at = lease.started_at = now
             self._finish(fetch, Ending.REGISTRY)
-        elif pull.has_left:
+            return fetch
+        if lease is not None:  # containerd is back from the registry
+            self.slots.leases.pop(digest).is_active = False
+        if pull.has_left:
             self._take_lease(fetch, now)
         else:
-            self.slots.leases.pop(digest, None)
             self._ask(fetch, now)
         return fetch
 
     def end(self, fetch: Fetch, now: float) -> None:
         """Record that the response has ended, complete or not."""
+        fetch.ended_at = now
+        if (
+            fetch.ending is Ending.REGISTRY
+            and (lease := self.slots.leases.get(fetch.digest))
+            and not lease.stopwatch
+        ):
+            lease.offset = fetch.offset  # the last bytes from peers may have come after the lease
         del self.fetches[fetch.digest], fetch.pull.fetches[fetch]
         self.changed.pop(fetch, None)
         if fetch.offset >= fetch.size:
             fetch.pull.completed += 1
             if not fetch.is_small:  # otherwise nobody can read it before it is advertised
-                self._progress_at, self._committing[fetch.digest] = now, fetch
+                self._committing[fetch.digest] = fetch
                 self._tell(fetch, Role.COMMITTING, now)
             if fetch.window is not None:
                 fetch.window.links.clear()
@@ -222,7 +232,9 @@ class SwarmNode:
             fetch.stored = offset
             self._move_window(fetch)
         lease = self.slots.leases.get(digest)
-        if lease is not None and offset > lease.offset:
+        if not (offset or fetch or lease):
+            self._opened_at = now
+        if lease is not None and offset > max(lease.offset, lease.fetch.offset):
             # An interruption may be reported late, after another pull has resumed the download.
             lease.is_active, lease.is_announced, self._progress_at = True, True, now
             self.pulls.ingested(lease, offset, now)
@@ -403,7 +415,14 @@ class SwarmNode:
             and slots.blocks(fetch, pull.trial[1])
         )
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
-        if pull.has_left or blocks_trial or must_fetch_itself:
+        # containerd opens an ingest before it queues the request, so a new one shows that another pull waits.
+        blocks_pull = (
+            pull.fallback is Fallback.LAST_RESORT
+            and len(pull.fetches) >= SLOTS
+            and pull.schedule.behind >= SLACK
+            and self._opened_at > fetch.started_at + QUEUE_TIMEOUT
+        )
+        if pull.has_left or blocks_trial or blocks_pull or must_fetch_itself:
             self._take_lease(fetch, now)
         elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now, is_full=is_full):
             self._finish(fetch, Ending.STEP_ASIDE)
@@ -429,6 +448,8 @@ class SwarmNode:
 
     def _report_lease(self, lease: Lease, now: float) -> None:
         """Report a lease. One that stays queued has no progress to tell, and is reported half as often."""
+        if not lease.has_bytes and self.slots.count_ahead(lease) >= SLOTS:
+            lease.started_at = now
         was_queued, lease.is_queued = lease.is_queued, self.slots.is_queued(lease)
         if not (was_queued and lease.is_queued and now < lease.reported_at + 2 * REPORT_INTERVAL):
             lease.reported_at = now
@@ -449,7 +470,7 @@ class SwarmNode:
                 lease.is_active = False
                 self._tell(lease.fetch, Role.GONE, now, lease)
         for fetch in list(self._committing.values()):
-            if is_fresh:
+            if now < fetch.ended_at + FORGET_TIMEOUT:
                 self._tell(fetch, Role.COMMITTING, now)
             else:
                 self.ingest_ended(fetch.digest, now, is_done=False)

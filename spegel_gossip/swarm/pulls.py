@@ -180,20 +180,23 @@ class Pulls:
         fallback, schedule = self.fallback_of(pull, now), pull.schedule
         triers, within = () if pull.turn is None else pull.turn.triers, now - pull.started_at
         rates = self.history.expected(pull.upstream.registry, now, triers=triers, within=within)
-        if rates is None or fallback is not Fallback.WHEN_LATE:
+        waited = min(seconds, now - pull.started_at) if pull.fetches else 0.0
+        pull.silent_for = 0.0 if pull.received else pull.silent_for + waited
+        # One slow node's rate must not excuse a stall.
+        is_stalled = pull.silent_for >= PATIENCE and not self.history.is_measured(pull.upstream.registry, now)
+        if rates is None or is_stalled or fallback is not Fallback.WHEN_LATE:
             pace = Pace.of_any_progress(
                 LAST_RESORT_PATIENCE if fallback is Fallback.LAST_RESORT else PATIENCE
             )
         else:
             rate = requests * min(rates.per_blob, rates.total / all_requests)
-            size = sum(pull.sizes.values())
+            size, latency = sum(pull.sizes.values()), min(rates.latency, PATIENCE)
             pull.has_queued |= schedule.is_slipping and {fetch.is_queued for fetch in pull.fetches} == {True}
             in_transit = size if pull.has_queued else pull.in_transit
-            pace = Pace(rate, rates.latency / requests, SLACK + rates.latency, in_transit, size)
-        waited = min(seconds, now - pull.started_at) if pull.fetches else 0.0
+            pace = Pace(rate, latency / requests, SLACK + latency, in_transit, size)
         schedule.advance(pace, seconds=waited, received=pull.received, blobs=pull.completed)
         pull.received = pull.completed = 0
-        pull.lag += waited and waited - FACTOR * TICK_INTERVAL
+        pull.lag = max(-SLACK, pull.lag + (waited and waited - FACTOR * TICK_INTERVAL))
         if within >= REPORT_INTERVAL:
             self.history.received(schedule.progress.received / within, now)
 
@@ -239,7 +242,7 @@ class Pulls:
         )
 
     def _judge_trial(self, pull: Pull, now: float) -> None:
-        if pull.trial is not None and not pull.has_left:
+        if pull.trial is not None and pull.trial[1].stopwatch is not None and not pull.has_left:
             trial, lease = pull.trial
             progress = Progress(lease.written_at - lease.started_at, lease.offset - lease.fetch.offset)
             if trial.wins(progress, pull.schedule):

@@ -62,11 +62,13 @@ class Slots:
 
     def is_queued(self, lease: Lease) -> bool:
         """Return whether a lease has no byte while containerd is busy with this node's other leases."""
-        if lease.has_bytes:
-            return False
-        others = [other for other in self.leases.values() if other.is_unfinished and other is not lease]
-        earlier = sum(other.queued_at < lease.queued_at for other in others)
-        return earlier >= SLOTS or any(other.has_bytes for other in others)
+        is_busy = any(other.is_unfinished and other.has_bytes for other in self.leases.values())
+        return not lease.has_bytes and (is_busy or self.count_ahead(lease) >= SLOTS)
+
+    def count_ahead(self, lease: Lease) -> int:
+        return sum(
+            other.is_unfinished and other.queued_at < lease.queued_at for other in self.leases.values()
+        )
 
     def stepped_aside(self, fetch: Fetch, now: float) -> None:
         for lease in self.leases.values():

@@ -43,6 +43,7 @@ class Fetch:
     """The number of the blob's bytes that containerd has, or has been sent."""
 
     started_at: float
+    ended_at: float = math.inf
     pull: Pull
     owner: OwnerChoice
     slot: int = 0
@@ -103,7 +104,7 @@ class Lease:
     """When the download last joined containerd's queue."""
 
     started_at: float
-    """The same, or when a request last made way for it."""
+    """The same, or when it was last seen waiting for a slot."""
 
     is_announced: bool
     """Whether containerd has had its 404. A response that has begun must end first."""
@@ -172,6 +173,7 @@ class Pull:
     completed: int = 0
     """With `received`, the blobs and bytes that have arrived since the last tick."""
 
+    silent_for: float = 0.0
     lag: float = 0.0
     """Positive if ticks have taken over twice their interval, so that the mirror is short of CPU."""
 

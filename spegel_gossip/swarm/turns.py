@@ -17,6 +17,8 @@ from spegel_gossip.util.bounded import BoundedTable
 CATCH_UP_INTERVAL: Final = 2 * REPORT_INTERVAL
 """Seconds that the other pulls get to catch up through the first winner."""
 
+MAX_PAUSE: Final = 8 * SLACK
+
 
 class Turns:
     """The trials of one repository, for as long as any pull of it reports."""
@@ -53,5 +55,5 @@ class Turns:
         self._granted[pull], self._free = report.trials + 1, max(0, self._free - 1)
         self.spent = min(self.spent + report.trial_size, MAX_U64)
         if not self._free:
-            self._next_at, self._pause = now + self._pause, 2 * self._pause
+            self._next_at, self._pause = now + self._pause, min(2 * self._pause, MAX_PAUSE)
         return True

@@ -79,7 +79,9 @@ class PeerBlobFetcher:
         self, digest: Digest, *, start: int, may_lease: bool, is_manifest: bool = False
     ) -> Sources:
         """Join the swarm if this is containerd's request for the rest of a blob, and otherwise search."""
-        if self._peers.suspects.of(digest):
+        # Without a swarm, this is the first chance to tell a banned sender too.
+        is_banned = self._peers.suspects.of(digest).values()
+        if is_banned and not (self._swarm and all(is_banned)):
             with trio.move_on_after(SLACK):
                 await self._have_copies_checked(digest)
         if self._swarm is not None and may_lease:

@@ -37,16 +37,17 @@ class CopyChecker:
         async with self._checking:
             until, is_intact = self._verdicts.get(digest, (0.0, False))
             if trio.current_time() >= until:
-                is_intact = await self._check(digest, source)
-                self._verdicts[digest] = trio.current_time() + VERDICT_TTL, is_intact
+                is_intact = False
+                with suppress(ContentStoreError):  # no verdict, so the next request checks again
+                    is_intact = await self._check(digest, source)
+                    self._verdicts[digest] = trio.current_time() + VERDICT_TTL, is_intact
         return is_intact
 
     async def _check(self, digest: Digest, source: BlobReader) -> bool:
         hasher, offset = digest.hasher(), 0
-        with suppress(ContentStoreError):
-            while data := await source.read_at(offset, READ_CHUNK):
-                hasher.update(data)
-                offset += len(data)
+        while data := await source.read_at(offset, READ_CHUNK):
+            hasher.update(data)
+            offset += len(data)
         if hasher.hexdigest() == digest.hex:
             return True
         log.error(

@@ -19,7 +19,6 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT
 from spegel_gossip.swarm.pieces import (
     END,
@@ -82,7 +81,7 @@ class PeerLink:
                     on_open()
                 await self._read_frames(on_bytes, on_offer)
                 is_reusable = True
-        except (DecodeError, InvalidRangeError) as exc:
+        except DecodeError as exc:
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
         except OSError as exc:
             raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc

@@ -296,8 +296,12 @@ def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailed
     status = response.status
     if status == 404:
         return HolderFailedError(Reason.MISS, "the peer does not have the blob")
-    if status == 416 and (match := _UNSATISFIED.fullmatch(response.headers.get("content-range", ""))):
-        return InvalidRangeError(headers.get("Range", ""), int(match[1]))
+    if (
+        status == 416
+        and "Range" in headers
+        and (match := _UNSATISFIED.fullmatch(response.headers.get("content-range", "")))
+    ):
+        return InvalidRangeError(headers["Range"], int(match[1]))
     if status == 503 and BUSY_HEADER.lower() in response.headers:
         return HolderFailedError(Reason.BUSY, "the peer is at its limit of concurrent uploads")
     if status == 409:

@@ -162,7 +162,7 @@ class TransferServer:
         source: BlobReader | PartialBlob,
     ) -> None:
         is_partial = not is_committed(source)
-        # A blob's first link is always allowed, because this node may be its only origin.
+        # A blob's first link is always allowed, because this node may be its only entry point.
         if (
             is_partial
             and self._partial >= self._config.max_partial_uploads

@@ -74,3 +74,13 @@ reader_is_short_of_cpu_and_a_node_is_lost = Scenario(
 )
 reader_has_50m = Scenario((Node(), Node(cpu=0.05), Node()), (TWENTY,), after_node_0(TWENTY, 3))
 reader_has_20m = Scenario((Node(), Node(cpu=0.02), Node()), (TWENTY,), after_node_0(TWENTY, 3))
+import_fills_all_slots = Scenario(
+    (Node(up=10), Node()),
+    (TINY,),
+    (
+        Import(0, 0, IMPORTED),
+        Pull(3, 1, IMPORTED.name, retries=0),
+        NodeFault(3.3, 0, "tcp blocked"),
+        Pull(4, 1, TINY.name),
+    ),
+)

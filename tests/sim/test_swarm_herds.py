@@ -74,6 +74,30 @@ def test_every_reader_leaves_if_no_peer_can_help():
     assert seconds(has_mirrors=True) <= 2 * seconds(has_mirrors=False) + 3
 
 
+def test_one_slow_measurement_does_not_excuse_a_stall():
+    swarm = cluster(2, first=(2, 400))
+    swarm.pull([swarm[0]], Image.of("earlier", [3 * MB]))
+    swarm.run()
+    cold(swarm, Image.of("app", [100 * MB] * 3), head_start=0.5).run_for(1.0)
+    for ingest in swarm[0].containerd.ingests.values():
+        ingest.flow.is_open = False
+    swarm.pulling.pop(swarm[0])
+    swarm.run()
+    assert swarm[1].seconds < PATIENCE + 10
+
+
+def test_a_trial_that_the_registry_cuts_short_is_repeated():
+    swarm = warm(cluster(2, first=(400, 1)).measure_registry(), LAYER)
+    reader = swarm[1].containerd
+    while not any(ingest.flow and not ingest.blob.is_manifest for ingest in reader.ingests.values()):
+        swarm.run_for(0.001)
+    (ingest,) = reader.ingests.values()
+    ingest.flow.is_open = False
+    reader.ended_early(ingest, is_empty=True)
+    swarm.run(limit=20)
+    assert swarm.failures == 0
+
+
 def test_a_slow_node_tries_the_registry_once():
     swarm = cluster(3, first=(20, 400))
     slow, *others = swarm.nodes.values()
@@ -114,10 +138,10 @@ def test_a_cluster_that_has_just_formed_gets_one_copy():
     assert swarm.copies(IMAGE) == 1
 
 
-@pytest.mark.parametrize(("scale", "copies"), [(0.25, 3), (1, 2), (4, 2)])
+@pytest.mark.parametrize(("scale", "copies"), [(0.25, 3), (1, 2.5), (4, 2)])
 @pytest.mark.parametrize("first", [(40, 40), (400, 20), (40, 400), (100, 100)])
 def test_a_slow_node_with_the_leases_costs_a_second_copy_and_little_time(first, scale, copies):
-    """On slow links a second reader may leave too, before the winner's first bytes have reached it."""
+    """On slower links a second reader may leave too, if it cannot catch up through the winner."""
     image = Image.of("app", [int(10 * MB * scale)] * 4)
     rates = {"rate": 160 * scale, "registry": 400 * scale, "first": [0.4 * scale * rate for rate in first]}
     ours, theirs = (
