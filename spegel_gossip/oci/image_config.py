@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError
@@ -18,8 +17,8 @@ class ImageConfig:
     diff_ids: tuple[Digest, ...]
     """The digest of each layer's uncompressed content."""
 
-    built_at: float
-    """The Unix time in `created` to the millisecond, or 0 if that is missing, invalid or before 1970."""
+    created: str
+    """When the image was built. It should be in the format of RFC 3339."""
 
 
 def parse_image_config_untrusted(data: bytes) -> ImageConfig | None:
@@ -31,12 +30,4 @@ def parse_image_config_untrusted(data: bytes) -> ImageConfig | None:
         diff_ids = tuple(Digest.parse(str(text)) for text in document["rootfs"]["diff_ids"])
     except (KeyError, TypeError, InvalidDigestError):
         return None
-    return ImageConfig(platform, diff_ids, _unix_time(str(document.get("created"))))
-
-
-def _unix_time(text: str) -> float:
-    try:
-        moment = datetime.fromisoformat(text.upper())
-    except ValueError:
-        return 0
-    return max(0, round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp(), 3))
+    return ImageConfig(platform, diff_ids, str(document.get("created")))

@@ -12,7 +12,7 @@ from spegel_gossip.routing.directory.messages import (
     RecordKind,
     SwarmState,
 )
-from spegel_gossip.transfer import holder
+from spegel_gossip.transfer import requests
 
 
 def test_a_0_1_0_answer_that_lists_partial_holders_is_decoded():
@@ -62,6 +62,6 @@ def test_enum_members_keep_their_numbers(enum, released):
 
 
 def test_blob_transfer_headers_keep_their_names():
-    assert holder.BACKGROUND_HEADER == "Spegel-Gossip-Background"
-    assert holder.VERIFY_HEADER == "Spegel-Gossip-Verify"
-    assert holder.BUSY_HEADER == "Spegel-Gossip-Busy"
+    assert requests.BACKGROUND_HEADER == "Spegel-Gossip-Background"
+    assert requests.VERIFY_HEADER == "Spegel-Gossip-Verify"
+    assert requests.BUSY_HEADER == "Spegel-Gossip-Busy"

@@ -15,6 +15,7 @@ import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -207,7 +208,7 @@ class ContainerdSpares:
         if (stored_at := self._stored_at.get(digest)) is None:
             stored_at = await self._store.link.call(lambda service: service.blob_created_at(digest))
             stored_at = self._stored_at[digest] = stored_at or image.updated_at
-        return ImageDates(built_at=config.built_at, stored_at=stored_at)
+        return ImageDates(built_at=unix_time(config.created), stored_at=stored_at)
 
     async def add(self, image: Image, read: ReadChunk) -> None:
         before, after = self._cost(self._spares()), self._cost([*self._spares(), image])
@@ -460,3 +461,12 @@ def _record_name(image: Image, separator: str = "/") -> str:
 
 def _is_warm(record_name: str) -> bool:
     return ":" not in record_name and record_name.rpartition("/")[2].startswith(_WARM)
+
+
+def unix_time(text: str) -> float:
+    """Parse an image's `created` to the millisecond. Return 0 if it is invalid or before 1970."""
+    try:
+        moment = datetime.fromisoformat(text.upper())
+    except ValueError:
+        return 0
+    return max(0, round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp(), 3))

@@ -13,6 +13,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import parse_image_config_untrusted
 from spegel_gossip.stores.containerd.snapshots import Snapshotter
 from spegel_gossip.stores.containerd.space import DiskSpace
+from spegel_gossip.stores.containerd.spares import unix_time
 from spegel_gossip.stores.containerd.unpack import plan_layers
 
 IMAGE = images.image(1)
@@ -90,4 +91,4 @@ def test_the_floor_covers_inodes(floor, inodes, free, has_inodes):
 def test_the_build_time_is_read_from_the_config(created, built_at):
     config = json.loads(IMAGE.blobs[0].head) | {"created": created}
 
-    assert parse_image_config_untrusted(json.dumps(config).encode()).built_at == built_at
+    assert unix_time(parse_image_config_untrusted(json.dumps(config).encode()).created) == built_at
