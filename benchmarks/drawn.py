@@ -64,6 +64,11 @@ def report(bench: Bench, results: Sequence[Result]) -> None:
     bench.figure("median node's time relative to no mirror", median(ratio for row in ratios for ratio in row))
     bench.figure("clusters with a node over twice its time", sum(max(row) > 2 for row in ratios))
     bench.figure("clusters with a node over twice its time plus 1 s", sum(ratio > 2 for ratio in with_grace))
+    over_bound = [
+        any(ours > 2 * theirs + 3 for ours, theirs in zip(seconds, baseline, strict=True))
+        for _, baseline, seconds, _ in results
+    ]
+    bench.at_most("clusters with a node over twice its time plus 3 s", sum(over_bound), 0)
     bench.at_most(
         "share of clusters with a node over 1.25 times plus 1 s",
         sum(ratio > 1.25 for ratio in with_grace) / len(results),
