@@ -26,7 +26,7 @@ from spegel_gossip.swarm.messages import (
 from spegel_gossip.swarm.owner import Owner
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, Supply, Upload, Want, Window
-from spegel_gossip.swarm.pulls import Pulls
+from spegel_gossip.swarm.pulls import CHEAP_BYTES, Pulls
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, SLOTS, Slots
 from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Fallback, Fetch, Lease, Upstream
@@ -409,7 +409,7 @@ class SwarmNode:
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         blocks_trial = (
             pull.trial is not None
-            and pull.trial[0].is_urgent(pull.schedule)
+            and (pull.trial[0].is_urgent(pull.schedule) or sum(pull.sizes.values()) <= CHEAP_BYTES)
             and not can_step_aside
             and is_full
             and slots.blocks(fetch, pull.trial[1])

@@ -84,3 +84,5 @@ import_fills_all_slots = Scenario(
         Pull(4, 1, TINY.name),
     ),
 )
+MANY = Image("registry.test/many:v1", layers("many", *[50_000] * 60))
+trial_behind_queued_requests = Scenario((Node(route=2), Node(), Node()), (MANY,), after_node_0(MANY))
