@@ -116,7 +116,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     peer_server = PeerServer(peers.tcp, credentials, clock=wall_clock, tls=tls)
     peer_client = PeerClient(credentials, clock=wall_clock, tls=tls)
     stack.callback(peer_client.close)
-    pump = Pump(drop_cache_above=config.drop_cache_above, thread_clock=machine.thread_clock)
+    pump = Pump(drop_cache_above=config.drop_cache_above, thread_time=machine.thread_time)
     stack.callback(pump.close)
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.net.splice.file_copy import ThreadTime
 from spegel_gossip.net.wire.sockets import PeerSockets, open_peer_sockets
 from spegel_gossip.node.listeners import listen, listen_for_status
 from spegel_gossip.stores.containerd.config import OpenChannel
@@ -28,7 +29,5 @@ class Machine:
     open_containerd_channel: OpenChannel | None = None
 
     wall_clock: Callable[[], float] = time.time
-    thread_clock: Callable[[], float] = time.monotonic
-    """The monotonic clock of worker threads, which cannot read trio's."""
-
+    thread_time: ThreadTime = field(default_factory=ThreadTime)
     rng: random.Random = field(default_factory=random.Random)

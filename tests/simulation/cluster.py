@@ -343,7 +343,7 @@ class SimulatedNode:
                 self.containerd, f"{self._cluster.directory}/certs.d"
             ),
             wall_clock=self._wall_clock,
-            thread_clock=self._cluster.clock.current_time,
+            thread_time=self._cluster.clock,
             rng=random.Random(self._rng.random()),
         )
 

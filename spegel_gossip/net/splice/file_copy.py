@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import errno
 import select
-from collections.abc import Callable
-from contextlib import suppress
+import time
 from typing import Final
 
 import trio
@@ -42,12 +41,12 @@ With more transfers than threads, the time slices shrink so that every transfer 
 FAST_CLIENT_BYTES: Final = 256 << 10
 """A client counts as fast once a worker thread has sent it this many bytes in one turn.
 
-When a fast client's socket is full, the thread waits briefly for room. When a slow client's socket is full,
-the thread moves on to another transfer.
+When a fast client's socket is full, the thread waits for room, which costs far less CPU time than a return to
+the event loop. When a slow client's socket is full, the thread moves on to another transfer.
 """
 
 FAST_CLIENT_TIMEOUT: Final = 0.002
-"""Seconds that a worker thread waits for a fast client's full socket to become writable.
+"""Seconds that a worker thread waits for a fast client's full socket while other transfers need a thread.
 
 This is twice the time that a client reading at 1 GB/s needs to make room in the socket buffer.
 """
@@ -62,11 +61,23 @@ Up to this size, handing cached data to a worker thread costs more than sending 
 """
 
 
+class ThreadTime:
+    """The clock and the waits of worker threads, which cannot use trio's."""
+
+    def current_time(self) -> float:
+        return time.monotonic()
+
+    def becomes_writable(self, fd: int, timeout: float) -> bool:
+        client = select.poll()
+        client.register(fd, select.POLLOUT)
+        return bool(client.poll(1000 * timeout))
+
+
 class FileSender:
     """Sends files to sockets. The transfers take turns on a limited number of worker threads."""
 
-    def __init__(self, pipes: PipePool, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self, pipes: PipePool, thread_time: ThreadTime) -> None:
+        self._time = thread_time
         self._pipes = pipes
         self._threads = trio.CapacityLimiter(THREADS)
         self._ready = 0
@@ -98,22 +109,15 @@ class FileSender:
         self, writer: BodyWriter, fd: int, offset: int, count: int, *, is_fresh: bool
     ) -> tuple[int, bool]:
         self._ready += 1
-        seconds = ROUND_SECONDS * min(1, THREADS / self._ready)
         try:
-            is_inline = is_fresh and count <= MAX_INLINE_BYTES
-            if is_inline and (sent := _send_cached(writer.fileno(), fd, offset, count)):
+            if is_fresh and _is_cached(fd, offset, count := min(count, MAX_INLINE_BYTES)):
+                sent = sendfile(writer.fileno(), fd, offset, count)
                 return sent, sent < count
             return await trio.to_thread.run_sync(
-                _send,
-                writer.fileno(),
-                fd,
-                self._pipes,
-                offset,
-                count,
-                seconds,
-                self._clock,
-                limiter=self._threads,
+                self._send, writer.fileno(), fd, offset, count, limiter=self._threads
             )
+        except BlockingIOError:
+            return 0, True
         except OSError as exc:
             if exc.errno in DISCONNECT_ERRNOS:
                 raise ClientGoneError(f"the client disconnected: {exc}") from exc
@@ -121,43 +125,28 @@ class FileSender:
         finally:
             self._ready -= 1
 
-
-def _send(
-    out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: float, clock: Callable[[], float]
-) -> tuple[int, bool]:
-    """Send up to `count` bytes within `seconds`. Return the number sent, and whether the socket is full."""
-    ends_at = clock() + seconds
-    sent = 0
-    with pipes.borrow() as pipe:
-        while sent < count and clock() < ends_at:
-            try:
-                sent += _move(out, fd, pipe, offset + sent, count - sent)
-            except BlockingIOError:
-                # Poll only after EAGAIN: a corked socket holds bytes back and may not report as writable.
-                if sent < FAST_CLIENT_BYTES or not _becomes_writable(out):
-                    return sent, True
-            except OSError:
-                if sent:
-                    break  # report the progress first; the next call hits the error again
-                raise
-    return sent, False
+    def _send(self, out: int, fd: int, offset: int, count: int) -> tuple[int, bool]:
+        """Send up to `count` bytes in a time slice. Return how many, and whether the socket is full."""
+        sent, ends_at = 0, self._time.current_time() + ROUND_SECONDS * min(1, THREADS / self._ready)
+        with self._pipes.borrow() as pipe:
+            while sent < count and (left := ends_at - self._time.current_time()) > 0:
+                try:
+                    sent += _move(out, fd, pipe, offset + sent, count - sent)
+                except BlockingIOError:
+                    # Poll only after EAGAIN: a corked socket holds bytes back and may not report as writable.
+                    timeout = left if self._ready <= THREADS else FAST_CLIENT_TIMEOUT
+                    if sent < FAST_CLIENT_BYTES or not self._time.becomes_writable(out, timeout):
+                        return sent, True
+                except OSError:
+                    if sent:
+                        break  # report the progress first; the next call hits the error again
+                    raise
+        return sent, False
 
 
-def _send_cached(out: int, fd: int, offset: int, count: int) -> int:
-    """Send a file range with one sendfile call, and return the number of bytes sent.
-
-    To avoid waiting for the disk, nothing is sent unless the range's first and last bytes are cached.
-    """
-    if read_first(fd, offset, 1) and read_first(fd, offset + count - 1, 1):
-        with suppress(BlockingIOError):
-            return sendfile(out, fd, offset, count)
-    return 0
-
-
-def _becomes_writable(out: int) -> bool:
-    client = select.poll()
-    client.register(out, select.POLLOUT)
-    return bool(client.poll(1000 * FAST_CLIENT_TIMEOUT))
+def _is_cached(fd: int, offset: int, count: int) -> bool:
+    """Return whether a range's first and last bytes are in the page cache."""
+    return bool(read_first(fd, offset, 1) and read_first(fd, offset + count - 1, 1))
 
 
 def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:

@@ -5,7 +5,6 @@ All servers in the process share one `Pump`, so that their transfers share its t
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -27,7 +26,7 @@ from spegel_gossip.net.splice.delivery import (
     SourceFailedError,
     Throttle,
 )
-from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, read_first
+from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, ThreadTime, read_first
 from spegel_gossip.net.splice.page_cache import PageCacheEvictor
 from spegel_gossip.net.splice.pipes import PipePool
 from spegel_gossip.net.splice.socket_copy import SocketCopier
@@ -83,14 +82,14 @@ class Pump:
         progress_timeout: float = PROGRESS_TIMEOUT,
         drop_cache_above: int | None = None,
         make_copier: Callable[[PipePool], SocketCopier] = SocketCopier,
-        thread_clock: Callable[[], float] = time.monotonic,
+        thread_time: ThreadTime | None = None,
     ) -> None:
         """Files of at least `drop_cache_above` bytes are evicted from the page cache as they are sent."""
         self._progress_timeout, self._drop_cache_above = progress_timeout, drop_cache_above
         self.active = 0
         """The number of transfers in progress."""
         self._pipes = PipePool()
-        self._files = FileSender(self._pipes, thread_clock)
+        self._files = FileSender(self._pipes, thread_time or ThreadTime())
         self._socket_copier = make_copier(self._pipes)
 
     @property
