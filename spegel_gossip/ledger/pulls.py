@@ -123,7 +123,10 @@ class Pull:
     @property
     def sources(self) -> Counter[str]:
         """The bytes of blobs other than manifests, by the name of their source."""
-        return sum((download.sources for download in self.blobs), Counter[str]())
+        sources: Counter[str] = Counter()
+        for download in self.blobs:
+            sources.update(download.sources)
+        return sources
 
     @property
     def main_source(self) -> MainSource:
