@@ -1,8 +1,8 @@
 """Decides which piece of a blob moves on which link.
 
-A link joins a reader to one source and carries one piece at a time, so a slow source delivers fewer pieces
-without being diagnosed. The source suggests the wanted piece that it has sent least, which spreads an
-entry point's uplink over different pieces (BitTorrent's super-seeding).
+A link joins a reader to one source and carries one *run* of consecutive pieces at a time, so a slow source
+delivers fewer pieces without being diagnosed. The source suggests the wanted pieces that it has sent least,
+which spreads an entry point's uplink over different pieces (BitTorrent's super-seeding).
 
 A set of pieces is an integer in which bit N stands for piece N.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections import Counter, deque
+from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -30,21 +30,38 @@ WINDOW: Final = 64
 MEMORY_BUDGET: Final = 64 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""
 
-OVERDUE_FACTOR: Final = 3.0
-"""A piece that takes this many times the median of the last `TIMED_PIECES` is wanted again."""
+RUN_SECONDS: Final = 0.05
+"""The time that a run of several pieces should take. Each run costs a round trip and a wake-up."""
 
-TIMED_PIECES: Final = 5
+RUNS_PER_LINK: Final = 4
+"""The window holds this many runs for each link. With fewer, a large herd runs out of different pieces."""
+
+OVERDUE_FACTOR: Final = 3.0
+"""A run that takes this many times the median of the last `TIMED_RUNS` is wanted again."""
+
+TIMED_RUNS: Final = 5
 
 URGENT_AFTER: Final = 5.0
 """Seconds of waiting after which containerd's next piece goes first. containerd times out after 30."""
 
-NONE: Final = -1
-"""In place of a piece number: no piece."""
 
-REFUSED: Final = -2
-"""In `Offer.sent`: the source no longer has the piece that the reader took."""
+class Run(NamedTuple):
+    """Consecutive pieces."""
 
-END: Final = -3
+    first: int
+    length: int = 1
+
+    @property
+    def pieces(self) -> int:
+        return self.length and ((1 << self.length) - 1) << self.first
+
+
+NONE: Final = Run(-1, 0)
+
+REFUSED: Final = Run(-2, 0)
+"""In `Offer.sent`: the source no longer has all of the run that the reader took."""
+
+END: Final = Run(-3, 0)
 """In `Want.take`, and then in `Offer.sent`: the link ends, and its connection can be reused."""
 
 
@@ -61,8 +78,8 @@ class Layout:
         self.piece_size = piece_size(size)
         self.count = -(-size // self.piece_size)
 
-    def length_of(self, piece: int) -> int:
-        return min(self.piece_size, self.size - piece * self.piece_size)
+    def length_of(self, first: int, count: int = 1) -> int:
+        return min(count * self.piece_size, self.size - first * self.piece_size)
 
     def pieces_within(self, offset: int) -> int:
         """Return the number of whole pieces in the blob's first `offset` bytes."""
@@ -70,42 +87,62 @@ class Layout:
 
 
 class Want(NamedTuple):
-    """A reader's frame. It takes a piece, or else only asks for an `Offer`."""
+    """A reader's frame. It takes a run, or else only asks for an `Offer`."""
 
-    take: int
+    take: Run
     wanted: int
+    longest: int = 1
+    """The longest run that the source may suggest."""
 
 
 class Offer(NamedTuple):
-    """A source's frame. If `sent` is a piece number, that piece's bytes follow."""
+    """A source's frame. The bytes of `sent` follow."""
 
-    sent: int
-    suggested: int
+    sent: Run
+    suggested: Run
     have: int
 
 
 FRAME: Final = struct.Struct("!iiIIQ")
-"""Two piece numbers and a set: the number of leading pieces, then a first piece and a mask from there."""
+"""Two numbers and a set: the number of leading pieces, then a first piece and a mask from there.
+
+A run is its first piece, with the number of further pieces in the top byte. 0.4.0 knows only single pieces,
+but it neither asks for a longer run nor suggests one, and so never sees one.
+"""
 
 
-def pack_frame(first: int, second: int, pieces: int) -> bytes:
+def pack_frame(frame: Want | Offer) -> bytes:
+    if isinstance(frame, Want):
+        run, second, pieces = frame.take, Run(frame.longest) if frame.longest > 1 else NONE, frame.wanted
+    else:
+        run, second, pieces = frame
     leading = (~pieces & (pieces + 1)).bit_length() - 1
     rest = pieces >> leading << leading
-    base = max(0, (rest & -rest).bit_length() - 1)
-    return FRAME.pack(first, second, leading, base, (rest >> base) & ((1 << WINDOW) - 1))
+    base = max(0, _lowest(rest))
+    numbers = (first + (max(0, length - 1) << 24) for first, length in (run, second))
+    return FRAME.pack(*numbers, leading, base, (rest >> base) & ((1 << WINDOW) - 1))
 
 
-def unpack_frame_untrusted(data: bytes, layout: Layout) -> tuple[int, int, int]:
+def unpack_offer_untrusted(data: bytes, layout: Layout) -> Offer:
     """Reverse `pack_frame`.
 
     Raises:
         DecodeError: the frame names a piece that the blob does not have.
     """
-    first, second, leading, base, mask = FRAME.unpack(data)
-    is_within = max(first + 1, second + 1, leading, base + mask.bit_length()) <= layout.count
-    if not is_within or first < END or second < NONE:
+    *numbers, leading, base, mask = FRAME.unpack(data)
+    run, second = (Run(one, 0) if one < 0 else Run(one & 0xFFFFFF, 1 + (one >> 24)) for one in numbers)
+    if (
+        max(sum(run), sum(second), leading, base + mask.bit_length()) > layout.count
+        or run < END
+        or second < NONE
+    ):
         raise DecodeError(f"a frame names a piece outside a blob of {layout.count} pieces")
-    return first, second, (1 << leading) - 1 | mask << base
+    return Offer(run, second, (1 << leading) - 1 | mask << base)
+
+
+def unpack_want_untrusted(data: bytes, layout: Layout) -> Want:
+    take, longest, wanted = unpack_offer_untrusted(data, layout)
+    return Want(take, wanted, min(WINDOW, max(1, longest.first)))
 
 
 def _lowest(pieces: int) -> int:
@@ -121,8 +158,13 @@ class Link:
 
     source: str
     have: int = 0
-    suggested: int = NONE
-    taking: int = NONE
+    suggested: Run = NONE
+    taking: Run = NONE
+    """What has not arrived of the run that the link took."""
+
+    longest: int = 1
+    """The number of pieces that the link has shown it can move in `RUN_SECONDS`."""
+
     is_asking: bool = False
     """Whether a `Want` is unanswered."""
 
@@ -143,9 +185,9 @@ class Window:
         self.have = 0
         self._next = self._first = layout.pieces_within(offset)
         self._length = 1
-        self._times: deque[float] = deque(maxlen=TIMED_PIECES)
+        self._times: deque[float] = deque(maxlen=TIMED_RUNS)
         self._usual_time = math.inf
-        self._awaited = NONE, 0.0
+        self._awaited = -1, 0.0
         """The piece that containerd needs next, and since when."""
 
     def move(self, *, offset: int, stored: int, share: int) -> None:
@@ -164,19 +206,11 @@ class Window:
             del self.pieces[_lowest(outside)]
             outside &= outside - 1
 
-    def wanted(self, now: float) -> int:
-        wanted = self._span(self._next) & ~self.have
-        overdue_before = now - OVERDUE_FACTOR * self._usual_time
-        for link in self.links.values():
-            if link.taking != NONE and link.asked_at > overdue_before:
-                wanted &= ~(1 << link.taking)
-        return wanted
-
     def wants(self, now: float, *, keepalive: float) -> list[tuple[Link, Want]]:
         """Return the frames to send now. An idle link asks for an offer every `keepalive` seconds."""
         frames: list[tuple[Link, Want]] = []
         idle = [link for link in self.links.values() if not link.is_asking]
-        wanted = self.wanted(now) if idle else 0
+        wanted = self._wanted(now) if idle else 0
         if self._awaited[0] != self._next:
             self._awaited = self._next, now
         is_urgent = now >= self._awaited[1] + URGENT_AFTER
@@ -184,27 +218,50 @@ class Window:
             available = link.have & wanted
             if not available and now < link.asked_at + keepalive:
                 continue
-            if available and link.suggested != NONE:
-                choice = self._next if is_urgent and available >> self._next & 1 else link.suggested
-                link.taking = choice if available >> choice & 1 else _lowest(available)
-                wanted ^= 1 << link.taking
+            if available and link.suggested.length:
+                first = self._next if is_urgent and available >> self._next & 1 else link.suggested.first
+                first = first if available >> first & 1 else _lowest(available)
+                length = min(link.longest, link.suggested.length, _lowest(~(available >> first)))
+                link.taking = Run(first, length)
+                wanted ^= link.taking.pieces
             link.is_asking, link.asked_at = True, now
-            frames.append((link, Want(link.taking, wanted)))
+            frames.append((link, Want(link.taking, wanted, link.longest)))
         return frames
 
-    def receive(self, link: Link, offer: Offer, data: bytes, now: float) -> bool:
-        """Record a source's frame, and return whether it brought a piece that was missing."""
-        link.have, link.suggested = offer.have, offer.suggested
-        if offer.sent == NONE and link.taking != NONE:
-            return False  # the offer crossed this reader's take
-        link.taking, link.is_asking = NONE, False
-        if offer.sent < 0 or not (self._span(self._next) & ~self.have) >> offer.sent & 1:
+    def add(self, link: Link, data: bytes, now: float) -> bool:
+        """Record the next piece of a link's run, and return whether it was missing."""
+        piece, left = link.taking
+        link.taking = Run(piece + 1, left - 1)
+        if not (self._span(self._next) & ~self.have) >> piece & 1:
             return False
-        self._times.append(now - link.asked_at)
-        self._usual_time = sorted(self._times)[len(self._times) // 2]
-        self.pieces[offer.sent] = data
-        self.have |= 1 << offer.sent
+        if left == 1:
+            self._times.append(now - link.asked_at)
+            self._usual_time = sorted(self._times)[len(self._times) // 2]
+        self.pieces[piece] = data
+        self.have |= 1 << piece
         return True
+
+    def receive(self, link: Link, offer: Offer, now: float) -> None:
+        """Record a source's frame, after its pieces."""
+        link.have, link.suggested = offer.have, offer.suggested
+        if offer.sent != NONE or link.taking == NONE:  # otherwise the offer crossed this reader's take
+            link.taking, link.is_asking = NONE, False
+        if offer.sent.length:
+            fitting = int(offer.sent.length * RUN_SECONDS / max(now - link.asked_at, 1e-6))
+            link.longest = max(1, min(fitting, 2 * link.longest, self._longest_run, self.layout.count - 1))
+
+    @property
+    def _longest_run(self) -> int:
+        return max(1, self._length // (RUNS_PER_LINK * max(1, len(self.links))))
+
+    def _wanted(self, now: float) -> int:
+        wanted, end = self._span(self._next) & ~self.have, self._first + self._length
+        if end < self.layout.count:  # a full window must open by whole runs, or they would shrink to a piece
+            wanted &= (1 << end - end % self._longest_run) - 1
+        for link in self.links.values():
+            if now - link.asked_at < max(OVERDUE_FACTOR * self._usual_time, RUN_SECONDS * (link.longest > 1)):
+                wanted &= ~link.taking.pieces
+        return wanted
 
     def _span(self, start: int) -> int:
         """Return the window's pieces from `start` on."""
@@ -219,8 +276,8 @@ class Upload:
     """A source's view of one reader."""
 
     reader: str = ""
-    wanted: int = 0
-    suggested: int = NONE
+    want: Want = Want(NONE, 0)  # noqa: RUF009 - immutable
+    suggested: Run = NONE
     told: int | None = None
     """The pieces listed in the last offer. None until the reader has sent its first frame."""
 
@@ -235,7 +292,7 @@ class Supply:
         """The number of bytes in the blob's file."""
 
         self.window: Window | None = None
-        self._load: Counter[int] = Counter()
+        self._load: defaultdict[int, int] = defaultdict(int)
         """How often each piece was sent or is being suggested."""
 
     @property
@@ -244,12 +301,10 @@ class Supply:
         return in_file if self.window is None else in_file | self.window.have
 
     def answer(self, upload: Upload, want: Want) -> Offer:
-        """Return the response to a reader's frame. The caller sends the piece that it names."""
-        upload.wanted, have, sent = want.wanted, self.have, want.take
-        if sent >= 0 and have >> sent & 1:
-            self._load[sent] += 1
-        elif sent >= 0:
-            sent = REFUSED
+        """Return the response to a reader's frame. The caller sends the run that it names."""
+        upload.want, have = want, self.have
+        sent = REFUSED if want.take.pieces & ~have else want.take
+        self._add_load(sent, 1)
         return self._offer(upload, sent, have)
 
     def news(self, upload: Upload) -> Offer | None:
@@ -264,22 +319,30 @@ class Supply:
         self._suggest(upload, NONE)
         self.uploads.discard(upload)
 
-    def _offer(self, upload: Upload, sent: int, have: int) -> Offer:
+    def _offer(self, upload: Upload, sent: Run, have: int) -> Offer:
         self._suggest(upload, NONE)
-        candidates, best, least = have & upload.wanted, NONE, math.inf
+        candidates = rest = have & upload.want.wanted
+        first, least, length = -1, math.inf, 0
         # A reader's set has at most `WINDOW` pieces, unless the reader is faulty.
         for _ in range(WINDOW):
-            if not (candidates and least):
+            if not (rest and least):
                 break
-            piece = _lowest(candidates)
+            piece = _lowest(rest)
             if self._load[piece] < least:
-                best, least = piece, self._load[piece]
-            candidates &= candidates - 1
-        self._suggest(upload, best)
+                first, least = piece, self._load[piece]
+            rest &= rest - 1
+        longest = candidates and min(upload.want.longest, _lowest(~(candidates >> first)))
+        while length < longest and self._load[first + length] <= least:
+            length += 1
+        self._suggest(upload, Run(first, length))
         upload.told = have
-        return Offer(sent, best, have)
+        return Offer(sent, upload.suggested, have)
 
-    def _suggest(self, upload: Upload, piece: int) -> None:
-        self._load[upload.suggested] -= 1
-        self._load[piece] += 1
-        upload.suggested = piece
+    def _suggest(self, upload: Upload, run: Run) -> None:
+        self._add_load(upload.suggested, -1)
+        self._add_load(run, 1)
+        upload.suggested = run
+
+    def _add_load(self, run: Run, count: int) -> None:
+        for piece in range(run.first, sum(run)):
+            self._load[piece] += count

@@ -11,7 +11,7 @@ import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -23,22 +23,27 @@ from spegel_gossip.swarm.messages import SILENCE_TIMEOUT
 from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
-    NONE,
     Link,
     Offer,
     Want,
     Window,
     pack_frame,
-    unpack_frame_untrusted,
+    unpack_offer_untrusted,
 )
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.requests import PIECES_PATH, HolderFailedError, Reason, send_request
 
 BATCH_TIMEOUT: Final = 0.2
-"""Seconds for which the kernel may collect a piece before the task wakes. Waking once per piece saves CPU."""
+"""Seconds for which the kernel may collect a run before the task wakes. Waking once per run saves CPU."""
 
 FRAMES_PER_WAKE: Final = 16
 """Maximum number of frames that a link reads before other tasks get a turn."""
+
+
+class Receiver(Protocol):
+    def on_bytes(self, count: int) -> None: ...
+    def on_piece(self, link: PeerLink, offer: Offer, data: bytes) -> None: ...
+    def send_wants(self) -> None: ...
 
 
 class PeerLink:
@@ -55,15 +60,8 @@ class PeerLink:
         self._low_watermark = 1
         self._is_closing = False
 
-    async def run(
-        self,
-        on_open: Callable[[], None],
-        on_bytes: Callable[[int], None],
-        on_offer: Callable[[PeerLink, Offer, bytes], None],
-    ) -> None:
-        """Connect, and pass on the source's frames until `close` is called.
-
-        `on_bytes` counts a piece's bytes as they arrive.
+    async def run(self, receiver: Receiver) -> None:
+        """Connect, and pass on what the source sends until `close` is called.
 
         Raises:
             HolderFailedError: the source refused the link, broke it, or fell silent.
@@ -78,8 +76,8 @@ class PeerLink:
                     self.close()
                 else:
                     self.window.links[self.peer.name] = self.state
-                    on_open()
-                await self._read_frames(on_bytes, on_offer)
+                    receiver.send_wants()
+                await self._read_frames(receiver)
                 is_reusable = True
         except DecodeError as exc:
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
@@ -98,9 +96,8 @@ class PeerLink:
         if self._sock is not None:
             self._heard_at = trio.current_time()
             with suppress(OSError):  # the reading task reports it
-                if want.take >= 0:
-                    self._expect(want.take)
-                os.write(self._sock.fileno(), pack_frame(want.take, NONE, want.wanted))
+                self._expect()
+                os.write(self._sock.fileno(), pack_frame(want))
 
     def check(self, now: float) -> None:
         """End a link whose source is silent. Call this periodically."""
@@ -112,15 +109,13 @@ class PeerLink:
                 self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
 
     def close(self) -> None:
-        """End the link. The connection is kept unless a piece is under way."""
+        """End the link. The connection is kept unless a run is under way."""
         self._is_closing = True
         self._unlink()
-        if self.state.taking >= 0:
+        if self.state.taking.length:
             self._scope.cancel()
         else:
             self._scope.deadline = trio.current_time() + SILENCE_TIMEOUT
-            with suppress(OSError):
-                self._wake_at(1)
             self.send(Want(END, 0))
 
     async def _open(self) -> PeerResponse:
@@ -136,9 +131,7 @@ class PeerLink:
         if self.window.links.get(self.peer.name) is self.state:
             del self.window.links[self.peer.name]
 
-    async def _read_frames(
-        self, on_bytes: Callable[[int], None], on_offer: Callable[[PeerLink, Offer, bytes], None]
-    ) -> None:
+    async def _read_frames(self, receiver: Receiver) -> None:
         layout = self.window.layout
         while True:
             await trio.lowlevel.wait_readable(self._fileno())
@@ -146,28 +139,36 @@ class PeerLink:
                 if not (head := self._read_available(FRAME.size)):
                     break
                 if len(head) < FRAME.size:
-                    head += await self._read(FRAME.size - len(head), [], lambda _count: None)
-                offer = Offer(*unpack_frame_untrusted(head, layout))
+                    head += await self._read(FRAME.size - len(head), 1, [], lambda _count: None)
+                offer = unpack_offer_untrusted(head, layout)
                 if offer.sent == END and self._is_closing:
                     return
-                if offer.sent == END or (offer.sent >= 0 and offer.sent != self.state.taking):
-                    raise DecodeError("the peer sent a piece that this node did not take")
-                length = layout.length_of(offer.sent) if offer.sent >= 0 else 0
-                data = await self._read(length, self.arrived, on_bytes) if length else b""
-                self.arrived = []
+                if offer.sent == END or (offer.sent.length and offer.sent != self.state.taking):
+                    raise DecodeError("the peer sent pieces that this node did not take")
+                for piece in range(offer.sent.first, sum(offer.sent)):
+                    count, expected = layout.length_of(piece), layout.length_of(*self.state.taking)
+                    data, self.arrived = (
+                        await self._read(count, expected, self.arrived, receiver.on_bytes),
+                        [],
+                    )
+                    receiver.on_piece(self, offer, data)
+                self.window.receive(self.state, offer, trio.current_time())
                 if not self._is_closing:
-                    on_offer(self, offer, data)
-            self._expect(NONE if self._is_closing else self.state.taking)
+                    receiver.send_wants()
+            self._expect()
 
-    async def _read(self, count: int, chunks: list[bytes], on_bytes: Callable[[int], None]) -> bytes:
+    async def _read(
+        self, count: int, expected: int, chunks: list[bytes], on_bytes: Callable[[int], None]
+    ) -> bytes:
+        """Read `count` bytes. If some are missing, sleep until `expected` bytes have arrived."""
         while True:
             if chunk := self._read_available(count):
                 chunks.append(chunk)
-                count -= len(chunk)
+                count, expected = count - len(chunk), expected - len(chunk)
                 on_bytes(len(chunk))
             if not count:
                 return b"".join(chunks)
-            self._wake_at(count)
+            self._wake_at(max(1, expected))
             await trio.lowlevel.wait_readable(self._fileno())
 
     def _read_available(self, count: int) -> bytes:
@@ -184,9 +185,10 @@ class PeerLink:
         assert self._sock is not None  # noqa: S101
         return self._sock.fileno()
 
-    def _expect(self, piece: int) -> None:
-        """Wake the reading task when `piece` has arrived with its frame, or at any byte if it is `NONE`."""
-        self._wake_at(1 if piece == NONE else FRAME.size + self.window.layout.length_of(piece))
+    def _expect(self) -> None:
+        """Wake the reading task when the run under way has arrived with its frame, or else at any byte."""
+        run = self.state.taking
+        self._wake_at(FRAME.size + self.window.layout.length_of(*run) if run.length else 1)
 
     def _wake_at(self, count: int) -> None:
         if count != self._low_watermark and self._sock is not None:

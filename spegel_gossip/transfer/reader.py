@@ -31,7 +31,7 @@ class Driver(Protocol):
 
 
 class Reader:
-    """Implements `Sources`: reads pieces, or names the holder to stream from."""
+    """Implements `Sources` and `Receiver`: reads pieces, or names the holder to stream from."""
 
     def __init__(self, fetch: Fetch, driver: Driver) -> None:
         self.size = fetch.size
@@ -49,7 +49,7 @@ class Reader:
     async def next_source(self, offset: int) -> Peer | bytes:
         fetch = self._fetch
         self._engine.delivered(fetch, offset)
-        self._send_wants()
+        self.send_wants()
         while fetch.ending is None:
             if data := self._bytes_at(offset):
                 return data
@@ -71,18 +71,11 @@ class Reader:
         piece, skipped = divmod(offset, window.layout.piece_size)
         if piece in window.pieces:
             return window.pieces[piece][skipped:]
-        if (link := self._link_ahead_of(offset)) is None:
-            return b""
-        self._peers.suspects.record_sender(self._digest, link.peer.name)
-        return b"".join(link.arrived)[skipped:]
-
-    def _link_ahead_of(self, offset: int) -> PeerLink | None:
-        """Return a link that has brought the byte at `offset`, in a piece that is still under way."""
         for link in self._links.values():
-            piece, skipped = divmod(offset, link.window.layout.piece_size)
-            if link.state.taking == piece and sum(map(len, link.arrived)) > skipped:
-                return link
-        return None
+            if link.state.taking.first == piece and sum(map(len, link.arrived)) > skipped:
+                self._peers.suspects.record_sender(self._digest, link.peer.name)
+                return b"".join(link.arrived)[skipped:]
+        return b""
 
     def streaming(self, peer: Peer, interrupt: Callable[[], None] | None) -> None:
         self._stream = None if interrupt is None else (peer.name, interrupt)
@@ -127,8 +120,8 @@ class Reader:
             if fetch.window is not None and name not in self._links:
                 link = self._links[name] = PeerLink(peer, self._digest, fetch.window, self._peers)
                 self._driver.start_soon(self._read_link, link)
-        self._send_wants()
-        if fetch.ending or fetch.window is None or self._link_ahead_of(fetch.offset):
+        self.send_wants()
+        if fetch.ending or fetch.window is None or any(link.arrived for link in self._links.values()):
             self._wakeup.unpark()
 
     def _ready_sources(self) -> list[Peer]:
@@ -139,26 +132,25 @@ class Reader:
 
     async def _read_link(self, link: PeerLink) -> None:
         try:
-            await link.run(self._send_wants, self._on_bytes, self._on_offer)
+            await link.run(self)
         except HolderFailedError as exc:
             if self._links.get(link.peer.name) is link and not self._is_closed:
                 del self._links[link.peer.name]
                 self.failed(link.peer, exc)
-                self._send_wants()
+                self.send_wants()
 
-    def _on_bytes(self, count: int) -> None:
+    def on_bytes(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=False)
 
-    def _on_offer(self, link: PeerLink, offer: Offer, data: bytes) -> None:
-        fetch, window = self._fetch, link.window
-        if window.receive(link.state, offer, data, trio.current_time()):
+    def on_piece(self, link: PeerLink, offer: Offer, data: bytes) -> None:
+        window = link.window
+        if window.add(link.state, data, trio.current_time()):
             is_partial = offer.have.bit_count() < window.layout.count
             self._peers.received(self._digest, link.peer, len(data), is_partial=is_partial)
             self._driver.uploads.tell_readers(self._digest)
-            if offer.sent == fetch.offset // window.layout.piece_size:
+            if self._fetch.offset // window.layout.piece_size in window.pieces:
                 self._wakeup.unpark()
-        self._send_wants()
 
-    def _send_wants(self) -> None:
+    def send_wants(self) -> None:
         for link, want in self._engine.wants(self._fetch, trio.current_time()):
             self._links[link.source].send(want)

@@ -18,11 +18,12 @@ from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
     NONE,
+    Offer,
+    Run,
     Supply,
     Upload,
-    Want,
     pack_frame,
-    unpack_frame_untrusted,
+    unpack_want_untrusted,
 )
 
 IDLE_TIMEOUT: Final = 60.0
@@ -54,20 +55,14 @@ class SourceLink:
         supply, writer = self._supply, self._writer
         with self.scope:
             while True:
-                take, _, wanted = unpack_frame_untrusted(await self._read_frame(), supply.layout)
+                want = unpack_want_untrusted(await self._read_frame(), supply.layout)
                 self._is_sending = True
-                if take == END:
-                    await writer.write(self._unsent + pack_frame(END, NONE, 0))
+                if want.take == END:
+                    await writer.write(self._unsent + pack_frame(Offer(END, NONE, 0)))
                     return
-                offer = supply.answer(self.upload, Want(take, wanted))
-                in_memory = None if supply.window is None else supply.window.pieces.get(offer.sent)
-                frame, self._unsent = self._unsent + pack_frame(*offer), b""
-                if offer.sent < 0:
-                    await writer.write(frame)
-                else:
-                    with writer.corked():
-                        await writer.write(frame)
-                        await self._send_piece(offer.sent, in_memory)
+                offer = supply.answer(self.upload, want)
+                frame, self._unsent = self._unsent + pack_frame(offer), b""
+                await (self._send_run(frame, offer.sent) if offer.sent.length else writer.write(frame))
                 self._is_sending, self._heard_at = False, trio.current_time()
                 self.tell()
         raise ClientStalledError("the reader is silent, or this node's download of the blob has stopped")
@@ -77,7 +72,7 @@ class SourceLink:
         if self._is_sending:
             return
         if not self._unsent and (offer := self._supply.news(self.upload)) is not None:
-            self._unsent = pack_frame(*offer)
+            self._unsent = pack_frame(offer)
         if self._unsent:
             with suppress(OSError):  # full for now, or `run` reports it
                 self._unsent = self._unsent[os.write(self._writer.fileno(), self._unsent) :]
@@ -88,15 +83,18 @@ class SourceLink:
         if not self._is_sending and now >= self._heard_at + IDLE_TIMEOUT:
             self.scope.cancel()
 
-    async def _send_piece(self, piece: int, in_memory: bytes | None) -> None:
-        layout = self._supply.layout
-        if in_memory is not None:
-            await self._writer.write_paced(in_memory)
-        else:
-            await self._pump.send_part(
-                self._writer, self._source, piece * layout.piece_size, layout.length_of(piece)
-            )
-        self.sent += layout.length_of(piece)
+    async def _send_run(self, frame: bytes, run: Run) -> None:
+        """Send what containerd has written from its file, which copies nothing, and the rest from memory."""
+        supply, layout, writer = self._supply, self._supply.layout, self._writer
+        unwritten = range(max(run.first, layout.pieces_within(supply.stored)), sum(run))
+        in_memory = [supply.window.pieces[piece] for piece in unwritten if supply.window is not None]
+        in_file = layout.length_of(run.first, run.length - len(unwritten))
+        with writer.corked():
+            await writer.write(frame)
+            await self._pump.send_part(writer, self._source, run.first * layout.piece_size, in_file)
+            for data in in_memory:
+                await writer.write_paced(data)
+        self.sent += layout.length_of(*run)
 
     async def _read_frame(self) -> bytes:
         frame, fd = b"", self._writer.fileno()

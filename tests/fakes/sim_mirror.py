@@ -187,8 +187,10 @@ class SimMirror:
         if connection.is_open:
             response = connection.response
             connection.heard_at = self._clock.now
-            if response.fetch.window.receive(connection.link, offer, b"", self._clock.now):
+            window, link, now = response.fetch.window, connection.link, self._clock.now
+            if sum(window.add(link, b"", now) for _ in range(offer.sent.length)):
                 self._tell_readers(response.fetch.digest)
+            window.receive(link, offer, now)
             self._pump(response)
 
     def _pump(self, response):
@@ -274,7 +276,7 @@ class SimMirror:
             return
         supply = self.engine.supplies[digest]
         offer = supply.answer(connection.upload, want)
-        if offer.sent < 0:
+        if not offer.sent.length:
             self._net.send(self.host, reader.host, reader.on_offer, connection, offer)
             return
 
@@ -288,7 +290,7 @@ class SimMirror:
                 reader.on_offer(connection, offer if news is None else news._replace(sent=offer.sent))
 
         connection.flow = Flow(
-            self._net, self.host, reader.host, supply.layout.length_of(offer.sent), on_chunk
+            self._net, self.host, reader.host, supply.layout.length_of(*offer.sent), on_chunk
         )
 
     def _tell_readers(self, digest):

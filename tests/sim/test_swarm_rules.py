@@ -25,6 +25,10 @@ def seconds_for_one_layer():
     return seconds_of_others(warm(peers_only(cluster(12)), LAYER))
 
 
+def seconds_over_a_long_link():
+    return cold(peers_only(cluster(2, rate=10_000, registry=10_000, latency=0.002)), LAYER).run()
+
+
 def seconds_with_a_slow_relay():
     swarm = warm(peers_only(cluster(8)), LAYER)
     swarm[1].host.up /= 100
@@ -93,8 +97,8 @@ def pieces_for_a_lone_reader():
     return 1 + swarm.between_peers
 
 
-def suggest_the_lowest(supply, upload, piece):
-    upload.suggested = piece
+def suggest_the_lowest(supply, upload, run):
+    upload.suggested = run
     supply._load.clear()
 
 
@@ -125,6 +129,7 @@ RULES = {
     ),
     "five sources": (seconds_with_a_slow_relay, lambda patch: patch.setattr(mesh, "SOURCES", 1), 1.5),
     "window": (seconds_for_one_layer, lambda patch: patch.setattr(pieces, "WINDOW", 4), 1.3),
+    "runs": (seconds_over_a_long_link, lambda patch: patch.setattr(pieces, "RUN_SECONDS", 0), 1.5),
     "least sent": (
         seconds_for_one_layer,
         lambda patch: patch.setattr(pieces.Supply, "_suggest", suggest_the_lowest),

@@ -14,7 +14,7 @@ from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.interfaces.routing import FetchLeasedError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.pieces import END, FRAME, NONE, pack_frame, piece_size
+from spegel_gossip.swarm.pieces import END, FRAME, NONE, Offer, Run, Want, pack_frame, piece_size
 from spegel_gossip.transfer.download import Stream
 
 MIB = 1 << 20
@@ -195,7 +195,7 @@ async def test_a_node_with_a_queued_lease_does_not_wait_for_a_manifest(nodes, ru
 
 @pytest.mark.parametrize(
     ("frame", "answer"),
-    [(pack_frame(END, NONE, 0), pack_frame(END, NONE, 0)), (pack_frame(1 << 20, NONE, 0), b"")],
+    [(pack_frame(Want(END, 0)), pack_frame(Offer(END, NONE, 0))), (pack_frame(Want(Run(48, 2), 0)), b"")],
     ids=["end", "a piece outside the blob"],
 )
 async def test_a_source_ends_a_link(nodes, running, blob, frame, answer):

@@ -5,7 +5,6 @@ from hypothesis import strategies as st
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swarm.mesh import SOURCES, Mesh
 from spegel_gossip.swarm.pieces import (
-    FRAME,
     MEMORY_BUDGET,
     NONE,
     REFUSED,
@@ -13,13 +12,15 @@ from spegel_gossip.swarm.pieces import (
     Layout,
     Link,
     Offer,
+    Run,
     Supply,
     Upload,
     Want,
     Window,
     pack_frame,
     piece_size,
-    unpack_frame_untrusted,
+    unpack_offer_untrusted,
+    unpack_want_untrusted,
 )
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -34,59 +35,103 @@ def test_the_piece_size_is_part_of_the_wire_format(size, expected):
     assert piece_size(size) == expected
 
 
-def test_a_frame_keeps_its_bytes():
-    assert pack_frame(3, NONE, 0b1010_0111).hex() == "00000003ffffffff00000003000000050000000000000005"
+@pytest.mark.parametrize(
+    ("frame", "numbers"),
+    [
+        (Want(Run(3), 0b1010_0111), "00000003ffffffff"),  # as in 0.4.0
+        (Offer(NONE, Run(3), 0b1010_0111), "ffffffff00000003"),  # as in 0.4.0
+        (Want(Run(3, 4), 0b1010_0111, longest=8), "0300000300000008"),
+    ],
+)
+def test_a_frame_keeps_its_bytes(frame, numbers):
+    assert pack_frame(frame).hex() == numbers + "00000003000000050000000000000005"
 
 
-@given(st.integers(0, 100), st.integers(0, 50), st.integers(0, (1 << WINDOW) - 1))
-def test_a_file_and_a_window_survive_the_wire(stored, gap, window):
+@given(st.integers(0, 100), st.integers(0, 50), st.integers(0, (1 << WINDOW) - 1), st.integers(1, WINDOW))
+def test_a_frame_survives_the_wire(stored, gap, window, length):
     pieces = (1 << stored) - 1 | window << stored + gap
-    assert unpack_frame_untrusted(pack_frame(NONE, 0, pieces), LAYOUT) == (NONE, 0, pieces)
+    layout = Layout(200 * MIB)
+    offer, want = Offer(REFUSED, Run(gap, length), pieces), Want(Run(gap, length), pieces, length)
+    assert unpack_offer_untrusted(pack_frame(offer), layout) == offer
+    assert unpack_want_untrusted(pack_frame(want), layout) == want
 
 
-@given(st.binary(min_size=FRAME.size, max_size=FRAME.size))
-def test_a_frame_never_names_a_piece_outside_the_blob(data):
+@given(st.binary(min_size=8, max_size=8), st.just(bytes(16)) | st.binary(min_size=16, max_size=16))
+def test_a_frame_never_names_a_piece_outside_the_blob(numbers, pieces):
     try:
-        first, second, pieces = unpack_frame_untrusted(data, LAYOUT)
+        offer = unpack_offer_untrusted(numbers + pieces, LAYOUT)
     except DecodeError:
         return
-    assert max(first + 1, second + 1, pieces.bit_length()) <= LAYOUT.count
+    assert not (offer.sent.pieces | offer.suggested.pieces | offer.have) & ~EVERYTHING
 
 
-def test_a_source_suggests_another_piece_to_each_reader():
+@pytest.mark.parametrize(
+    ("longest", "expected"),
+    [(1, [Run(0), Run(1), Run(2), Run(0)]), (2, [Run(0, 2), Run(2), Run(0, 2), Run(2)])],
+)
+def test_a_source_suggests_other_pieces_to_each_reader(longest, expected):
     supply = Supply(LAYOUT)
     supply.stored = LAYOUT.size
-    assert [supply.answer(Upload(), Want(NONE, 0b111)).suggested for _ in range(4)] == [0, 1, 2, 0]
+    assert [supply.answer(Upload(), Want(NONE, 0b111, longest)).suggested for _ in range(4)] == expected
 
 
-def test_a_source_refuses_a_piece_that_it_lacks_and_offers_it_later():
+def test_a_source_refuses_a_run_that_it_lacks_and_offers_it_later():
     supply, upload = Supply(LAYOUT), Upload()
-    assert supply.answer(upload, Want(0, 0b1)) == Offer(REFUSED, NONE, 0)
+    assert supply.answer(upload, Want(Run(0), 0b1)) == Offer(REFUSED, NONE, 0)
     assert supply.news(upload) is None
 
     supply.stored = LAYOUT.piece_size
-    assert supply.news(upload) == Offer(NONE, 0, 0b1)
+    assert supply.news(upload) == Offer(NONE, Run(0), 0b1)
+    assert supply.answer(upload, Want(Run(0, 2), 0)).sent == REFUSED
+
+
+def deliver(window, link, now, *, suggested):
+    """Deliver the run that a link has taken, and return how many of its pieces were missing."""
+    offer = Offer(link.taking, suggested, link.have)
+    missing = sum(window.add(link, b"", now) for _ in range(offer.sent.length))
+    window.receive(link, offer, now)
+    return missing
 
 
 def test_a_piece_is_taken_from_one_link_until_it_is_overdue():
     window = Window(LAYOUT, 0)
     window.move(offset=0, stored=0, share=2 * LAYOUT.piece_size)
-    slow, fast = window.links["slow"], window.links["fast"] = Link("slow", 0b11, 0), Link("fast", 0b11, 0)
-    assert [want.take for _, want in window.wants(0.0, keepalive=9.0)] == [0, 1]
-    assert window.receive(fast, Offer(1, 0, 0b11), b"", 0.1)
+    slow, fast = Link("slow", 0b11, Run(0)), Link("fast", 0b11, Run(0))
+    window.links = {"slow": slow, "fast": fast}
+    assert [want.take for _, want in window.wants(0.0, keepalive=9.0)] == [Run(0), Run(1)]
+    assert deliver(window, fast, 0.1, suggested=Run(0))
 
     assert window.wants(0.2, keepalive=9.0) == []
-    assert window.wants(0.4, keepalive=9.0) == [(fast, Want(0, 0))]
-    assert window.receive(fast, Offer(0, NONE, 0b11), b"", 0.5)
-    assert not window.receive(slow, Offer(0, NONE, 0b11), b"", 0.6)
+    assert window.wants(0.4, keepalive=9.0) == [(fast, Want(Run(0), 0))]
+    assert deliver(window, fast, 0.5, suggested=NONE)
+    assert not deliver(window, slow, 0.6, suggested=NONE)
+
+
+@pytest.mark.parametrize(
+    ("piece_seconds", "suggested", "expected"),
+    [
+        (0.001, 64, [1, 2, 4, 8, 16, 16]),
+        (0.015, 64, [1, 2, 3, 3, 3, 3]),
+        (0.1, 64, [1] * 6),
+        (0.001, 1, [1] * 6),
+    ],
+    ids=["fast", "limited by time", "slow", "a source of 0.4.0"],
+)
+def test_runs_grow_with_the_rate_of_their_link(piece_seconds, suggested, expected):
+    window, link = Window(LAYOUT, 0), Link("a", EVERYTHING, Run(0, suggested))
+    window.links["a"], now, lengths = link, 0.0, []
+    window.move(offset=0, stored=0, share=MEMORY_BUDGET)
+    for _ in expected:
+        [(_, want)] = window.wants(now, keepalive=9.0)
+        now += piece_seconds * want.take.length
+        lengths.append(deliver(window, link, now, suggested=Run(0, suggested)))
+    assert lengths == expected
 
 
 def test_a_window_that_shrinks_drops_the_pieces_beyond_its_share():
-    window = Window(LAYOUT, 0)
+    window, link = Window(LAYOUT, 0), Link("a", taking=Run(0, WINDOW + 1), asked_at=0.0)
     window.move(offset=0, stored=0, share=MEMORY_BUDGET)
-    for piece in range(WINDOW + 1):
-        window.receive(Link("a", taking=piece, asked_at=0.0), Offer(piece, NONE, EVERYTHING), b"", 1.0)
-    assert len(window.pieces) == WINDOW
+    assert deliver(window, link, 1.0, suggested=NONE) == len(window.pieces) == WINDOW
 
     window.move(offset=0, stored=0, share=MIB)
 
