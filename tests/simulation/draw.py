@@ -189,6 +189,9 @@ class _Draw:
             pulls.append(replace(pulls[0], at=at + self._pick(0.1, 0.6, 2, 8)))
         if self._chance(0.2):
             pulls.append(self._pull(at + self._pick(-0.3, 0.3), pullers[-1], self._companion(at, image)))
+        if len(image.layers) > 3 and self._chance(0.25):
+            node = self._some_nodes(1, avoiding=pullers)[0]
+            pulls.append(self._pull(at + self._pick(0.3, 1), node, self._tail_of(image)))
         if self._chance(0.07):
             pulls[0] = replace(pulls[0], cancel_after=self._pick(0.1, 0.5, 1, 3))
         faults = [fault for _ in range(2) for fault in self._faults(at, image, pullers[0])]
@@ -231,6 +234,12 @@ class _Draw:
         other = replace(other, name=f"{image.name}-local", is_private=image.is_private)
         self._events.append(Import(at - 2.5, self._some_nodes(1)[0], other))
         return other
+
+    def _tail_of(self, image):
+        """Return a small image whose layers are at the end of another image's download queue."""
+        parts = image.layers[3:][-self._pick(1, 3) :]
+        name = f"{image.registry}/tool:tail{len(self._first_images)}"
+        return self._publish(Image(name, parts), position=0)
 
     def _publish(self, image, position=None):
         self._first_images.append(image)
