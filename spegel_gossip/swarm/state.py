@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.history import Rates, Stopwatch
-from spegel_gossip.swarm.mesh import SOURCES
 from spegel_gossip.swarm.messages import Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
@@ -83,8 +82,9 @@ class Fetch:
 
     @property
     def in_transit(self) -> int:
-        """By how much a healthy mesh can trail the registry: one write, and one piece for each link."""
-        return min(self.remaining, STEP_BYTES + SOURCES * piece_size(self.size))
+        """By how much healthy peers can trail: a piece on each link, and a write unless one has all bytes."""
+        links = 0 if self.window is None else len(self.sources)
+        return min(self.remaining, links * piece_size(self.size) + STEP_BYTES * (not self.holders))
 
     def forgive(self) -> bool:
         """Give the sources that may have recovered another chance, and return whether there are any."""
