@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from simulation.cluster import Attempt, Run
-from simulation.oracle import FAILED, LATE, NO_COVER, WRONG, Finding, Verdict, findings_of
+from simulation.oracle import EXCEPTED, FAILED, LATE, NO_COVER, WRONG, Finding, Verdict, findings_of
 from simulation.registry import Catalog
 from simulation.scenario import Image, Node, NodeFault, Pull, Push, RegistryFault, Scenario, layers
 from simulation.shrink import shrink
@@ -15,6 +15,7 @@ NEW = replace(OLD, layers=layers("new", 100))
 CATALOG = Catalog()
 OLD_DIGEST, NEW_DIGEST = (CATALOG.build(image).manifest["digest"] for image in (OLD, NEW))
 OUTAGE = RegistryFault(9, "refuses")
+TWO_FAULTS = NodeFault(10, 0, "mirror hangs", 9), NodeFault(10, 0, "tcp blocked")
 
 
 def gets(digest, seconds=1, *, by_mirror=False):
@@ -31,6 +32,8 @@ FAILS = [Attempt(at, at + 1, None, "not found") for at in (10, 21, 42)]
         ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 5.1), [LATE]),
         ((NodeFault(10, 0, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [LATE]),
         ((NodeFault(10, 1, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), []),
+        (TWO_FAULTS, gets(NEW_DIGEST), gets(NEW_DIGEST, 7.9), [EXCEPTED]),
+        (TWO_FAULTS, gets(NEW_DIGEST), gets(NEW_DIGEST, 8.1), [LATE]),
         ((), gets(NEW_DIGEST), FAILS, [FAILED]),
         ((), gets(NEW_DIGEST), gets(OLD_DIGEST, by_mirror=True), [WRONG]),
         ((OUTAGE,), FAILS, gets(NEW_DIGEST, by_mirror=True), []),
@@ -53,6 +56,17 @@ def test_pulls_on_one_node_excuse_each_other_only_within_their_bounds(ends_at, r
     control, mirrored = (
         Run({0: [Attempt(0, first, OLD_DIGEST, "")], 1: [Attempt(2, second, OLD_DIGEST, "")]})
         for first, second in ((1, 2.1), (ends_at, ends_at))
+    )
+
+    assert [one.rule for one in findings_of(Verdict(scenario, control, mirrored, []), CATALOG)] == rules
+
+
+@pytest.mark.parametrize(("ends_at", "rules"), [(20, [EXCEPTED]), (24, [LATE])])
+def test_a_small_pull_may_end_with_the_bound_of_a_large_one_beside_it(ends_at, rules):
+    scenario = Scenario((Node(),), (OLD,), (Pull(0, 0, OLD.name), Pull(0, 0, OLD.name)))
+    control, mirrored = (
+        Run({0: [Attempt(0, small, OLD_DIGEST, "")], 1: [Attempt(0, 10, OLD_DIGEST, "")]})
+        for small in (1, ends_at)
     )
 
     assert [one.rule for one in findings_of(Verdict(scenario, control, mirrored, []), CATALOG)] == rules

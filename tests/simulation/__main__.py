@@ -15,7 +15,7 @@ from pathlib import Path
 
 from simulation import scenario as values
 from simulation.draw import draw
-from simulation.oracle import RULES, judge
+from simulation.oracle import EXCEPTED, RULES, judge
 from simulation.shrink import shrink
 
 
@@ -109,7 +109,7 @@ def _survey(seeds, options):
             if time.monotonic() > ends_at:
                 break
     _summarize(outcomes)
-    return any(outcome.findings for outcome in outcomes)
+    return any(finding.rule != EXCEPTED for outcome in outcomes for finding in outcome.findings)
 
 
 def _summarize(outcomes):
@@ -122,7 +122,7 @@ def _summarize(outcomes):
         for finding in outcome.findings:
             counts[finding.rule, finding.circumstance] += 1
             seeds[finding.rule, finding.circumstance].add(outcome.seed)
-    for rule in RULES:
+    for rule in (*RULES, EXCEPTED):
         kinds = [(kind, count) for kind, count in counts.most_common() if kind[0] == rule]
         print(f"{sum(count for _, count in kinds):5}  {rule}")
         for kind, count in kinds:

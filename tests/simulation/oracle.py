@@ -24,6 +24,9 @@ from simulation.scenario import (
 
 RULES = WRONG, FAILED, LATE, NO_COVER, CRASHED = "wrong image", "failed", "late", "no outage cover", "crashed"
 
+EXCEPTED = "late by a known exception"
+"""Over the bound, but no further than docs/architecture.md admits. These pulls fail no search."""
+
 SLACK = 3
 """A pull may take twice its time without mirrors, plus this many seconds."""
 
@@ -35,6 +38,9 @@ SPREAD_SECONDS = 2
 
 TIMEOUT_MEMORY = 8.5
 """Seconds for which the cluster may resolve names after connections have timed out."""
+
+PROBE_HESITATION = 1.5
+"""If each response takes this many seconds, a probe cannot find out whether a registry has an image."""
 
 TRIAL_BYTES = 16 << 20
 """What a cluster may spend on finding out how fast a registry is."""
@@ -127,6 +133,9 @@ class _Judge:
             for one in self._events(RegistryFault)
             if one.registry == self._registry and one.node in {None, pull.node}
         ]
+        self._runtime_faults = [
+            one for one in self._events(NodeFault) if one.node == pull.node and one.kind in _OWN_RUNTIME
+        ]
 
     def findings(self):
         checks = {WRONG: self._wrong, FAILED: self._failed, LATE: self._late, NO_COVER: self._uncovered}
@@ -134,7 +143,9 @@ class _Judge:
         for rule, check in checks.items():
             if (rule == WRONG or pull.cancel_after == math.inf) and (text := check()):
                 text = f"n{pull.node} pulls {pull.name} at {pull.at:g} s: {text}"
-                yield Finding(rule, self._circumstance(rule), text, self._position)
+                exception = rule == LATE and self._exception()
+                kind = (EXCEPTED, exception) if exception else (rule, self._circumstance(rule))
+                yield Finding(*kind, text, self._position)
                 return
 
     def _events(self, *kinds):
@@ -152,6 +163,10 @@ class _Judge:
         if self._policy == "registry":
             return "the cluster resolved the name against the policy"
         is_in_doubt = any(_overlap(one, self._pull.at, attempt.ended_at) for one in self._registry_faults)
+        is_in_doubt |= any(
+            one.host == self._registry and one.hesitation >= PROBE_HESITATION
+            for one in self._scenario.registries
+        )
         if any(digest == attempt.digest for _, digest in self._imports):
             if current and self._is_allowed and not (is_in_doubt or self._may_resolve(attempt)):
                 return "it gets an import, although the registry has the name"
@@ -237,9 +252,16 @@ class _Judge:
         failures = [one for one in attempts if one.digest is None and one.ended_at < math.inf]
         if _success_at(control) == math.inf or len(failures) < len(control) or self._meets_later_fault():
             return None
-        if all(map(self._is_first_to_find_corruption, failures[len(control) - 1 :])):
+        extra = (one for one in failures[len(control) - 1 :] if not self._lacks_runtime(one))
+        if all(map(self._is_first_to_find_corruption, extra)):
             return None
         return f"attempt {len(control)} fails ({failures[len(control) - 1].error}), but not without mirrors"
+
+    def _lacks_runtime(self, attempt):
+        return any(
+            fault.at <= attempt.started_at <= fault.at + fault.duration + _INSTANT
+            for fault in self._runtime_faults
+        )
 
     def _is_first_to_find_corruption(self, attempt):
         """A corrupt copy fails one pull, and those that began before that one's failure was known."""
@@ -257,6 +279,8 @@ class _Judge:
         without, actual = self._verdict.seconds(self._position)
         if without == math.inf or self._may_stay_with_peers() or len(self._attempts) > len(self._control):
             return None
+        if any(abs(one.at + one.duration - self._pull.at) < _INSTANT for one in self._runtime_faults):
+            return None  # chance decides whether containerd is back
         if self._pull.at + actual <= self._deadline() or self._meets_later_fault():
             return None
         return f"it takes {actual:.1f} s, against {without:.1f} s without mirrors"
@@ -270,11 +294,45 @@ class _Judge:
         pull, ended_at = self._pull, min(self._attempts[-1].ended_at, 1e6)
         deadline = self._bound(self._position)
         if (cpu := self._scenario.nodes[pull.node].cpu) is not None:
-            deadline += (len(self._layers) + 3) * REQUEST_CPU_SECONDS / cpu
+            names = {self._scenario.events[position].name for position in self._concurrent_pulls()}
+            others = [image.layers for image in self._scenario.images if image.name in names - {pull.name}]
+            deadline += sum(len(one) + 3 for one in (self._layers, *others)) * REQUEST_CPU_SECONDS / cpu
         for fault in self._events(NodeFault):
             if fault.node == pull.node and fault.kind == "mirror hangs":
                 deadline += _overlap(fault, pull.at, ended_at)
         return deadline + self._wait_for_other_pulls()
+
+    def _exception(self):
+        """Name the documented exception that covers a late pull, if any."""
+        ended_at, deadline = self._attempts[-1].ended_at, self._deadline()
+        bounds = [self._bound(position) for position in self._concurrent_pulls()]
+        if any(ended_at <= bound < math.inf for bound in bounds):
+            return "containerd's queue"
+        nodes = self._scenario.nodes
+        fastest = max(node.down for node in nodes)
+        slow = [one for one in nodes if one.cpu or one.route or min(one.down, one.up or one.down) < fastest]
+        return (
+            "two faults at once"
+            if len(slow + self._active_faults()) > 1 and ended_at <= deadline + SLACK
+            else None
+        )
+
+    def _concurrent_pulls(self):
+        """Return the positions of the other pulls that share this one's node and time."""
+        return [
+            position
+            for position, attempts in self._verdict.mirrored.pulls.items()
+            if position != self._position
+            and self._scenario.events[position].node == self._pull.node
+            and any(
+                one.started_at < self._attempts[-1].ended_at and one.ended_at > self._pull.at
+                for one in attempts
+            )
+        ]
+
+    def _active_faults(self):
+        start, end = self._pull.at - 1, min(self._attempts[0].ended_at, self._pull.at + 150)
+        return [one for one in self._events(NodeFault, Partition, RegistryFault) if _overlap(one, start, end)]
 
     def _bound(self, position):
         start, ended_at = (
@@ -303,15 +361,12 @@ class _Judge:
         return shared
 
     def _meets_later_fault(self):
-        own = [
-            one for one in self._events(NodeFault) if one.node == self._pull.node and one.kind in _OWN_RUNTIME
-        ]
         pairs = list(zip(self._control, self._attempts, strict=False))
         spans = [(control.ended_at, one.ended_at) for control, one in pairs]
         spans.append((self._control[-1].started_at, pairs[-1][1].ended_at))
         return any(
             start < fault.at <= min(end + _INSTANT, self._deadline())
-            for fault in (*own, *self._registry_faults)
+            for fault in (*self._runtime_faults, *self._registry_faults)
             for start, end in spans
         )
 
@@ -367,11 +422,7 @@ class _Judge:
     def _circumstance(self, rule):
         """Name what is most unusual around the pull. Only shrinking shows whether it is the cause."""
         pull, nodes = self._pull, self._scenario.nodes
-        start, end = pull.at - 1, min(self._attempts[0].ended_at, pull.at + 150)
-        active = [
-            one for one in self._events(NodeFault, Partition, RegistryFault) if _overlap(one, start, end)
-        ]
-        names = [_name(one, pull.node) for one in active]
+        names = [_name(one, pull.node) for one in self._active_faults()]
         if rule == WRONG:
             traits = {
                 "declared outage": self._events(DeclareOutage),
