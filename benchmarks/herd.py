@@ -1,9 +1,9 @@
 """Real containerds on equal links pull one image at the same time.
 
 Parts are named CASE-CONTESTANT, such as `cold-spegel`. The cases with eight nodes are `cold`, `warm`,
-`many_layers`, `cold_1.6` and `warm_1.6`.
-`crowd` has 48 nodes, and `large` needs 45 GB of disk and ten minutes. The contestants are `no_mirror`,
-`spegel`, `ours`, and `before` for the checkout at $BEFORE.
+`many_layers`, `cold_1.6` and `warm_1.6`. In `many_images`, five nodes pull eight new images at once. `crowd`
+has 48 nodes, and `large` needs 45 GB of disk and ten minutes. The contestants are `no_mirror`, `spegel`,
+`ours`, and `before` for the checkout at $BEFORE.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ CASES = {
     "many_layers": replace(COLD, layers=[5 * MB] * 20),
     "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
     "warm_1.6": replace(WARM, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
-    "crowd": replace(COLD, nodes=48, layers=[5 * MB] * 4, timeout=300.0),
+    "many_images": replace(COLD, nodes=5, images=8, layers=[3 * MB] * 3),
+    "crowd": replace(COLD, nodes=48, layers=[5 * MB] * 4, timeout=300.0, limits={}),
     "large": Case(
         nodes=4,
         links=Links(registry=1000.0, node=2000.0),

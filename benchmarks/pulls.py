@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
-from itertools import count, groupby
+from itertools import count, groupby, product, repeat
 from statistics import median
 
 from benchmarks import contestants
@@ -56,6 +56,9 @@ class Case:
 
     pullers: int | None = None
     """How many of the other nodes pull it, if not all."""
+
+    images: int = 1
+    """How many different images each node pulls at once."""
 
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
@@ -133,16 +136,16 @@ def _pull(
     bench: Bench, lab: Lab, case: Case, contestant: str, mirrors: Mirrors, number: int
 ) -> dict[str, float]:
     """Pull a new image on all nodes. Bytes are counted until the last node, even a slow one, is done."""
-    seed = bench.seed * 1000 + next(_image_numbers)
-    image = images.image(seed, case.layers)
-    reference = lab.registry.push(image, f"bench/app{seed}")
+    seeds = [bench.seed * 1000 + next(_image_numbers) for _ in range(case.images)]
+    made = {seed: images.image(seed, case.layers) for seed in seeds}
+    pushed = {lab.registry.push(image, f"bench/app{seed}"): image for seed, image in made.items()}
     first, holders, pulling = (
         lab.nodes[0],
         lab.nodes[: case.holders],
         lab.nodes[case.holders :][: case.pullers],
     )
     timed = [node for node in pulling if node is not first or not case.slow_link]
-    for holder in holders:
+    for holder, (reference, image) in product(holders, pushed.items()):
         holder.containerd.pull(reference)
         contestants.wait_advertised(contestant, holder, pulling, image)
     os.sync()  # keep the writeback of earlier images out of the measurement
@@ -154,25 +157,28 @@ def _pull(
             first.namespace.limit_bandwidth(case.slow_link[0], upload=case.slow_link[1])
         sites = remote_site(lab, lab.nodes[1::2], **SITE_LINK) if case.has_sites else nullcontext()
         site_link = stack.enter_context(sites)
-        herd = stack.enter_context(Herd(lab, image, reference))
-        _start_pulls(herd, case, number)
-        herd.wait_ended(timed, timeout=case.timeout)
+        crowd = [stack.enter_context(Herd(lab, image, reference)) for reference, image in pushed.items()]
+        for herd in crowd:
+            _start_pulls(herd, case, number)
+        for herd in crowd:
+            herd.wait_ended(timed, timeout=case.timeout)
         first.namespace.lift_bandwidth_limit()
-        herd.wait_ended()
+        for herd in crowd:
+            herd.wait_ended()
         cpu = {node: seconds - cpu_before[node] for node, seconds in _cpu_seconds(mirrors).items()}
-    result = herd.result()
-    if result.failed:
-        raise RuntimeError(f"pulls failed on nodes {', '.join(result.failed)}\n{lab.describe()}")
+    results, size = [herd.result() for herd in crowd], sum(herd.size for herd in crowd)
+    if failed := [name for result in results for name in result.failed]:
+        raise RuntimeError(f"pulls failed on nodes {', '.join(failed)}\n{lab.describe()}")
     figures = {
-        "seconds": max(result.pulls[node.name].seconds for node in timed),
-        "registry copies": result.egress,
+        "seconds": max(result.pulls[node.name].seconds for result in results for node in timed),
+        "registry copies": sum(result.blob_bytes for result in results) / size,
     }
     if holders:
-        figures["holder copies"] = (_bytes_sent(holders) - sent_before) / herd.size
+        figures["holder copies"] = (_bytes_sent(holders) - sent_before) / size
     if site_link:
-        figures["copies between sites"] = site_link.bytes / herd.size
+        figures["copies between sites"] = site_link.bytes / size
     if mirrors:
-        per_node = median(cpu[node] for node in pulling) / (herd.size / 1e9)
+        per_node = median(cpu[node] for node in pulling) / (size / 1e9)
         figures["mirror CPU seconds"] = sum(cpu.values())
         figures["CPU seconds per GB of the median reader"] = per_node
         figures["Gbit/s that one core would read"] = 8 / per_node if per_node else 0.0
@@ -181,7 +187,8 @@ def _pull(
         sent = (_bytes_sent(holders) - sent_before) / 1e9
         figures["CPU seconds per GB of the holders together"] = sum(cpu[node] for node in holders) / sent
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda node: kubelet.remove(node, reference), lab.nodes))
+        for reference in pushed:
+            list(pool.map(kubelet.remove, lab.nodes, repeat(reference)))
     return figures
 
 
