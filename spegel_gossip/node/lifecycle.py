@@ -226,6 +226,7 @@ async def _on_content(listeners: Sequence[Emit], event: ContentEvent) -> None:
 async def shut_down(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
     """Leave the cluster, drain active transfers and cancel the remaining tasks."""
     parts.readiness.stopping()
+    parts.swarm.engine.pulls.is_stopping = True
     with trio.move_on_after(DRAIN_TIMEOUT):
         async with trio.open_nursery() as draining:
             draining.start_soon(parts.registry.drain)

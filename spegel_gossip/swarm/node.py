@@ -37,7 +37,7 @@ FORGET_TIMEOUT: Final = 60.0
 """Seconds without progress after which a node stops reporting a download that containerd has not ended."""
 
 SILENT_PAUSE: Final = 10.0
-"""Seconds for which an owner that did not respond is asked last."""
+"""Seconds for which an owner or holder that did not respond is asked last."""
 
 
 class SwarmNode:
@@ -129,6 +129,7 @@ class SwarmNode:
             slot=next(slot for slot in count() if slot not in taken),
             can_serve=can_serve,
             is_manifest=is_manifest,
+            wants_pieces=pull.is_impatient,
             failed=dict.fromkeys(avoid, True),
         )
         pull.fetches[fetch], pull.sizes[digest] = None, size
@@ -379,7 +380,8 @@ class SwarmNode:
         untried = () if is_last_resort else (name for name in sources if name not in fetch.failed)
         unusable = {name: False for name in untried if not self._can_reach(name)}
         fetch.failed |= unusable
-        self._set_sources(fetch, sources, self._names(deal.holders))
+        holders = sorted(self._names(deal.holders), key=lambda name: self._silent_until.get(name, 0.0) > now)
+        self._set_sources(fetch, sources, holders)
         if unusable:
             self._ask(fetch, now)
         else:
@@ -426,8 +428,14 @@ class SwarmNode:
             self._take_lease(fetch, now)
         elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now, is_full=is_full):
             self._finish(fetch, Ending.STEP_ASIDE)
-        elif now >= fetch.owner.due_at or (pull.schedule.is_slipping and not fetch.wants_pieces):
-            fetch.wants_pieces |= pull.schedule.is_slipping
+        elif pull.is_impatient and not fetch.wants_pieces:
+            fetch.wants_pieces = True
+            if fetch.is_small and len(fetch.sources) > 1:
+                self._silent_until[fetch.sources[0]] = now + SILENT_PAUSE
+                self.source_failed(fetch, fetch.sources[0], now, is_final=False)
+            else:
+                self._ask(fetch, now)
+        elif now >= fetch.owner.due_at:
             self._ask(fetch, now)
 
     def _finish(self, fetch: Fetch, ending: Ending) -> None:

@@ -54,6 +54,9 @@ class Pulls:
         self.checks: list[tuple[Pull, Digest]] = []
         """The blobs whose registry the driver must probe. It passes each result to `checked`."""
 
+        self.is_stopping = False
+        """Whether the node has left the cluster, so that no owner answers it."""
+
         self._latest: dict[Upstream, Pull] = {}
         self._failing_until: BoundedTable[tuple[str, str], float] = BoundedTable(MAX_BLOBS)
         self._turns: BoundedTable[tuple[str, str], Turns] = BoundedTable(MAX_BLOBS)
@@ -204,10 +207,11 @@ class Pulls:
         self._judge_trial(pull, now)
         was_wanted = pull.wanted
         pull.wanted = was_wanted if pull.is_checking else self._trial_for(pull, now)
-        is_starved = pull.lag > 0
+        is_alone = pull.lag > 0 or self.is_stopping
         is_last_resort = self.fallback_of(pull, now) is Fallback.LAST_RESORT
-        if (is_starved and self._is_slow(pull, now)) or (is_last_resort and pull.schedule.is_late):
+        if (is_alone and self._is_slow(pull, now)) or (is_last_resort and pull.schedule.is_late):
             pull.has_left, pull.wanted = True, None
+        pull.is_impatient |= pull.schedule.is_slipping or pull.silent_for >= SLACK / 2 or bool(pull.wanted)
         if now >= pull.owner.due_at or (pull.wanted and not was_wanted):
             self._report(pull, now)
 

@@ -177,6 +177,9 @@ class Pull:
     lag: float = 0.0
     """Positive if ticks have taken over twice their interval, so that the mirror is short of CPU."""
 
+    is_impatient: bool = False
+    """Whether the pull has been slow, and so no longer relies on one source for a blob."""
+
     turn: Turn | None = None
     """The owner's latest response."""
 

@@ -86,3 +86,9 @@ import_fills_all_slots = Scenario(
 )
 MANY = Image("registry.test/many:v1", layers("many", *[50_000] * 60))
 trial_behind_queued_requests = Scenario((Node(route=2), Node(), Node()), (MANY,), after_node_0(MANY))
+HELD = Image("registry.test/held:v1", TEN.layers, held_by=(0,))
+reader_stops_and_its_holder_dies = Scenario(
+    (Node(up=10), *[Node()] * 4),
+    (HELD,),
+    (Pull(0, 1, HELD.name), NodeFault(1.2, 1, "mirror stops"), NodeFault(1.3, 0, "node dies")),
+)

@@ -34,3 +34,13 @@ def test_a_corrupt_copy_fails_one_pull(holders):
     attempts = [one for attempts in verdict.mirrored.pulls.values() for one in attempts]
     assert sum(one.digest is None for one in attempts) <= 1
     assert sum(one.digest is not None for one in attempts) == 4
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_holder_that_has_just_died_costs_nothing_at_the_registry(lost):
+    image = Image("registry.test/app:v1", layers("app", 2 * MB, 2 * MB), held_by=(0, 1))
+    verdict = judge(
+        Scenario((Node(),) * 3, (image,), (NodeFault(0, lost, "node dies"), Pull(0.1, 2, image.name)))
+    )
+    assert verdict.findings == []
+    assert verdict.copies < 0.01
