@@ -4,6 +4,7 @@
 """
 
 import re
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -18,6 +19,9 @@ WRONG_LOGIN = ("lab", "wrong")
 DOCTOR = "registry failed too.*spegel-gossip doctor"
 TOO_LONG = "x" * 64
 """A DNS label for which a lookup fails without sending a query."""
+
+ERROR_DELAY = 0.5
+"""Seconds before a download's error. The mirror probes only after a download that it had time to see."""
 
 
 @pytest.fixture
@@ -51,11 +55,16 @@ def test_the_first_retry_names_the_cause_and_a_later_one_succeeds(bench):
     def apply_faults(request):
         return next((fault(request) for name, fault in faults.items() if f"/{name}/" in request.path), None)
 
+    def delayed(status):
+        time.sleep(ERROR_DELAY)
+        return status
+
     def on_blobs(status):
-        return lambda request: status if "/blobs/" in request.path else None
+        return lambda request: delayed(status) if "/blobs/" in request.path else None
 
     def on_manifests(status, method):
-        return lambda request: status if request.is_manifest and request.method == method else None
+        respond = delayed if method == "GET" else int
+        return lambda request: respond(status) if request.is_manifest and request.method == method else None
 
     private, private_name = push("team/private")
     pinned_name, missing_name = bench.name(private.root.digest), bench.name("missing")
