@@ -168,7 +168,8 @@ class _Judge:
             for one in self._scenario.registries
         )
         if any(digest == attempt.digest for _, digest in self._imports):
-            if current and self._is_allowed and not (is_in_doubt or self._may_resolve(attempt)):
+            is_pushed = self._digests_between(attempt.started_at, attempt.started_at)
+            if is_pushed and self._is_allowed and not (is_in_doubt or self._may_resolve(attempt)):
                 return "it gets an import, although the registry has the name"
             return self._older_import(attempt)
         if not self._may_resolve(attempt):
