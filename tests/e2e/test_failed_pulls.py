@@ -56,7 +56,7 @@ def test_the_first_retry_names_the_cause_and_a_later_one_succeeds(bench):
         return next((fault(request) for name, fault in faults.items() if f"/{name}/" in request.path), None)
 
     def delayed(status):
-        time.sleep(ERROR_DELAY)
+        time.sleep(ERROR_DELAY)  # noqa: TID251 - on a thread of the front
         return status
 
     def on_blobs(status):
