@@ -125,7 +125,8 @@ class _Judge:
             for one in self._events(Import)
             if one.image.name == pull.name
         ]
-        self._is_allowed = pull.has_login or not any(one.image.is_private for one in pushes)
+        self._is_private = any(one.image.is_private for one in pushes)
+        self._is_allowed = pull.has_login or not self._is_private
         self._layers = max((one.image.layers for one in pushes), key=len, default=())
         self._is_measured = position in verdict.mirrored.measured
         self._registry_faults = [
@@ -166,6 +167,12 @@ class _Judge:
         is_in_doubt |= any(
             one.host == self._registry and one.hesitation >= PROBE_HESITATION
             for one in self._scenario.registries
+        )
+        is_in_doubt |= self._is_private and not any(
+            one.digest
+            and not one.is_resolved_by_mirror
+            and one.ended_at + SPREAD_SECONDS < attempt.started_at
+            for _, one in self._attempts_of_name()
         )
         if any(digest == attempt.digest for _, digest in self._imports):
             is_pushed = self._digests_between(attempt.started_at, attempt.started_at)
@@ -365,10 +372,17 @@ class _Judge:
         pairs = list(zip(self._control, self._attempts, strict=False))
         spans = [(control.ended_at, one.ended_at) for control, one in pairs]
         spans.append((self._control[-1].started_at, pairs[-1][1].ended_at))
+        changes = [fault.at for fault in (*self._runtime_faults, *self._registry_faults)]
+        # A delay takes precedence over an error, so its end can uncover one.
+        changes += [
+            delay.at + delay.duration
+            for delay in self._registry_faults
+            for error in self._registry_faults
+            if delay.kind == "late" != error.kind
+            and error.at <= delay.at + delay.duration < error.at + error.duration
+        ]
         return any(
-            start < fault.at <= min(end + _INSTANT, self._deadline())
-            for fault in (*self._runtime_faults, *self._registry_faults)
-            for start, end in spans
+            start < at <= min(end + _INSTANT, self._deadline()) for at in changes for start, end in spans
         )
 
     # Rule 4: a held image pulls in a plain outage.
