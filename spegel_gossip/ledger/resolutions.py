@@ -8,6 +8,7 @@ Unix time, as the store does. It is the only source of the confirmations that th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -62,6 +63,9 @@ class DeferredPull:
     is_overtaken: bool = False
     """Whether another pull of the name has succeeded since this one began."""
 
+    is_superseded: bool = False
+    """Whether a later pull of the name got another image. This one can store only what it fetched."""
+
     fetched: set[Digest] = field(default_factory=set)
     """The digests of the repository's manifests that the runtime has requested since this pull began."""
 
@@ -69,8 +73,9 @@ class DeferredPull:
         age_ms = stored_at_ms - self.resolved_at_ms
         if digest in self.fetched or not self.is_watched:
             return 0 <= age_ms <= MAX_PULL_MS
-        # While the registry seems down, an operator's `ctr images tag` is more likely than a pull.
-        return 0 <= age_ms <= MAX_UNCHANGED_PULL_MS and not self.is_registry_down
+        # While the registry seems down, an operator's `ctr images tag` is more likely than a pull. So is a
+        # second event for the image of the pull that overtook this one.
+        return 0 <= age_ms <= MAX_UNCHANGED_PULL_MS and not (self.is_registry_down or self.is_overtaken)
 
 
 @dataclass(slots=True, eq=False)
@@ -93,6 +98,16 @@ class _Repository:
         default_factory=lambda: BoundedTable(MAX_PULLS)
     )
 
+    def supersede(self, name: Reference, until_ms: float, digests: set[Digest]) -> None:
+        """Forget the pulls of `name` up to a time, except those that fetched manifests other than `digests`.
+
+        Such a pull may still store an older image, which must not be dated by its end.
+        """
+        for pull in self.pulls:
+            if pull.name == name and pull.resolved_at_ms <= until_ms:
+                pull.fetched, pull.is_superseded, pull.is_overtaken = pull.fetched - digests, True, True
+        self.pulls = [pull for pull in self.pulls if pull.fetched or not pull.is_superseded]
+
 
 class Resolutions:
     def __init__(self) -> None:
@@ -106,7 +121,7 @@ class Resolutions:
 
     def resolved_by_cluster(self, name: Reference, pull: ClusterPull) -> None:
         repository = self._repositories[repository_of(name)] = self._get(name)
-        repository.pulls = [deferred for deferred in repository.pulls if deferred.name != name]
+        repository.supersede(name, math.inf, pull.digests)
         repository.cluster_pulls[name] = pull
 
     def cluster_pulls(self, name: Reference, digest: Digest, now_ms: int) -> list[ClusterPull]:
@@ -160,7 +175,7 @@ class Resolutions:
         self._manifests[digest] = name, now_ms
         if not self.cluster_pulls(name, digest, now_ms):
             for pull in self._get(name).pulls:
-                if len(pull.fetched) < MAX_PULLS:
+                if len(pull.fetched) < MAX_PULLS and not pull.is_superseded:
                     pull.fetched.add(digest)
 
     def stored(self, name: Reference, digest: Digest) -> None:
@@ -180,18 +195,14 @@ class Resolutions:
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
         """Return the pull that stored the image `name` with this digest, or None if no such pull is tracked.
 
-        Only pulls for which the upstream registry resolved `name` are considered. The returned pull and all
-        earlier pulls of `name` are then forgotten.
+        Only pulls for which the upstream registry resolved `name` are considered. The returned pull is then
+        forgotten, and supersedes the earlier ones.
         """
         repository = self._get(name)
         matching = self._matching(name, digest, stored_at_ms)
         best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
         if best is not None:
-            repository.pulls = [
-                pull
-                for pull in repository.pulls
-                if pull.name != name or pull.resolved_at_ms > best.resolved_at_ms
-            ]
+            repository.supersede(name, best.resolved_at_ms, best.fetched)
             for pull in repository.pulls:
                 pull.is_overtaken |= pull.name == name and pull.resolved_at_ms <= stored_at_ms
         return best

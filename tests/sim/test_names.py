@@ -104,3 +104,16 @@ def test_every_pull_gets_the_right_image_at_its_first_attempt(name):
 
     assert [one.text for one in verdict.findings] == []
     assert all(attempts[0].digest for attempts in verdict.mirrored.pulls.values())
+
+
+@pytest.mark.parametrize(
+    "second_pull",
+    [(Pull(2, 0, NAME),), (RegistryFault(3, 429, 1, "manifests", node=0), Pull(3.2, 0, NAME, retries=0))],
+    ids=["succeeds", "fails"],
+)
+def test_a_slow_pull_of_the_old_image_does_not_roll_the_tag_back(second_pull):
+    slow_pull = RegistryFault(0, "late", 0.5, "blobs", node=0, delay=8), Pull(0, 0, NAME)
+    outage = RegistryFault(14, "refuses"), Pull(30, 2, NAME)
+    events = *slow_pull, Push(1, NEW), Pull(1.5, 1, NAME), *second_pull, *outage
+
+    assert [one.text for one in judge(Scenario(THREE, (OLD,), events)).findings] == []
