@@ -33,9 +33,6 @@ MEMORY_BUDGET: Final = 64 << 20
 RUN_SECONDS: Final = 0.05
 """The time that a run of several pieces should take. Each run costs a round trip and a wake-up."""
 
-RUNS_PER_LINK: Final = 4
-"""The window holds this many runs for each link. With fewer, a large herd runs out of different pieces."""
-
 OVERDUE_FACTOR: Final = 3.0
 """A run that takes this many times the median of the last `TIMED_RUNS` is wanted again."""
 
@@ -252,7 +249,8 @@ class Window:
 
     @property
     def _longest_run(self) -> int:
-        return max(1, self._length // (RUNS_PER_LINK * max(1, len(self.links))))
+        """More links mean a deeper herd, whose runs under way must all fit in the window."""
+        return max(1, self._length // (max(1, len(self.links)) + 1) ** 2)
 
     def _wanted(self, now: float) -> int:
         wanted, end = self._span(self._next) & ~self.have, self._first + self._length
