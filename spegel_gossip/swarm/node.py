@@ -313,7 +313,7 @@ class SwarmNode:
         former = self._directory.former_owner(key, now)
         if former is not None and former not in owners:
             owners.append(former)
-        responsive = [name for name in owners if self._silent_until.get(name, 0.0) <= now]
+        responsive = [name for name in owners if not self._was_silent(name, now)]
         return OwnerChoice(responsive or owners)
 
     def _ask(self, fetch: Fetch, now: float) -> None:
@@ -380,7 +380,7 @@ class SwarmNode:
         untried = () if is_last_resort else (name for name in sources if name not in fetch.failed)
         unusable = {name: False for name in untried if not self._can_reach(name)}
         fetch.failed |= unusable
-        holders = sorted(self._names(deal.holders), key=lambda name: self._silent_until.get(name, 0.0) > now)
+        holders = sorted(self._names(deal.holders), key=lambda name: self._was_silent(name, now))
         self._set_sources(fetch, sources, holders)
         if unusable:
             self._ask(fetch, now)
@@ -495,6 +495,9 @@ class SwarmNode:
         if supply is not None and supply.window is fetch.window:
             supply.window = None
         fetch.window = None
+
+    def _was_silent(self, name: str, now: float) -> bool:
+        return now < self._silent_until.get(name, 0.0)
 
     def _names(self, hashes: Iterable[int]) -> list[str]:
         return [name for hashed in hashes if (name := self._directory.name_of(hashed)) is not None]

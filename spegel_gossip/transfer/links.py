@@ -147,10 +147,8 @@ class PeerLink:
                     raise DecodeError("the peer sent pieces that this node did not take")
                 for piece in range(offer.sent.first, sum(offer.sent)):
                     count, expected = layout.length_of(piece), layout.length_of(*self.state.taking)
-                    data, self.arrived = (
-                        await self._read(count, expected, self.arrived, receiver.on_bytes),
-                        [],
-                    )
+                    data = await self._read(count, expected, self.arrived, receiver.on_bytes)
+                    self.arrived = []
                     receiver.on_piece(self, offer, data)
                 self.window.receive(self.state, offer, trio.current_time())
                 if not self._is_closing:
