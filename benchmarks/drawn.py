@@ -1,6 +1,6 @@
 """Real containerds in clusters drawn from a seed. Each node's time is compared with its time with no mirror.
 
-`tests/fakes/drawn_clusters.py` draws the clusters. Seeds below 1,000 were used while the rules were designed;
+`tests/engines/swarm/drawn_clusters.py` draws the clusters. Seeds below 1,000 were used while the rules were designed;
 `--seed N` draws from 1,000 N on. The parts are `ours`, and `before` for the checkout at $BEFORE.
 """
 
@@ -16,7 +16,7 @@ from benchmarks import contestants
 from benchmarks.harness import Bench, run
 from e2e import herds
 from e2e.herds import Herd
-from fakes.drawn_clusters import DrawnCluster, draw, worst_ratio
+from engines.swarm.drawn_clusters import DrawnCluster, draw, worst_ratio
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import NEWEST

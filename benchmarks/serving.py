@@ -27,11 +27,11 @@ from benchmarks.contestants import record_version, spegel_program
 from benchmarks.harness import Bench
 from benchmarks.harness import run as run_benchmark
 from benchmarks.programs import HOST, Nginx, Node, cpu_seconds, make_blob, write_key
+from integration.net.wire.certificates import Authority
 from lab import images
 from lab.containerd import NEWEST
 from lab.ports import free_port
 from lab.process import Process, wait_until
-from shell.net.wire.certificates import Authority
 
 REGISTRY = f"{HOST}:{free_port()}"
 """An unused loopback address, so that the nodes' registry probes stay on this machine."""

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from fakes.sim_cluster import SimCluster
-from fakes.sim_network import nothing_dropped
+from engines.swim.cluster import SimCluster
+from engines.swim.network import nothing_dropped
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MemberDied, MemberJoined, MemberLeft, MembershipEvent
 

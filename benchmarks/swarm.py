@@ -11,10 +11,10 @@ from functools import partial
 
 from benchmarks.drawn import report
 from benchmarks.harness import Bench, run
-from fakes.drawn_clusters import draw, simulate
-from fakes.sim_containerd import Image
-from fakes.sim_links import MBIT, Host
-from fakes.sim_swarm import SimSwarm
+from engines.swarm.cluster import SimSwarm
+from engines.swarm.containerd import Image
+from engines.swarm.drawn_clusters import draw, simulate
+from engines.swarm.links import MBIT, Host
 
 RATE = 1_000 * MBIT
 SIZE = 1_000_000_000

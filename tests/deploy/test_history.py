@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from deploy.test_chart import named
-from shell.membership.discovery import api_server as api
+from integration.membership.discovery import api_server as api
 
 CERTS = "/etc/containerd/certs.d"
 DEFAULTS = "hostNetwork=true"

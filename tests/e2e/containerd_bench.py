@@ -14,9 +14,9 @@ from typing import IO
 import pytest
 import trio
 
+from integration.stores.conformance import Witness, content_of
 from lab import images
 from lab.containerd import Containerd
-from shell.stores.conformance import Witness, content_of
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName

@@ -10,11 +10,11 @@ import pytest
 import trio
 
 from e2e.containerd_bench import ContainerdBench, config_of, ctr
+from integration.stores.conformance import MIB, WAIT_TIMEOUT, StoreConformance, content_of, read_all, root_of
 from lab import images
 from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import BOTH, ContainerdMissingError
-from shell.stores.conformance import MIB, WAIT_TIMEOUT, StoreConformance, content_of, read_all, root_of
 from spegel_gossip.interfaces.content import BlobRemoved, ContentNotFoundError, PartialChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName

@@ -22,7 +22,7 @@ ON_EVERY_CHANGE = {
 """The faults that always run, because their outcome depends on the kernel and containerd.
 
 The other faults run here only before a release. They are also covered by test_killed_while_serving,
-test_faults_wrong_bytes and tests/shell/transfer.
+test_faults_wrong_bytes and tests/integration/transfer.
 """
 
 FRAME = images.MIB

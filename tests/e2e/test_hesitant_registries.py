@@ -18,6 +18,7 @@ import dns.rrset
 import pytest
 
 from e2e.test_name_resolution import REFUSED, Scene, result
+from integration.net.wire.certificates import Authority
 from lab import node as lab_node
 from lab.front import WEB_PAGE, Front, delay, rate_limit
 from lab.kubelet import back_off, enable_cri, pull
@@ -26,7 +27,6 @@ from lab.process import wait_until
 from lab.registry import HOST, REGISTRY_PORT
 from lab.sites import remote_site
 from lab.tokens import LOGIN, TokenService
-from shell.net.wire.certificates import Authority
 
 pytestmark = pytest.mark.matrix
 

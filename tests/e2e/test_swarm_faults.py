@@ -102,7 +102,7 @@ def black_hole(node: Node) -> None:
     node.namespace.set_link(up=False)
 
 
-@pytest.mark.matrix  # tests/sim plays the same
+@pytest.mark.matrix  # tests/engines plays the same
 def test_a_slow_registry_is_asked_once_all_the_same(lab: Lab) -> None:
     lab.start_nodes()
     lab.nodes[0].wait_settled()

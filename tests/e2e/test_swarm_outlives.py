@@ -25,7 +25,7 @@ CONTAINERDS = {"pull cancelled", "containerd restarted", "registry away"}
 """What depends on what containerd does."""
 
 LINES = {"throttled", "owner killed"}
-"""What tests/sim plays on every change."""
+"""What tests/engines plays on every change."""
 
 CASES = [
     pytest.param(

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fakes.sim_cluster import SimCluster
+from engines.swim.cluster import SimCluster
 from fakes.swim_values import address_of, make_record
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swim import claim_codec, codec, exchange_codec

@@ -1,0 +1,302 @@
+"""The simulator's driver for `SwarmNode`, in place of `transfer/`. It moves no real bytes."""
+
+from dataclasses import dataclass, field
+from functools import partial
+
+from engines.swarm.links import Flow
+from spegel_gossip.interfaces.keys import pack_key
+from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, TICK_INTERVAL
+from spegel_gossip.swarm.node import SwarmNode
+from spegel_gossip.swarm.pieces import Link, Upload
+from spegel_gossip.swarm.state import Ending, Upstream
+
+
+@dataclass(eq=False)
+class Connection:
+    """A stream or a link from a source to a reader."""
+
+    reader: "SimMirror"
+    source: "SimMirror"
+    response: "Response"
+    heard_at: float
+    link: Link | None = None
+    upload: Upload = field(default_factory=Upload)
+    flow: Flow | None = None
+    is_open: bool = True
+
+
+@dataclass(eq=False)
+class Response:
+    ingest: object
+    fetch: object
+    connections: dict = field(default_factory=dict)
+
+
+class SimMirror:
+    def __init__(self, swarm, node):
+        self._swarm, self._clock, self._net = swarm, swarm.clock, swarm.net
+        self.node, self.name, self.host = node, node.name, node.host
+        self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng)
+        self.is_running = swarm.has_mirrors
+        self.tick_interval = TICK_INTERVAL
+        """Longer if the mirror is short of CPU."""
+        self.responses = {}
+        self.uploads = {}
+        """The connections that read from this node, by digest."""
+        self._is_ticking = False
+
+    def lose_blobs(self):
+        self.node.containerd.stored.clear()
+        self._reset_uploads()
+
+    def _reset_uploads(self):
+        for uploads in list(self.uploads.values()):
+            for connection in list(uploads):
+                self._reset(connection)
+
+    def kill(self):
+        self.is_running = False
+        self._reset_uploads()
+        for response in list(self.responses.values()):
+            self._end(response)
+            self.node.containerd.not_found(response.ingest)
+
+    # containerd and its store.
+
+    def request(self, ingest):
+        if not self.is_running:
+            self.node.containerd.not_found(ingest)
+            return
+        blob = ingest.blob
+        fetch = self.engine.begin(
+            blob.digest,
+            self._clock.now,
+            size=blob.size,
+            offset=ingest.offset,
+            can_serve=self.node.can_serve,
+            is_manifest=blob.is_manifest,
+            upstream=Upstream("registry", blob.repository, self._swarm.fallback),
+        )
+        self.responses[blob.digest] = Response(ingest, fetch)
+        self._flush()
+
+    def ingest_changed(self, ingest):
+        self.engine.ingest_changed(ingest.blob.digest, ingest.written, self._clock.now)
+        self._tell_readers(ingest.blob.digest)
+        if (response := self.responses.get(ingest.blob.digest)) is not None:
+            self._pump(response)
+
+    def ingest_ended(self, blob, *, is_done):
+        if (response := self.responses.get(blob.digest)) is not None:
+            self._end(response)
+        self.engine.ingest_ended(blob.digest, self._clock.now, is_done=is_done)
+        if is_done and self.is_running:
+            self._swarm.advertise(self.node, pack_key(blob.digest))
+        for connection in () if is_done else list(self.uploads.get(blob.digest, ())):
+            self._reset(connection)
+        self._flush()
+
+    # Messages and time.
+
+    def receive(self, message, sender):
+        if self.is_running:
+            if (deal := self.engine.receive(message, sender, self._clock.now)) is not None:
+                self.engine.outbox.append((sender, deal))
+            self._flush()
+
+    def holder_added(self, key, name):
+        self.engine.holder_added(key, name, self._clock.now)
+        self._flush()
+
+    def _tick(self):
+        now = self._clock.now
+        self.engine.tick(now)
+        for response in list(self.responses.values()):
+            for connection in list(response.connections.values()):
+                if now >= connection.heard_at + SILENCE_TIMEOUT:
+                    self._failed(connection)
+            self._pump(response)
+        self._is_ticking = False
+        self._flush()
+
+    def _flush(self):
+        engine, swarm = self.engine, self._swarm
+        while self.is_running and (engine.changed or engine.outbox or engine.searches or engine.pulls.checks):
+            if engine.changed:
+                fetch, _ = engine.changed.popitem()
+                self._follow(self.responses[fetch.digest])
+            outbox, engine.outbox = engine.outbox, []
+            for name, message in outbox:
+                target = swarm.nodes[name].mirror
+                if not swarm.loss or swarm.rng.random() >= swarm.loss:
+                    self._net.send(self.host, target.host, target.receive, message, self.name)
+            while engine.searches:
+                fetch = engine.searches.pop()
+                engine.found(fetch, swarm.directory_of(self.name).holders_of(fetch.key), self._clock.now)
+            while engine.pulls.checks:
+                self._clock.after(2 * swarm.registry_latency, self._checked, engine.pulls.checks.pop()[0])
+        if self.is_running and not self._is_ticking and (self.uploads or not engine.is_idle):
+            self._is_ticking = True
+            self._clock.after(self.tick_interval, self._tick)
+
+    def _checked(self, pull):
+        self.engine.pulls.checked(pull, self._clock.now, is_serving=self._swarm.serves_blobs)
+        self._flush()
+
+    # The reader.
+
+    def _follow(self, response):
+        fetch, containerd = response.fetch, self.node.containerd
+        if fetch.ending is not None:
+            self._end(response)
+            if fetch.ending is Ending.STEP_ASIDE or fetch.has_bytes:
+                containerd.ended_early(response.ingest, is_empty=not fetch.has_bytes)
+            else:
+                self.engine.announced(fetch)
+                containerd.not_found(response.ingest)
+            return
+        is_stream = fetch.window is None
+        for name, connection in list(response.connections.items()):
+            if name not in fetch.sources or is_stream != (connection.link is None):
+                self._close(connection)
+        for name in (
+            fetch.sources[:1] if is_stream and not response.connections else fetch.sources * (not is_stream)
+        ):
+            if name not in response.connections:
+                source = self._swarm.nodes[name].mirror
+                connection = response.connections[name] = Connection(self, source, response, self._clock.now)
+                connection.upload.reader = self.name
+                connection.link = None if is_stream else Link(name)
+                self._net.send(self.host, source.host, source.accept, connection)
+
+    def linked(self, connection):
+        if connection.is_open:
+            connection.response.fetch.window.links[connection.link.source] = connection.link
+            self._pump(connection.response)
+
+    def on_stream(self, connection, count, is_last):
+        response = connection.response
+        connection.heard_at = self._clock.now
+        self.engine.received(response.fetch, count, is_streamed=True)
+        self.node.containerd.write(response.ingest, count)
+        if is_last:
+            self._end(response)
+            self._flush()
+
+    def on_offer(self, connection, offer):
+        if connection.is_open:
+            response = connection.response
+            connection.heard_at = self._clock.now
+            window, link, now = response.fetch.window, connection.link, self._clock.now
+            if sum(window.add(link, b"", now) for _ in range(offer.sent.length)):
+                self._tell_readers(response.fetch.digest)
+            window.receive(link, offer, now)
+            self._pump(response)
+
+    def _pump(self, response):
+        fetch = response.fetch
+        if fetch.window is None or self.responses.get(fetch.digest) is not response:
+            return
+        size = fetch.window.layout.piece_size
+        while fetch.offset < fetch.size and fetch.offset // size in fetch.window.pieces:
+            stop = min(fetch.size, (fetch.offset // size + 1) * size)
+            self.node.containerd.write(response.ingest, stop - fetch.offset)
+            self.engine.delivered(fetch, stop)
+        if fetch.offset == fetch.size:
+            self._end(response)
+            self._flush()
+            return
+        for link, want in self.engine.wants(fetch, self._clock.now):
+            connection = response.connections[link.source]
+            self._net.send(self.host, connection.source.host, connection.source.on_want, connection, want)
+
+    def _failed(self, connection):
+        if connection.is_open:
+            self._close(connection)
+            fetch, source = connection.response.fetch, connection.source
+            is_miss = source.is_running and not source.node.containerd.has_bytes_of(fetch.digest)
+            self.engine.source_failed(fetch, source.name, self._clock.now, is_final=is_miss)
+            self._flush()
+
+    def _close(self, connection):
+        connection.is_open = False
+        if connection.flow is not None:
+            connection.flow.is_open = False
+        fetch = connection.response.fetch
+        del connection.response.connections[connection.source.name]
+        if fetch.window is not None:
+            fetch.window.links.pop(connection.source.name, None)
+        connection.source.hang_up(connection)
+
+    def _end(self, response):
+        for connection in list(response.connections.values()):
+            self._close(connection)
+        del self.responses[response.fetch.digest]
+        self.engine.end(response.fetch, self._clock.now)
+
+    # The source.
+
+    def accept(self, connection):
+        response, containerd = connection.response, self.node.containerd
+        blob = response.ingest.blob
+        ingest = containerd.ingests.get(blob.digest) if connection.link else None
+        if not connection.is_open:
+            return
+        if not self.is_running or (ingest is None and blob not in containerd.stored):
+            self._reset(connection)
+            return
+        self.uploads.setdefault(blob.digest, {})[connection] = None
+        reader = connection.reader
+        if connection.link is None:
+            left, on_chunk = blob.size - response.fetch.offset, partial(reader.on_stream, connection)
+            connection.flow = Flow(self._net, self.host, reader.host, left, on_chunk)
+        else:
+            stored = blob.size if ingest is None else ingest.written
+            self.engine.supply(blob.digest, size=blob.size, stored=stored).uploads.add(connection.upload)
+            self._net.send(self.host, reader.host, reader.linked, connection)
+        self._flush()
+
+    def hang_up(self, connection):
+        digest = connection.response.fetch.digest
+        if self.uploads.get(digest, {}).pop(connection, False) is None:
+            if not self.uploads[digest]:
+                del self.uploads[digest]
+            if connection.link is not None:
+                self.engine.release(digest, connection.upload)
+
+    def _reset(self, connection):
+        if connection.flow is not None:
+            connection.flow.is_open = False
+        self.hang_up(connection)
+        self._net.send(self.host, connection.reader.host, connection.reader._failed, connection)
+
+    def on_want(self, connection, want):
+        digest, reader = connection.response.fetch.digest, connection.reader
+        if connection not in self.uploads.get(digest, ()):
+            return
+        supply = self.engine.supplies[digest]
+        offer = supply.answer(connection.upload, want)
+        if not offer.sent.length:
+            self._net.send(self.host, reader.host, reader.on_offer, connection, offer)
+            return
+
+        def on_chunk(count, is_last):
+            connection.heard_at = self._clock.now
+            self._swarm.between_peers += count
+            reader.engine.received(connection.response.fetch, count, is_streamed=False)
+            if is_last:
+                connection.flow = None
+                news = supply.news(connection.upload)
+                reader.on_offer(connection, offer if news is None else news._replace(sent=offer.sent))
+
+        connection.flow = Flow(
+            self._net, self.host, reader.host, supply.layout.length_of(*offer.sent), on_chunk
+        )
+
+    def _tell_readers(self, digest):
+        supply = self.engine.supplies.get(digest)
+        for connection in self.uploads.get(digest, ()) if supply else ():
+            if connection.link and not connection.flow and (offer := supply.news(connection.upload)):
+                self._net.send(
+                    self.host, connection.reader.host, connection.reader.on_offer, connection, offer
+                )

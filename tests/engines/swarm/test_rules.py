@@ -1,0 +1,177 @@
+"""Each rule of docs/architecture.md is left out in turn, and the case that it exists for must get worse."""
+
+import math
+
+import pytest
+
+from engines.swarm.containerd import Image
+from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
+from spegel_gossip.swarm import history, mesh, owner, pieces, pulls, schedule, slots, turns
+from spegel_gossip.swarm.state import Fallback
+
+
+def peers_only(swarm):
+    swarm.fallback = Fallback.LAST_RESORT
+    return swarm
+
+
+def copies_for_a_herd():
+    swarm = cold(cluster().measure_registry())
+    swarm.run()
+    return swarm.copies(IMAGE)
+
+
+def seconds_for_one_layer():
+    return seconds_of_others(warm(peers_only(cluster(12)), LAYER))
+
+
+def seconds_over_a_long_link():
+    return cold(peers_only(cluster(2, rate=10_000, registry=10_000, latency=0.002)), LAYER).run()
+
+
+def seconds_with_a_slow_relay():
+    swarm = warm(peers_only(cluster(8)), LAYER)
+    swarm[1].host.up /= 100
+    swarm.pulling.pop(swarm[1])
+    return swarm.run()
+
+
+def longest_pause_on_slow_links():
+    swarm, image = peers_only(cluster(12, rate=2)), Image.of("app", [10 * MB] * 2)
+    for number, node in enumerate(swarm.nodes.values()):
+        swarm.pull([node], image, after=6 * number)
+    swarm.run()
+    return max(node.containerd.longest_pause for node in swarm.nodes.values())
+
+
+def copies_between_zones():
+    swarm = cold(cluster(8, zones=("near", "far")), LAYER)
+    swarm.run()
+    return swarm.net.between_zones / LAYER.size
+
+
+def seconds_for_crossed_leases():
+    return in_opposite_orders(
+        peers_only(cluster(2)), [Image.of(f"app {number}", [MB]) for number in range(12)]
+    ).run()
+
+
+def seconds_behind_a_slow_holder():
+    return seconds_of_others(warm(cluster(3, first=(400, 40)).measure_registry()))
+
+
+def seconds_without_a_history():
+    return seconds_of_others(warm(cluster(3, first=(400, 20)), Image.of("app", [10 * MB] * 4)))
+
+
+def seconds_after_a_lease_stalls():
+    swarm = cold(cluster(3), LAYER, head_start=0.1)
+    swarm.fallback = Fallback.WHEN_STALLED
+    swarm.run_for(0.5)
+    for ingest in swarm[0].containerd.ingests.values():
+        ingest.flow.is_open = False
+    swarm.pulling.pop(swarm[0])
+    return swarm.run()
+
+
+def copies_from_a_registry_that_has_slowed():
+    swarm = cluster(8, registry=400).measure_registry()
+    swarm.registry.up /= 10
+    cold(swarm, image := Image.of("app", [40 * MB])).run()
+    return swarm.copies(image)
+
+
+def seconds_for_starved_readers():
+    swarm = cluster(12, first=(4_000, 4), rate=4_000, registry=40_000).measure_registry()
+    for node in swarm.nodes.values():
+        node.host.up, node.mirror.tick_interval = swarm[0].host.up, 0.5
+    return seconds_of_others(warm(swarm))
+
+
+def pieces_for_a_lone_reader():
+    swarm = cluster(3)
+    for holder in (swarm[1], swarm[2]):
+        swarm.hold(holder, LAYER)
+    swarm.pull([swarm[0]], LAYER)
+    swarm.run()
+    return 1 + swarm.between_peers
+
+
+def suggest_the_lowest(supply, upload, run):
+    upload.suggested = run
+    supply._load.clear()
+
+
+def ignore_zones(patch):
+    build = owner.Participant
+    patch.setattr(owner, "Participant", lambda name, _zone, *rest, **more: build(name, "", *rest, **more))
+
+
+def never_step_aside(patch):
+    patch.setattr(slots.Slots, "is_in_the_way", lambda *_, **__: False)
+    patch.setattr(slots.Slots, "must_fetch_itself", lambda *_: False)
+
+
+def never_be_late(patch):
+    patch.setattr(schedule.Schedule, "is_late", False)
+    patch.setattr(schedule.Schedule, "exceeds_bound", lambda *_: False)
+
+
+def trust_the_history(patch):
+    patch.setattr(turns.Turns, "triers", ())
+
+
+RULES = {
+    "one lease": (
+        copies_for_a_herd,
+        lambda patch: patch.setattr(owner.Owner, "_is_usable", lambda *_: False),
+        5,
+    ),
+    "five sources": (seconds_with_a_slow_relay, lambda patch: patch.setattr(mesh, "SOURCES", 1), 1.5),
+    "window": (seconds_for_one_layer, lambda patch: patch.setattr(pieces, "WINDOW", 4), 1.3),
+    "runs": (seconds_over_a_long_link, lambda patch: patch.setattr(pieces, "RUN_SECONDS", 0), 1.5),
+    "least sent": (
+        seconds_for_one_layer,
+        lambda patch: patch.setattr(pieces.Supply, "_suggest", suggest_the_lowest),
+        1.5,
+    ),
+    "overdue": (seconds_with_a_slow_relay, lambda patch: patch.setattr(pieces, "OVERDUE_FACTOR", 1e9), 1.5),
+    "urgent": (
+        longest_pause_on_slow_links,
+        lambda patch: patch.setattr(pieces, "URGENT_AFTER", math.inf),
+        1.5,
+    ),
+    "gateway": (copies_between_zones, ignore_zones, 2),
+    "step aside": (seconds_for_crossed_leases, never_step_aside, 2),
+    "streams": (
+        pieces_for_a_lone_reader,
+        lambda patch: patch.setattr(owner.Owner, "_own_copy", lambda *_: []),
+        2,
+    ),
+    "schedule": (seconds_behind_a_slow_holder, never_be_late, 3),
+    "doubt": (
+        seconds_without_a_history,
+        lambda patch: patch.setattr(history.History, "is_measured", lambda *_: True),
+        3,
+    ),
+    "patience": (seconds_after_a_lease_stalls, lambda patch: patch.setattr(pulls, "PATIENCE", 1e3), 3),
+    "turns": (
+        copies_from_a_registry_that_has_slowed,
+        lambda patch: patch.setattr(turns.Turns, "receive", lambda *_: True),
+        2,
+    ),
+    "a trial outranks the history": (copies_from_a_registry_that_has_slowed, trust_the_history, 1.3),
+    "starved": (seconds_for_starved_readers, lambda patch: patch.setattr(pulls, "TICK_INTERVAL", 1e3), 1.5),
+}
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_rule_earns_its_place(rule, monkeypatch):
+    measure, leave_out, factor = RULES[rule]
+    with_rule = measure()
+    leave_out(monkeypatch)
+    assert measure() >= factor * with_rule
+
+
+def test_a_blob_enters_a_zone_once():
+    assert copies_between_zones() <= 1.1

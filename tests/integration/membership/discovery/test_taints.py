@@ -1,0 +1,95 @@
+"""`untaint` against a scripted API server and a real mirror. tests/kube runs it on Kubernetes."""
+
+import random
+import subprocess
+import time
+
+import pytest
+
+from integration.membership.discovery import api_server as api
+from lab.node import PROGRAM
+from lab.ports import free_ports
+from lab.process import Process, wait_until
+from spegel_gossip.cli.untaint import remove_with_retries, wait_for_mirror, wait_for_warm_images
+from spegel_gossip.membership.discovery.taints import NodeTaints, TaintError
+from spegel_gossip.swim.address import Address
+
+OURS = {"key": "ours", "effect": "NoSchedule"}
+OTHER = {"key": "gpu", "value": "true", "effect": "NoSchedule"}
+
+
+@pytest.fixture
+def server():
+    with api.running(api.ApiServer()) as server:
+        yield server
+
+
+@pytest.fixture
+def taints(server):
+    return NodeTaints("node-a", configure=lambda configuration: setattr(configuration, "host", server.url))
+
+
+def node(*taints):
+    return api.body({"spec": {"taints": taints} if taints else {}})
+
+
+@pytest.mark.parametrize("present", [[], [OTHER]])
+def test_a_node_without_the_taint_is_not_patched(server, taints, present):
+    server.lists = [node(*present)]
+
+    assert not taints.remove("ours")
+    assert server.patches == []
+
+
+def test_a_taint_that_is_added_concurrently_survives(server, taints):
+    server.lists = [node(OURS), api.body({}, 422), node(OURS, OTHER), node(OTHER)]
+
+    assert remove_with_retries(taints, "ours", random.Random(1))
+    assert [[(step["op"], step["value"]) for step in patch] for patch in server.patches] == [
+        [("test", [OURS]), ("replace", [])],
+        [("test", [OURS, OTHER]), ("replace", [OTHER])],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("response", "message"),
+    [
+        (api.body({}, 403), "get and patch Nodes"),
+        (api.body({"message": 'webhook "aks-node-validating-webhook.azmk8s.io" denied'}, 400), "init-taints"),
+        (api.raw(b"<html>"), "not a Node"),
+        (node(1), "not a Node"),
+    ],
+)
+def test_a_bad_response_is_explained(server, taints, response, message):
+    server.lists = [response]
+
+    with pytest.raises(TaintError, match=message):
+        taints.remove("ours")
+
+
+def test_outside_a_pod_the_command_fails_before_waiting():
+    done = subprocess.run([PROGRAM, "untaint"], env={}, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 2
+    assert "ServiceAccount token" in done.stderr
+
+
+def test_the_wait_ends_only_when_the_mirror_has_found_a_peer(tmp_path, request):
+    ports = free_ports(6)
+    status = Address("127.0.0.1", ports[2])
+
+    def start(name, own_ports, seed_port):
+        argv = [str(PROGRAM), "run", "--plaintext", "--store=layout", f"--state-dir={tmp_path / name}"]
+        argv += [f"--node-name={name}", f"--seed=127.0.0.1:{seed_port}"]
+        listeners = zip(("registry", "peer", "status"), own_ports, strict=True)
+        argv += [f"--{listener}-listen=127.0.0.1:{port}" for listener, port in listeners]
+        log = tmp_path / f"{name}.log"
+        request.addfinalizer(Process(argv, log=log).stop)
+        wait_until(lambda: "node started" in log.read_text(), what=f"{name} to start", logs=[log])
+
+    assert not wait_for_mirror(status, time.monotonic() + 0.1)
+    start("new", ports[:3], ports[4])
+    assert not wait_for_mirror(status, time.monotonic() + 2)
+    start("seed", ports[3:], ports[1])
+    assert wait_for_mirror(status, time.monotonic() + 60)
+    assert wait_for_warm_images(status, time.monotonic() + 60)

@@ -1,0 +1,256 @@
+"""A live member that is unreachable over TCP is detected before a pull depends on it."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from integration.membership.gossip.nodes import Node, Nodes
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.membership.gossip import tcp_watch
+from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFailure, TcpFault, TcpWatch, probe_tcp
+from spegel_gossip.swim.address import Address
+
+ADDRESS = Address("10.0.0.1", 29501)
+
+
+def blocked(name: str, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFailure:
+    return TcpFailure(name, ADDRESS, fault, "timed out")
+
+
+@dataclass
+class Cluster:
+    """One node's view of which members are alive, and which have a closed TCP port."""
+
+    alive: dict[str, None] = field(default_factory=dict)
+    faults: dict[str, TcpFault] = field(default_factory=dict)
+    tried: list[tuple[str, float]] = field(default_factory=list)
+    told: list[tuple[str, str]] = field(default_factory=list)
+
+    def watch(self) -> TcpWatch:
+        return TcpWatch(
+            self.answer,
+            rng=random.Random(1),
+            peer_of=lambda name: Peer(name, "", (ADDRESS,)) if name in self.alive else None,
+            on_blocked=lambda failure: self.told.append((failure.member, failure.fault.name)),
+            on_recovered=lambda failure: self.told.append((failure.member, "open")),
+        )
+
+    async def answer(self, peer: Peer) -> TcpFailure | None:
+        self.tried.append((peer.name, trio.current_time()))
+        fault = self.faults.get(peer.name)
+        if fault is None:
+            return None
+        await trio.sleep(1.5)
+        return blocked(peer.name, fault)
+
+    def join(self, watch: TcpWatch, *names: str) -> None:
+        self.alive |= dict.fromkeys(names)
+        for name in names:
+            watch.joined(name)
+
+
+async def test_a_blocked_port_and_its_recovery_are_each_reported_once(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster(faults={"b": TcpFault.NO_CONNECTION})
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "a", "b")
+    await trio.sleep(15.0)
+    assert cluster.told == [("b", "NO_CONNECTION")]
+    assert watch.failure("a") is None
+    assert watch.failure("b") == blocked("b")
+
+    await trio.sleep(600.0)
+    cluster.faults.clear()
+    await trio.sleep(15.0)
+    assert cluster.told == [("b", "NO_CONNECTION"), ("b", "open")]
+    assert watch.failure("b") is None
+
+
+async def test_a_blocked_member_is_not_flooded_with_probes(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster(faults={"b": TcpFault.NO_RESPONSE})
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "b")
+    await trio.sleep(60.0)
+    cluster.tried.clear()
+    await trio.sleep(600.0)
+    assert len(cluster.tried) <= 600.0 / tcp_watch.BLOCKED_INTERVAL
+
+
+async def test_an_on_demand_check_finds_a_port_that_just_closed(autojump_clock: MockClock) -> None:
+    cluster = Cluster(alive={"a": None, "b": None}, faults={"b": TcpFault.NO_CONNECTION})
+    watch = cluster.watch()
+
+    await watch.probe_now(["a", "b", "gone"])
+
+    assert (watch.failure("a"), watch.failure("b")) == (None, blocked("b"))
+    cluster.faults.clear()
+    await watch.probe_now(["a", "b"])
+    assert watch.failure("b") is None
+
+
+async def test_a_port_that_closes_later_is_found_without_a_request(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "a", "b", "c")
+    await trio.sleep(100.0)
+    cluster.faults["c"] = TcpFault.LARGE_PACKETS_LOST
+    await trio.sleep(5 * tcp_watch.IDLE_INTERVAL)
+    assert cluster.told == [("c", "LARGE_PACKETS_LOST")]
+
+
+async def test_a_failed_request_triggers_an_immediate_probe(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, *(f"n{number}" for number in range(500)))
+    await trio.sleep(60.0)
+    cluster.faults["n77"] = TcpFault.NO_RESPONSE
+    watch.request_failed("n77")
+    await trio.sleep(15.0)
+    assert cluster.told == [("n77", "NO_RESPONSE")]
+
+
+def test_a_restart_clears_recorded_failures() -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    cluster.join(watch, "a")
+    watch.request_failed("a")
+    assert watch.fails("a")
+    watch.joined("a")
+    assert not watch.fails("a")
+
+
+async def test_a_member_that_is_down_is_not_reported_as_blocked(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "a")
+    await trio.sleep(60.0)
+    cluster.faults["a"] = TcpFault.NO_CONNECTION
+    watch.request_failed("a")
+    await trio.sleep(3.0)
+    del cluster.alive["a"]  # suspected by now
+    await trio.sleep(60.0)
+    assert cluster.told == []
+
+
+@pytest.mark.parametrize("size", [2, 7, 1000])
+async def test_an_idle_node_probes_rarely_in_a_cluster_of_any_size(nursery, autojump_clock, size):
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, *(f"n{number}" for number in range(size)))
+    await trio.sleep(60.0)
+    assert len(cluster.tried) == min(size, tcp_watch.MAX_SAMPLE)
+
+    cluster.tried.clear()
+    await trio.sleep(3600.0)
+    assert 4 <= len(cluster.tried) <= 12
+
+
+async def test_probes_of_many_failing_members_are_rate_limited(nursery, autojump_clock):
+    names = [f"n{number}" for number in range(1000)]
+    cluster = Cluster(faults=dict.fromkeys(names, TcpFault.NO_CONNECTION))
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, *names)
+    for name in names:
+        watch.request_failed(name)
+    await trio.sleep(2600.0)
+
+    assert {name for name, _ in cluster.tried} == set(names)
+    assert max(Counter(int(at / 10) for _, at in cluster.tried).values()) <= 10
+
+
+# Probes over real sockets.
+
+
+@pytest.fixture
+async def pair(nodes: Nodes) -> tuple[Node, Node]:
+    return await nodes.start("a"), await nodes.start("b")
+
+
+Way = Callable[[trio.SocketStream, Address], Awaitable[None]]
+
+
+async def through(nursery: trio.Nursery, way: Way, to: Node) -> Peer:
+    """Return a peer that reaches `to` through a faulty proxy."""
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(trio.serve_listeners, lambda stream: way(stream, to.address), listeners)
+    return Peer(to.name, "", (Address("127.0.0.1", listeners[0].socket.getsockname()[1]),))
+
+
+async def carrying(stream: trio.SocketStream, to: Address, *, at_most: int) -> None:
+    """Forward `at_most` bytes in each direction and drop the rest, to simulate an MTU problem."""
+
+    async def carry(source: trio.SocketStream, sink: trio.SocketStream) -> None:
+        left = at_most
+        while data := await source.receive_some():
+            left -= len(data)
+            if left < 0:
+                await trio.sleep_forever()
+            await sink.send_all(data)
+
+    async with await trio.open_tcp_stream(to.host, to.port) as far, trio.open_nursery() as both:
+        both.start_soon(carry, stream, far)
+        await carry(far, stream)
+        both.cancel_scope.cancel()
+
+
+async def test_a_probe_succeeds_on_a_healthy_path(pair: tuple[Node, Node], nursery: trio.Nursery) -> None:
+    a, b = pair
+    assert await probe_tcp(a.client, Peer("b", "", (b.address,))) is None
+    answer = await a.client.call(Peer("b", "", (b.address,)), "GET", f"/gossip/ping?bytes={PADDING}")
+    assert len(answer.body) == PADDING
+
+    way = await through(nursery, lambda stream, to: carrying(stream, to, at_most=1 << 20), b)
+    assert await probe_tcp(a.client, way) is None
+
+
+async def test_a_probe_identifies_each_kind_of_fault(
+    pair: tuple[Node, Node], nursery: trio.Nursery, unused_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_watch, "PROBE_TIMEOUT", 0.5)
+    a, b = pair
+
+    async def mute(stream: trio.SocketStream, _to: Address) -> None:
+        await trio.sleep_forever()
+
+    async def closing(stream: trio.SocketStream, _to: Address) -> None:
+        await stream.aclose()
+
+    async def small_only(stream: trio.SocketStream, to: Address) -> None:
+        await carrying(stream, to, at_most=1400)
+
+    refused = Peer("b", "", (Address("127.0.0.1", unused_port),))
+    ways = {
+        TcpFault.NO_CONNECTION: [refused],
+        TcpFault.NO_RESPONSE: [await through(nursery, mute, b), await through(nursery, closing, b)],
+        TcpFault.LARGE_PACKETS_LOST: [await through(nursery, small_only, b)],
+        TcpFault.WRONG_SERVER: [Peer("b", "", (a.address,))],
+    }
+    for fault, peers in ways.items():
+        for peer in peers:
+            failure = await probe_tcp(a.client, peer)
+            assert failure is not None
+            assert (failure.member, failure.fault, failure.address) == ("b", fault, peer.addresses[0])
+            assert " b" in failure.remedy()

@@ -1,0 +1,129 @@
+"""`pause`, `outage` and `purge` on real nodes on loopback, which join, restart and miss commands."""
+
+import json
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from integration.node.test_released_routes_and_files import Running
+from lab.node import PROGRAM
+from lab.ports import free_ports
+from lab.process import Process, wait_until
+from spegel_gossip.cli.main import run_cli
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
+
+
+class Node:
+    def __init__(self, directory: Path, name: str) -> None:
+        self.name, self.state, self.log = name, directory / name, directory / f"{name}.log"
+        self.ports = dict(zip(("registry", "peer", "status"), free_ports(3), strict=True))
+        self.process: Process | None = None
+
+    def start(self, seed: "Node") -> None:
+        options = ["--plaintext", "--store", "layout", "--state-dir", str(self.state)]
+        options += [f"--{name}-listen=127.0.0.1:{port}" for name, port in self.ports.items()]
+        options += ["--node-name", self.name, "--seed", f"127.0.0.1:{seed.ports['peer']}"]
+        self.process = Process([str(PROGRAM), "run", *options], log=self.log)
+
+    def stop(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+
+    def cli(self, *arguments: str) -> int:
+        return run_cli([*arguments, "--state-dir", str(self.state)])
+
+    def wait_for(self, *checks: str, members: int) -> None:
+        def agrees() -> bool:
+            try:
+                status = admin_get(self.state / "admin.sock", "/status")
+            except AdminError:
+                return False
+            declared = {one["check"] for one in status["findings"]} & {"pause", "outage"}
+            return status["ready"] and status["members"]["alive"] >= members and declared == set(checks)
+
+        wait_until(agrees, what=f"{self.name} to report {checks}", logs=[self.log])
+
+    def refusal(self) -> str:
+        url = f"http://127.0.0.1:{self.ports['registry']}/v2/app/blobs/sha256:{'0' * 64}"
+        with pytest.raises(urllib.error.HTTPError) as raised:
+            urllib.request.urlopen(url, timeout=30)
+        with raised.value as response:
+            assert response.status == 404
+            return response.read().decode()
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[tuple[Node, Node]]:
+    pair = Node(tmp_path, "a"), Node(tmp_path, "b")
+    yield pair
+    for node in pair:
+        node.stop()
+
+
+def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, capsys):
+    a, b = nodes
+    a.start(a)
+    a.wait_for(members=1)
+    assert a.cli("pause") == 0
+    assert a.cli("outage", "start", "https://Registry-1.docker.io/v2/", "--for", "2h") == 0
+    assert "no node reports an image from docker.io" in capsys.readouterr().err
+    a.cli("purge", "nginx", "--json")
+    purged_at = json.loads(capsys.readouterr().out)["at"]
+
+    b.start(a)
+    b.wait_for("pause", "outage", members=2)
+    assert "paused" in b.refusal()
+    assert admin_get(b.state / "admin.sock", "/explain?image=nginx")["tag"]["purged_at"] == purged_at
+    capsys.readouterr()
+    b.cli("outage", "list", "--json")
+    [outage] = json.loads(capsys.readouterr().out)["outages"]
+    assert (outage["registry"], outage["declared_on"]) == ("docker.io", "a")
+    assert outage["age_s"] + outage["remaining_s"] == pytest.approx(7_200, abs=0.2)
+
+    b.cli("outage", "stop", "docker.io")
+    assert "the outage of docker.io is over: 2 of 2 members acknowledged" in capsys.readouterr().out
+    assert admin_get(a.state / "admin.sock", "/outages") == {"outages": []}
+
+    b.stop()
+    a.cli("resume")
+    assert "no response from b" in capsys.readouterr().err
+    a.stop()
+    b.start(a)
+    b.wait_for("pause", members=1)
+
+    a.start(a)
+    b.wait_for(members=2)
+    assert "paused" not in b.refusal()
+
+
+def test_an_outage_of_a_misspelt_registry_suggests_the_near_name(tmp_path, capsys):
+    node = Running(tmp_path)
+    try:
+        wait_until(node.is_ready, what="the node", logs=[node.log])
+        registry = node.image.partition("/")[0]
+        warnings = []
+        for name in (registry, registry.replace("127.0.0.1", "127.0.0.11")):
+            assert run_cli(["outage", "start", name, "--state-dir", str(tmp_path)]) == 0
+            warnings.append(capsys.readouterr().err)
+    finally:
+        node.process.kill()
+
+    assert warnings[0] == ""
+    assert f"did you mean {registry}?" in warnings[1]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["start", "ghcr.io/team/app"],
+        ["start", "ghcr.io", "--for", "0"],
+        ["start", "ghcr.io", "--for", "soon"],
+        ["start", "ghcr.io", "--for", "8d"],
+        ["stop", ""],
+    ],
+)
+def test_an_invalid_outage_is_refused_before_the_node_is_asked(arguments, tmp_path):
+    assert Node(tmp_path, "absent").cli("outage", *arguments) == 2

@@ -1,0 +1,33 @@
+import json
+import time
+
+import pytest
+
+from integration.routing.lookup.nodes import until_true
+from spegel_gossip.membership.declarations.table import PAUSE, PURGE, Topic, outage_of
+from spegel_gossip.net.wire.keyring import KEY_BYTES, Keyring
+
+OLD, NEW = b"o" * KEY_BYTES, b"n" * KEY_BYTES
+
+
+@pytest.mark.parametrize(("keys", "is_paused"), [((OLD,), True), ((NEW, OLD), True), ((NEW,), False)])
+async def test_a_pause_outlasts_a_key_rotation_but_not_a_new_installation(nodes, tmp_path, keys, is_paused):
+    first = await nodes.make("a", state_dir=tmp_path, keyring=Keyring((OLD,)))
+    await first.declarations.declare(PAUSE, None)
+    await first.declarations.declare(Topic(PURGE, "r.test/app:v1"), 60)
+
+    again = await nodes.make("a", state_dir=tmp_path, keyring=Keyring(keys))
+
+    assert again.declarations.is_paused() == is_paused
+    assert again.declarations.purge_of("r.test/app:v1") is not None
+
+
+async def test_an_expired_outage_stays_expired_on_a_lone_node_whose_clock_goes_back(nodes, nursery, tmp_path):
+    first, file = await nodes.make("a", state_dir=tmp_path), tmp_path / "declarations.json"
+    await first.declarations.declare(outage_of("r.test"), 0.3)
+    nursery.start_soon(first.declarations.run)
+    await until_true(lambda: json.loads(file.read_bytes())["declarations"][0][4] >= 0.3)
+
+    again = await nodes.make("a", state_dir=tmp_path, clock=lambda: time.time() - 3_600)
+
+    assert not again.declarations.has_outage("r.test")

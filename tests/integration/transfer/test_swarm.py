@@ -1,0 +1,211 @@
+"""The swarm's driver over real sockets. Its decisions are tested in tests/engines."""
+
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+import trio.testing
+
+from integration.routing.lookup.nodes import until_true
+from integration.transfer.swarms import PATIENT, hold, join
+from spegel_gossip.interfaces.keys import pack_key
+from spegel_gossip.interfaces.routing import FetchLeasedError
+from spegel_gossip.interfaces.transfer import SlotYieldedError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.pieces import END, FRAME, NONE, Offer, Run, Want, pack_frame, piece_size
+from spegel_gossip.transfer.download import Stream
+
+MIB = 1 << 20
+SIZE = 3 * MIB + 5
+
+
+async def pull_all(members, data, **options):
+    results = []
+
+    async def pull(member):
+        results.append(await member.pull(data, **options))
+
+    async with trio.open_nursery() as nursery:
+        for member in members:
+            nursery.start_soon(pull, member)
+    assert [result == data for result in results] == [True] * len(members)
+
+
+@pytest.fixture
+def in_pieces(monkeypatch):
+    """Deal every holder, as to a reader in a herd."""
+    monkeypatch.setattr("spegel_gossip.swarm.owner.Owner._own_copy", lambda *_: [])
+
+
+def progress(member, data):
+    status = member.store.partials().get(Digest.of(data))
+    return 0 if status is None else status.offset
+
+
+async def assert_at_rest(members):
+    def is_at_rest(swarm):
+        return not (swarm.engine.fetches or swarm.engine.supplies or swarm.uploads.by_blob)
+
+    await until_true(lambda: all(is_at_rest(member.swarm) for member in members))
+
+
+@pytest.mark.parametrize("size", [1_000, 70_000, SIZE])
+async def test_a_herd_gets_one_copy_from_the_registry(nodes, running, blob, size):
+    members = await join(nodes, running, "a", "b", "c", "d")
+
+    await pull_all(members, blob(size))
+
+    assert sum(member.from_registry for member in members) == size
+    await assert_at_rest(members)
+
+
+async def test_a_lone_reader_streams_from_a_complete_copy(nodes, running, blob):
+    members = a, b = await join(nodes, running, "a", "b")
+    await hold(members, [a], blob(SIZE))
+    b.store.begin_ingest(Digest.of(blob(SIZE)), total=SIZE)
+
+    download = await b.fetcher.open(Digest.of(blob(SIZE)))
+
+    assert isinstance(await download.next_segment(0), Stream)
+    await download.aclose(delivered=0)
+
+
+async def test_a_resumed_download_reads_pieces_from_its_offset(nodes, running, blob, consume, in_pieces):
+    members = a, b, c = await join(nodes, running, "a", "b", "c")
+    await hold(members, [a, b], blob(SIZE))
+    c.store.begin_ingest(Digest.of(blob(SIZE)), total=SIZE).write(blob(SIZE)[:100_001])
+
+    download = await c.fetcher.open(Digest.of(blob(SIZE)), start=100_001)
+
+    assert (download.source, (await consume(download))[1] == blob(SIZE)[100_001:]) == ("peer", True)
+
+
+async def test_containerd_gets_a_slow_piece_as_it_arrives(nodes, running, blob, monkeypatch, in_pieces):
+    is_open, turns = trio.Event(), Counter()
+
+    async def take(throttle, _count):
+        turns[throttle] += 1
+        if turns[throttle] > 1:
+            await is_open.wait()
+
+    monkeypatch.setattr("spegel_gossip.net.splice.delivery.Throttle.take", take)
+    members = a, b, c = await join(nodes, running, "a", "b", "c", upload_rate=64 << 10)
+    await hold(members, [a, b], data := blob(SIZE))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pull_all, [c], data)
+        await until_true(lambda: progress(c, data))
+        assert progress(c, data) < piece_size(SIZE)
+        is_open.set()
+
+    assert c.from_registry == 0
+
+
+@pytest.mark.parametrize("limits", [{"max_uploads": 1}, {"max_partial_uploads": 1}])
+async def test_a_reader_that_is_refused_as_busy_tries_again(nodes, running, blob, limits):
+    members = await join(nodes, running, "a", "b", "c", config=replace(PATIENT, **limits))
+
+    await pull_all(members, blob(SIZE))
+
+    assert sum(member.from_registry for member in members) == SIZE
+
+
+async def test_pieces_pass_through_the_upload_limit(nodes, running, blob, monkeypatch):
+    taken = []
+
+    async def take(_throttle, count):
+        taken.append(count)
+
+    monkeypatch.setattr("spegel_gossip.net.splice.delivery.Throttle.take", take)
+    members = await join(nodes, running, "a", "b", "c", upload_rate=MIB)
+
+    await pull_all(members, blob(SIZE))
+
+    assert sum(taken) >= 2 * SIZE
+
+
+async def test_the_readers_resume_from_the_registry_when_the_lease_holder_dies(nodes, running, blob):
+    first, *others = await join(nodes, running, "a", "b", "c")
+    data = blob(SIZE)
+    running.start_soon(partial(first.pull, data, pause_at=MIB, resume=trio.Event()))
+    await until_true(lambda: progress(first, data) == MIB)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pull_all, others, data)
+        await until_true(lambda: all(progress(member, data) == MIB for member in others))
+        first.kill()
+
+    assert sum(member.from_registry for member in others) == SIZE - MIB
+
+
+async def test_a_request_ends_when_its_pull_is_cancelled(nodes, running, blob):
+    first, second = await join(nodes, running, "a", "b")
+    data = blob(SIZE)
+    running.start_soon(partial(first.pull, data, pause_at=MIB, resume=trio.Event()))
+    await until_true(lambda: progress(first, data) == MIB)
+    ingest = second.store.begin_ingest(Digest.of(data), total=SIZE)
+    download, offset = await second.fetcher.open(Digest.of(data)), 0
+    while offset < MIB:
+        offset += len(await download.next_segment(offset))
+
+    ingest.abort()
+
+    with pytest.raises(SlotYieldedError):
+        await download.next_segment(offset)
+    await download.aclose(delivered=offset)
+    assert second.swarm.engine.leases() == []
+
+
+async def test_a_corrupt_copy_costs_the_cluster_one_pull(nodes, running, blob, in_pieces):
+    members = good, bad, first, second = await join(nodes, running, "good", "bad", "first", "second")
+    data = blob(SIZE)
+    await hold(members, [good, bad], data)
+    bad.store.corrupt(Digest.of(data))
+    assert await first.pull(data) != data
+    await until_true(lambda: not bad.node.lookup.directory.has_advertised(pack_key(Digest.of(data))))
+
+    await pull_all([second], data)
+    await pull_all([first], data)
+
+    assert (first.from_registry, second.from_registry) == (0, 0)
+    assert first.swarm.peers.suspects.names() == {"bad"}
+
+
+async def test_a_copy_of_another_size_is_not_a_source(nodes, running, blob, in_pieces):
+    members = good, short, reader = await join(nodes, running, "good", "short", "reader")
+    await hold(members, [good, short], blob(SIZE))
+    short.store.corrupt(Digest.of(blob(SIZE)), size=SIZE - 1)
+
+    await pull_all([reader], blob(SIZE))
+
+    assert reader.from_registry == 0
+
+
+async def test_a_node_with_a_queued_lease_does_not_wait_for_a_manifest(nodes, running):
+    a, b = await join(nodes, running, "a", "b")
+    first, second = Digest.of(b"first"), Digest.of(b"second")
+
+    for member, digest in ((a, first), (b, second), (a, second), (b, first)):
+        member.store.begin_ingest(digest, total=5)
+        with pytest.raises(FetchLeasedError):
+            await member.fetcher.fetch_manifest(digest)
+
+
+@pytest.mark.parametrize(
+    ("frame", "answer"),
+    [(pack_frame(Want(END, 0)), pack_frame(Offer(END, NONE, 0))), (pack_frame(Want(Run(48, 2), 0)), b"")],
+    ids=["end", "a piece outside the blob"],
+)
+async def test_a_source_ends_a_link(nodes, running, blob, frame, answer):
+    members = a, b = await join(nodes, running, "a", "b")
+    await hold(members, [a], blob(SIZE))
+    path = f"/pieces/{Digest.of(blob(SIZE))}?size={SIZE}"
+    response = await b.node.client.open(b.node.lookup.peer("a"), "GET", path)
+
+    await response.socket.send(frame)
+
+    assert await response.socket.recv(FRAME.size) == answer
+    response.close(drained=False)
+    await assert_at_rest(members)

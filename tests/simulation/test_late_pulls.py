@@ -1,0 +1,46 @@
+"""Whole nodes keep the bound in each situation that is known to have broken it."""
+
+import pytest
+
+from simulation import late_pulls
+from simulation.oracle import judge
+from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, Scenario, layers
+
+SITUATIONS = {name: value for name, value in vars(late_pulls).items() if isinstance(value, Scenario)}
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_a_late_pull_goes_to_the_registry(name):
+    verdict = judge(SITUATIONS[name])
+    assert verdict.findings == []
+    assert verdict.copies <= 2.01
+
+
+def test_measurements_outlive_a_restart_of_every_mirror():
+    """The layer is too large for a trial that only finds out the registry's rate."""
+    image = Image("registry.test/app:v1", layers("app", 40 * MB))
+    restarts = [NodeFault(2, node, "mirror stops", 1) for node in range(2)]
+    events = Pull(0, 0, image.name), *restarts, Pull(15, 1, image.name)
+    verdict = judge(Scenario((Node(up=10), Node()), (image,), events))
+    without, actual = verdict.seconds(3)
+    assert actual <= 2 * without + 3
+
+
+@pytest.mark.parametrize("holders", [(0,), (0, 5)])
+def test_a_corrupt_copy_fails_one_pull(holders):
+    image = Image("registry.test/app:v1", layers("app", 10 * MB), held_by=holders)
+    pulls = [Pull(1 + 6 * turn, 1 + turn, image.name) for turn in range(4)]
+    verdict = judge(Scenario((Node(),) * 6, (image,), (Corrupt(0, 0, image.layers[0]), *pulls)))
+    attempts = [one for attempts in verdict.mirrored.pulls.values() for one in attempts]
+    assert sum(one.digest is None for one in attempts) <= 1
+    assert sum(one.digest is not None for one in attempts) == 4
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_holder_that_has_just_died_costs_nothing_at_the_registry(lost):
+    image = Image("registry.test/app:v1", layers("app", 2 * MB, 2 * MB), held_by=(0, 1))
+    verdict = judge(
+        Scenario((Node(),) * 3, (image,), (NodeFault(0, lost, "node dies"), Pull(0.1, 2, image.name)))
+    )
+    assert verdict.findings == []
+    assert verdict.copies < 0.01
