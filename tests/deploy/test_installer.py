@@ -17,7 +17,7 @@ from deploy.variants import VARIANTS
 from kubelab.archives import program_image, write_archive
 
 ROOT = Path(__file__).resolve().parents[2]
-installer = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts" / "install.py")))
+installer = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts" / "lib" / "install.py")))
 
 
 def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", **info):

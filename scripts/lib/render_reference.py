@@ -36,7 +36,7 @@ from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatu
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.introspection import SwimCounters
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "reference.md"
 CHART = ROOT / "deploy" / "chart"
 METRIC_PREFIX = "spegel_gossip_"

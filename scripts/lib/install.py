@@ -28,7 +28,7 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.version import __version__
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
 PLATFORMS = {path.stem: path for path in sorted((ROOT / "deploy" / "platforms").glob("*.yaml"))}
 RELEASE = "spegel-gossip"
