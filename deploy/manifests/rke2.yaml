@@ -13,8 +13,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: spegel-gossip-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: spegel-gossip-0.6.0
     pod-security.kubernetes.io/enforce: privileged
 ---
 # Source: spegel-gossip/templates/serviceaccount.yaml
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: spegel-gossip-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: spegel-gossip-0.6.0
 automountServiceAccountToken: false
 ---
 # Source: spegel-gossip/templates/services.yaml
@@ -44,8 +44,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: spegel-gossip-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: spegel-gossip-0.6.0
 spec:
   clusterIP: None
   # A node must find its peers before it is ready.
@@ -76,8 +76,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/part-of: metrics
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: spegel-gossip-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: spegel-gossip-0.6.0
 spec:
   clusterIP: None
   selector:
@@ -100,8 +100,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: spegel-gossip-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: spegel-gossip-0.6.0
   annotations:
     spegel-gossip/hosts-history: '{}'
 spec:
@@ -121,8 +121,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip
-        app.kubernetes.io/version: 0.5.0
-        helm.sh/chart: spegel-gossip-0.5.0
+        app.kubernetes.io/version: 0.6.0
+        helm.sh/chart: spegel-gossip-0.6.0
       annotations:
         kubectl.kubernetes.io/default-container: mirror
     spec:
@@ -136,7 +136,7 @@ spec:
       terminationGracePeriodSeconds: 40
       initContainers:
         - name: hosts
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.5.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.6.0"
           imagePullPolicy: "IfNotPresent"
           terminationMessagePolicy: FallbackToLogsOnError
           # --lenient: one unreadable file must not disable the mirror for other registries.
@@ -180,7 +180,7 @@ spec:
               readOnly: true
       containers:
         - name: mirror
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.5.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.6.0"
           imagePullPolicy: "IfNotPresent"
           terminationMessagePolicy: FallbackToLogsOnError
           args:
