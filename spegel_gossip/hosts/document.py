@@ -5,9 +5,12 @@ added lines. The first marker records a hash of those lines, and whether the fil
 created. That is enough to undo the edit exactly, without a backup that could be lost or overwrite later
 edits.
 
-containerd reads the file as follows (see its `remotes/docker/config/hosts.go`):
+After the edit, containerd must try the mirror, and then exactly the hosts that it tried before, with the same
+settings. It reads the file as follows (see its `remotes/docker/config/hosts.go`):
 
 - It tries the `[host]` tables in file order, and then the top-level `server`.
+- An empty or missing `server` means the registry in the image name. The fork of containerd in k3s and RKE2
+  differs: if the file has hosts and no `server`, it never contacts the registry.
 - The top-level `ca`, `client`, `header` and `override_path` keys apply to `server`.
 - If there is no hosts.toml, it uses the certificate files in the registry's folder.
 - containerd 1.6 also uses those certificates if hosts.toml has no `[host]` table.
@@ -24,9 +27,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.hosts.values import RegistryUrl
+from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
 
@@ -60,13 +65,14 @@ _BEGIN: Final = "# >>> spegel-gossip"
 _END: Final = "# <<< spegel-gossip"
 _ADVICE: Final = "`spegel-gossip hosts remove` takes these lines out again"
 _DIGEST_LENGTH: Final = 12
+_DEFAULT_SERVER: Final = 'server = ""  # spegel-gossip: fall back to the registry in the image name'
 
 _BLOCK: Final = re.compile(
     rf"^{_BEGIN} (?P<made>{'|'.join(map(re.escape, CreatedFor))}) (?P<digest>[0-9a-f]{{{_DIGEST_LENGTH}}}):"
     rf"[^\n]*\n(?P<body>.*?)^{_END}\r?(?:\n|\Z)",
     re.MULTILINE | re.DOTALL,
 )
-_MARK: Final = re.compile(rf"^(?:{_BEGIN}|{_END})[^\n]*(?:\n|\Z)", re.MULTILINE)
+_MARK: Final = re.compile(rf"^(?:{_BEGIN}|{_END}|{_DEFAULT_SERVER})[^\n]*(?:\n|\Z)", re.MULTILINE)
 _OUR_HEADER: Final = re.compile(r"^[ \t]*\[host\.[\"']([^\"'\n]+)[\"']\]", re.MULTILINE)
 
 _COMMENTS_AND_HEADER: Final = re.compile(
@@ -84,7 +90,7 @@ class WantedMirror:
 
     mirror: str
     registry: RegistryUrl | None = None
-    """The upstream registry to write as the `server` key, or None if the file needs no such key."""
+    """The upstream registry to write as the `server` key, or None for the one in the image name."""
 
 
 def mirror_url(listen: Address) -> str:
@@ -196,7 +202,7 @@ def is_written_by_spegel(content: bytes) -> bool:
 def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
     """Return the text without the marked block, and what was created for it, or None without markers.
 
-    If the block was edited by hand, only the markers and the mirror's table are removed.
+    If the block was edited by hand, only the markers, the empty `server` and the mirror's table are removed.
     """
     block = _BLOCK.search(text)
     if block is not None and _digest(block["body"]) == block["digest"]:
@@ -244,16 +250,31 @@ def _first_table(text: str) -> int:
 def _body(
     existing: dict[str, Any], desired: WantedMirror, certificates: Mapping[str, object], *, is_file_ours: bool
 ) -> str:
-    keys: dict[str, object] = {}
-    if is_file_ours and desired.registry is not None and "server" not in existing:
-        # Without `server`, containerd falls back to the registry in the image name, over HTTPS.
-        keys["server"] = desired.registry.server
+    lines = []
+    if "server" not in existing and (is_file_ours or not _hosts_in(existing)):
+        # A file that has hosts of its own is left without `server`: on k3s, that excludes the registry.
+        server = _server(existing, desired.registry if is_file_ours else None)
+        lines.append(f"server = {json.dumps(server)}" if server else _DEFAULT_SERVER)
     if (is_file_ours or "host" not in existing) and not existing.keys() & {"ca", "client"}:
         # Once the file has a host, containerd uses the folder's certificates only if they are listed.
-        keys |= certificates
-    lines = [f"{key} = {json.dumps(value)}\n" for key, value in keys.items()]
-    table = [f"  {key} = {json.dumps(value)}\n" for key, value in _TABLE.items()]
-    return "".join([*lines, f"[host.{json.dumps(desired.mirror)}]\n", *table])
+        lines += [f"{key} = {json.dumps(value)}" for key, value in certificates.items()]
+    lines.append(f"[host.{json.dumps(desired.mirror)}]")
+    lines += [f"  {key} = {json.dumps(value)}" for key, value in _TABLE.items()]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _server(existing: dict[str, Any], registry: RegistryUrl | None) -> str:
+    """Return the value for a missing `server` key. An empty string selects containerd's default."""
+    for key, value in existing.items():
+        # containerd reads the value under any capitalisation, but k3s looks only for the lowercase key.
+        if key.lower() == "server":
+            return str(value)
+    # On loopback, containerd's default also accepts HTTP and any certificate, which no URL expresses.
+    if registry is None or (
+        registry.scheme == "https" and is_loopback(urlsplit(registry.server).hostname or "")
+    ):
+        return ""
+    return registry.server
 
 
 def _digest(body: str) -> str:

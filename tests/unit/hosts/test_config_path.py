@@ -95,7 +95,7 @@ def test_existing_hosts_in_every_directory_stay_in_effect_after_the_mirror(
         old_hosts, old_server, old_authorities = said[host]
         assert (hosts, authorities) == ([MIRROR, *old_hosts], old_authorities)
         # A new file for an explicitly mirrored registry sets `server`.
-        assert server == old_server or (old_server is None and named)
+        assert server == old_server or (old_server is None and (named or (server, old_hosts) == ("", [])))
     assert write_hosts(config)[0] == []
     assert all(entry.state == "current" for entry in show_hosts(config) if entry.is_wanted)
     remove_hosts(config)

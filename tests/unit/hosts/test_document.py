@@ -84,6 +84,7 @@ FILES = {
     "spegel": SPEGEL,
     "server only": SERVER_ONLY,
     "no line break at the end": 'server = "https://registry.corp"',
+    "settings only": "skip_verify = true\n",
     "empty": "",
     "blank": "\n\n",
     "comment only": "# later\n",
@@ -112,7 +113,8 @@ def test_the_mirror_is_first_and_other_settings_are_unchanged(text: str) -> None
     assert next(iter(document["host"])) == MIRROR
     assert document["host"].pop(MIRROR) == OUR_TABLE
     before = tomllib.loads(text)
-    before.setdefault("host", {})
+    if not before.setdefault("host", {}):
+        before.setdefault("server", "")
     assert document == before
     assert list(document["host"]) == list(before["host"])
 
@@ -149,11 +151,10 @@ def test_a_comment_above_the_first_table_stays_with_it() -> None:
     assert "# <<< spegel-gossip\n# Asked first, \t because it is near." in text
 
 
-def test_a_new_file_for_all_registries_has_our_host_and_no_server() -> None:
+def test_a_new_file_for_all_registries_falls_back_to_the_registry_in_the_image_name() -> None:
     content = add_mirror(None, WISH, {}, is_new_folder=True)
 
-    # containerd 1.6 rejects a file without a host table.
-    assert tomllib.loads(content.decode()) == {"host": {MIRROR: OUR_TABLE}}
+    assert tomllib.loads(content.decode()) == {"server": "", "host": {MIRROR: OUR_TABLE}}
     assert remove_mirror(content, MIRROR) == (b"", CreatedFor.FOLDER)
 
 
