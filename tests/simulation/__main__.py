@@ -61,6 +61,8 @@ def _show(scenario, options, name="scenario"):
         times = ("fails" if one == math.inf else f"{one:.2f} s" for one in verdict.seconds(position))
         print(f"{pull.at:8.2f}  n{pull.node:<3}", *(f"{one:>10}" for one in times), "", pull.name)
     print(f"registry copies: {verdict.copies:.2f}")
+    for image in verdict.scenario.images:
+        print(f"{verdict.copies_of(image):21.2f}  {image.name}")
     for finding in verdict.findings:
         print(f"{finding.kind}: {finding.text}")
     print()

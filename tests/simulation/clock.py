@@ -105,7 +105,7 @@ class Process:
 
     def __init__(self, clock, cpu=None):
         self._clock, self._cpu = clock, cpu
-        self._is_frozen = False
+        self._freezes = 0
         self._held = []
         self._period = 0
         self._used = 0.0
@@ -118,24 +118,24 @@ class Process:
 
     def admit(self, task):
         """Return whether a task may run now. If not, it is resumed later."""
-        if not (self._held or self._is_frozen or self._is_throttled()):
+        if not (self._held or self._freezes or self._is_throttled()):
             self.charge(STEP_SECONDS)
             return True
-        if not (self._held or self._is_frozen):
+        if not (self._held or self._freezes):
             self._clock.call_at((self._period + 1) * QUOTA_PERIOD, self._release)
         self._held.append(task)
         return False
 
     def freeze(self):
-        self._is_frozen = self.is_restricted = True
+        self._freezes, self.is_restricted = self._freezes + 1, True
 
     def thaw(self):
-        self._is_frozen = False
+        self._freezes = max(0, self._freezes - 1)
         self._release()
 
     def lift_limits(self):
-        self._cpu = None
-        self.thaw()
+        self._cpu, self._freezes = None, 0
+        self._release()
 
     def _is_throttled(self):
         if self._cpu is None:

@@ -7,8 +7,9 @@ import random
 import socket
 import tempfile
 import traceback
+from collections import Counter
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from simulation.clock import PROCESS, Clock, Process
 from simulation.containerd_api import Channel
 from simulation.content import Containerd
 from simulation.messages import serve
-from simulation.network import HOST, LOOPBACK, Host, Link, Listener, Network, Udp
+from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, Udp
 from simulation.pulls import Puller, PullError
 from simulation.registry import RegistryModel
 from spegel_gossip.cli.settings import load_settings
@@ -38,6 +39,8 @@ BACKOFF = 10
 
 PATIENCE = 130
 """Seconds after which a pull, with its retries, is given up."""
+
+BUSY_SLICE, BUSY_WAIT = 0.05, 0.5
 
 
 @dataclass
@@ -63,6 +66,8 @@ class Run:
     registry_bytes: int = 0
     needed_bytes: int = 0
     """The size of one copy of each blob that a pull began to download."""
+    fetched: Counter = field(default_factory=Counter)
+    """The bytes of each `Layer` that the containerds got from registries and caches."""
 
 
 def run(scenario, catalog, *, has_mirrors):
@@ -88,7 +93,7 @@ class Cluster:
         self.clock, self.result = Clock(), Run()
         self.network = Network(self.clock)
         self.began_at = scenario.age if directory else 0
-        self.nodes, self._registries = [], {}
+        self.nodes, self._registries, self.caches = [], {}, {}
         self._is_over = False
 
     def now(self):
@@ -119,13 +124,18 @@ class Cluster:
                         # Faults do not keep the run going once the last pull has ended.
                         owner = events if isinstance(event, plan.Pull) else self.nursery
                         owner.start_soon(self._happen, position, event)
-                self.result.registry_bytes = sum(host.sent for host in self.network.names.values())
-                started = set().union(*(node.puller.started for node in self.nodes))
-                self.result.needed_bytes = sum(len(self.catalog.blobs[digest]) for digest in started)
+                self._count_bytes()
                 self._is_over = True
                 for node in self.nodes:
                     node.process.lift_limits()
                 self.nursery.cancel_scope.cancel()
+
+    def _count_bytes(self):
+        self.result.registry_bytes = sum(host.sent for host in self.network.names.values())
+        started = set().union(*(node.puller.started for node in self.nodes))
+        self.result.needed_bytes = sum(len(self.catalog.blobs[digest]) for digest in started)
+        for layer, part in self.catalog.layers.items():
+            self.result.fetched[layer] = sum(node.puller.fetched[part["digest"]] for node in self.nodes)
 
     def _set_up(self, stack):
         for number, settings in enumerate(self.scenario.registries, 1):
@@ -135,21 +145,31 @@ class Cluster:
             self.network.hosts[host.ip] = self.network.names[settings.host] = host
             registry = self._registries[settings.host] = RegistryModel(settings, self.catalog)
             self.nursery.start_soon(serve, host, 80, registry.respond)
+            if settings.cache:
+                cache = replace(
+                    host, ip=f"10.9.1.{number}", listeners={}, is_absent=settings.cache.kind == "dead"
+                )
+                self.network.hosts[cache.ip] = self.network.names[f"cache.{settings.host}"] = cache
+                self.caches[settings.host] = f"cache.{settings.host}", settings.cache.path
+                self.nursery.start_soon(serve, cache, 80, registry.respond_as_cache)
         self.nodes = [SimulatedNode(self, *entry, stack) for entry in enumerate(self.scenario.nodes)]
         for image in self.scenario.images:
             self._registries[image.registry].push(image)
             for number in image.held_by:
                 self.nodes[number].containerd.load(image.name, self.catalog.build(image), is_import=False)
         if self.directory:
-            self._write_shared_files()
+            (self.directory / "key").write_text("A" * 43 + "=\n")
+        self._write_hosts()
         for node in self.nodes:
             self.nursery.start_soon(node.run_mirror, 0.05 * node.number)
 
-    def _write_shared_files(self):
-        (self.directory / "key").write_text("A" * 43 + "=\n")
-        for host in self._registries:
-            (folder := self.directory / "certs.d" / host).mkdir(parents=True)
+    def _write_hosts(self):
+        for host in self._registries if self.directory else ():
+            (folder := self.directory / "certs.d" / host).mkdir(parents=True, exist_ok=True)
             text = f'server = "http://{host}"\n[host."http://{MIRROR[0]}:{MIRROR[1]}"]\n'
+            if host in self.caches:
+                name, path = self.caches[host]
+                text += f'[host."http://{name}/v2{path}"]\n' + "override_path = true\n" * bool(path)
             (folder / "hosts.toml").write_text(text)
 
     async def _happen(self, position, event):
@@ -178,10 +198,24 @@ class Cluster:
                 await node.command(
                     "/outages/start", {"registry": event.registry, "for": f"{event.duration}s"}
                 )
+            case plan.ChangeRate():
+                self._change_rate(event)
+            case plan.RemoveCache():
+                self.caches.pop(event.registry, None)
+                self._write_hosts()
+            case plan.NodeFault(kind="cpu busy"):
+                with trio.move_on_after(event.duration):
+                    await node.compete_for_cpu()
             case _:
                 with self._fault(event, node):
                     await trio.sleep(event.duration)
                 self.trace(number, f"end of {event!r}")
+
+    def _change_rate(self, change):
+        usual = next(one for one in self.scenario.registries if one.host == change.registry)
+        host = self.network.names[change.registry]
+        host.up.rate = change.factor * usual.rate * MBIT
+        host.per_connection = usual.per_connection and change.factor * usual.per_connection
 
     def _fault(self, event, node):
         if isinstance(event, plan.NodeFault):
@@ -202,7 +236,8 @@ class Cluster:
     @contextmanager
     def _registry_fault(self, fault, client):
         server, faults = self.network.names[fault.registry], self._registries[fault.registry].faults
-        broken = {"refuses": "connect", "unreachable": "tcp", "no such host": "dns"}.get(fault.kind)
+        steps = {"refuses": "connect", "unreachable": "tcp", "hangs": "send", "no such host": "dns"}
+        broken = steps.get(fault.kind)
         faults[fault] = client
         with self.failing(lambda a, b, step: step == broken and server in {a, b} and client in {None, a, b}):
             yield
@@ -225,7 +260,15 @@ class SimulatedNode:
             discards_layers=settings.discards_layers,
         )
         trace = partial(cluster.trace, number, is_detail=True)
-        self.puller = Puller(self.containerd, cluster.network, self._directory and MIRROR, trace)
+        self.puller = Puller(
+            self.containerd,
+            cluster.network,
+            self._directory and MIRROR,
+            trace,
+            slots=settings.slots,
+            disk=settings.disk,
+        )
+        self.puller.caches = cluster.caches
         self._rng = random.Random(f"{cluster.scenario.seed} {number}")
         self.clock_offset = settings.clock
         self._pulls = []
@@ -354,6 +397,13 @@ class SimulatedNode:
         if self._parts is not None:
             await DeclarationControl(self._parts.declarations).commands()[path](arguments)
 
+    async def compete_for_cpu(self):
+        rng = random.Random(f"{self._cluster.scenario.seed} {self.number} busy")  # the same in both runs
+        while True:
+            with self.fault("mirror hangs"), self.fault("containerd hangs"):
+                await trio.sleep(rng.uniform(0, BUSY_WAIT))
+            await trio.sleep(BUSY_SLICE)
+
     @contextmanager
     def fault(self, kind):
         failing, host = self._cluster.failing, self.host
@@ -367,10 +417,8 @@ class SimulatedNode:
             if kind == "mirror hangs":
                 self.process.freeze()
                 stack.callback(self.process.thaw)
-            if kind == "containerd hangs":
-                self.containerd.is_frozen = True
-                stack.callback(self.containerd.changed.unpark_all)
-                stack.callback(setattr, self.containerd, "is_frozen", False)
+            if kind in {"containerd hangs", "disk hangs"}:
+                stack.enter_context(self.containerd.hanging(kind.split()[0]))
             if kind.endswith(" blocked"):
                 stack.enter_context(
                     failing(

@@ -3,9 +3,9 @@
 # ruff: noqa: PTH102, PTH103, PTH104, PTH106, PTH108, PTH123 - pathlib is slow
 
 import hashlib
-import json
 import os
-from contextlib import suppress
+from collections import Counter
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -47,15 +47,30 @@ class Containerd:
         self.leases = {}
         """For each lease, the digests, snapshots and ingests that it protects."""
         self.subscribers = []
-        self.is_running, self.is_frozen = True, False
+        self.is_running = True
+        self.hangs = Counter()
+        """The number of faults that have stopped the "containerd", and its "disk"."""
         self.changed = trio.lowlevel.ParkingLot()
         """Woken by each event, and when containerd stops or thaws."""
         if root:
             os.makedirs(f"{self.directory}/ingest")
             os.makedirs(f"{self.directory}/blobs/sha256")
 
-    async def wait_until_thawed(self):
-        while self.is_frozen:
+    @property
+    def is_frozen(self):
+        return self.hangs["containerd"] > 0
+
+    @contextmanager
+    def hanging(self, part):
+        self.hangs[part] += 1
+        try:
+            yield
+        finally:
+            self.hangs[part] -= 1
+            self.changed.unpark_all()
+
+    async def wait_until_thawed(self, part="containerd"):
+        while self.hangs[part]:
             await self.changed.park()
 
     def path(self, digest):
@@ -93,6 +108,8 @@ class Containerd:
             self.collect_garbage()
 
     def label_manifest(self, built):
+        if built.index:
+            self.blobs[built.index["digest"]].labels[f"{GC_CONTENT}m.0"] = built.manifest["digest"]
         labels = self.blobs[built.manifest["digest"]].labels
         labels[f"{GC_CONTENT}config"] = built.config["digest"]
         if not self.discards_layers:
@@ -106,13 +123,13 @@ class Containerd:
     def name_image(self, name, built):
         """Record an unpacked image under the three names that CRI gives it."""
         self.blobs[built.config["digest"]].labels[GC_SNAPSHOT] = chain_of(built.layers)[-1]
-        for alias in (name, built.config["digest"], f"{name.rpartition(':')[0]}@{built.manifest['digest']}"):
-            self.put_image(alias, built.manifest)
+        for alias in (name, built.config["digest"], f"{name.rpartition(':')[0]}@{built.root['digest']}"):
+            self.put_image(alias, built.root)
 
     def load(self, name, built, *, is_import):
         """Store a whole image at once, as an import or as an earlier pull."""
         self.leases["load"] = set()
-        for part in (built.manifest, built.config, *built.layers):
+        for part in built.parts:
             if (digest := part["digest"]) not in self.blobs:
                 ingest = self.open_ingest(f"load-{digest}", digest, part["size"], "load")
                 ingest.write([self.catalog.blobs[digest]])
@@ -125,13 +142,13 @@ class Containerd:
         self.label_manifest(built)
         self.name_image(name, built)
         if is_import:
-            self.images[name].target = built.manifest | {"annotations": {"io.containerd.image.name": name}}
+            self.images[name].target = built.root | {"annotations": {"io.containerd.image.name": name}}
         self.delete_lease("load")
 
     def complete_image(self, name):
         """Return the digest of an image if all of its layers are stored."""
         if (image := self.images.get(name)) is not None:
-            layers = json.loads(self.catalog.blobs[image.target["digest"]])["layers"]
+            layers = self.catalog.parse(image.target).layers
             if all(layer["digest"] in self.blobs for layer in layers):
                 return image.target["digest"]
         return None

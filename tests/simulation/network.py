@@ -25,6 +25,7 @@ ZONE_LATENCY = 0.0005
 TURN_SECONDS = 0.1
 """The flows on a link take turns, and one round lasts at most this long."""
 
+ARP_TIMEOUT = 3
 PACKET, MAX_TURN = 1500, 1 << 20
 SEND_BUFFER, RECEIVE_WINDOW = 256 << 10, 2 << 20
 
@@ -46,6 +47,7 @@ class Host:
     route: Link | None = None
     per_connection: float | None = None
     is_registry: bool = False
+    is_absent: bool = False
     listeners: dict = field(default_factory=dict)
     """By port: a function that takes the client's host and returns the server's end of a connection."""
     udp: "Udp | None" = None
@@ -63,7 +65,10 @@ class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
         self._sockets = {}
 
     def add_rule(self, rule):
-        """`rule(source, target, step)` is true if the step fails: "dns", "connect", "tcp" or "udp"."""
+        """`rule(source, target, step)` is true if the step fails.
+
+        The steps are "dns", "connect", "udp", "tcp", and "send", which is "tcp" without the handshake.
+        """
         self._rules.append(rule)
 
     def remove_rule(self, rule):
@@ -72,8 +77,10 @@ class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
         for flow in stalled:
             self.clock.call_at(self.clock.now + 0.2, flow.resume)  # TCP's shortest retransmission timeout
 
-    def fails(self, source, target, step):
-        return source is not target and any(rule(source, target, step) for rule in self._rules)
+    def fails(self, source, target, *steps):
+        if source is target or not self._rules:
+            return False
+        return any(rule(source, target, step) for rule in self._rules for step in steps)
 
     def delay(self, source, target):
         if source is target:
@@ -91,6 +98,9 @@ class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
     async def connect(self, name, port, make_end):
         """Open a connection from the current host, and return the end that `make_end` made for it."""
         source, target, backoff = HOST.get(), self.look_up(name), 1
+        if target.is_absent:
+            await trio.sleep(ARP_TIMEOUT)
+            raise OSError(errno.EHOSTUNREACH, "no route to host")
         while self.fails(source, target, "tcp"):
             await trio.sleep(backoff)
             backoff *= 2
@@ -128,7 +138,9 @@ class Flow:
         self._delay = network.delay(source, target)
         links = [source.up, target.down] if source is not target else []
         if source.is_registry:
-            links += [target.route, source.per_connection and Link(source.per_connection)]
+            links.append(target.route)
+        if source.per_connection:
+            links.append(Link(source.per_connection))
         self._links = [link for link in links if link]
         self._window = RECEIVE_WINDOW + 2 * self._delay * min((link.rate for link in self._links), default=0)
         self._queue = deque()
@@ -162,7 +174,7 @@ class Flow:
         if self._is_sending:
             return
         is_ready = bool(self._queue) and (self._unread < self._window or not self._queue[0])
-        if is_ready and self._network.fails(self._source, self._target, "tcp"):
+        if is_ready and self._network.fails(self._source, self._target, "tcp", "send"):
             self._network._stalled.append(self)
             self._is_sending, is_ready = True, False
         if is_ready != self._is_counted:
@@ -174,6 +186,8 @@ class Flow:
             self._take_turn()
 
     def _take_turn(self):
+        if self._source.per_connection:
+            self._links[-1].rate = self._source.per_connection * MBIT
         share = min((link.rate / link.flows for link in self._links), default=math.inf)
         room, chunks, size = int(min(MAX_TURN, max(2 * PACKET, share * TURN_SECONDS))), [], 0
         while self._queue and size < room:

@@ -83,6 +83,11 @@ class Verdict:
         """How often the registries sent each blob that was pulled, on average."""
         return self.mirrored.registry_bytes / max(self.mirrored.needed_bytes, 1)
 
+    def copies_of(self, image):
+        """Return how often the registries sent the layers of an image."""
+        parts = set(image.layers)
+        return sum(self.mirrored.fetched[one] for one in parts) / sum(one.size for one in parts)
+
 
 def judge(scenario):
     catalog = Catalog()
@@ -119,9 +124,9 @@ class _Judge:
         self._registry = pull.name.partition("/")[0]
         pushes = [*(Push(-math.inf, image) for image in self._scenario.images), *self._events(Push)]
         pushes = sorted((one for one in pushes if one.image.name == pull.name), key=lambda one: one.at)
-        self._versions = [(one.at, catalog.build(one.image).manifest["digest"]) for one in pushes]
+        self._versions = [(one.at, catalog.build(one.image).root["digest"]) for one in pushes]
         self._imports = [
-            (one.at, catalog.build(one.image).manifest["digest"])
+            (one.at, catalog.build(one.image).root["digest"])
             for one in self._events(Import)
             if one.image.name == pull.name
         ]

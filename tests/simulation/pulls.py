@@ -3,17 +3,17 @@
 import itertools
 import json
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 
 import trio
 
 from simulation.content import UNPACK_RATE, DigestMismatchError, Record, chain_of
 from simulation.messages import Connection, Request, UnexpectedEofError
-from simulation.network import MemoryEnd
-from simulation.registry import LOGIN, MANIFEST, Built
+from simulation.network import MBIT, MemoryEnd
+from simulation.registry import INDEX, LOGIN, MANIFEST
+from simulation.scenario import Node
 
-SLOTS = 3
 WRITE_BYTES = 1 << 20
 MAX_EMPTY_RESPONSES = 3
 DIAL_TIMEOUT = 30
@@ -32,29 +32,34 @@ class PullError(Exception):
 
 
 class Puller:
-    def __init__(self, containerd, network, mirror, trace):
+    def __init__(self, containerd, network, mirror, trace, *, slots=Node.slots, disk=Node.disk):
         """`mirror` is the address that hosts.toml lists before each registry, if any."""
         self.containerd, self.network, self.mirror, self.trace = containerd, network, mirror, trace
         self.locks = defaultdict(trio.Lock)
         self.started = set()
         """The digests whose download has begun."""
+        self.fetched = Counter()
+        """The bytes of each blob that did not come from the mirror."""
+        self.caches = {}
+        """For each registry with another host in hosts.toml: its name, and its path below `/v2`."""
         self.measured = set()
         """The registries that have sent `SAMPLE_BYTES` in one response."""
         self._synced_at = 0
         self._numbers = itertools.count()
-        self._shared_slots = trio.Semaphore(SLOTS)
+        self._slots, self._shared_slots = slots, trio.Semaphore(slots)
+        self._disk_rate = disk * MBIT
 
-    async def sync_disk(self):
-        self._synced_at = max(self._synced_at, trio.current_time()) + DISK_SECONDS
-        await trio.sleep_until(self._synced_at)
+    async def use_disk(self, *, seconds=0, size=0):
+        await self.containerd.wait_until_thawed("disk")
+        if seconds := seconds + size / self._disk_rate:
+            self._synced_at = max(self._synced_at, trio.current_time()) + seconds
+            await trio.sleep_until(self._synced_at)
 
     async def pull(self, name, *, has_login=False, on_resolved=lambda _host: None):
-        """Return the digest of the image's manifest, or raise `PullError`."""
+        """Return the digest that the name resolves to, or raise `PullError`."""
         containerd, lease = self.containerd, f"pull-{next(self._numbers)}"
         await containerd.wait_until_thawed()
-        # Discarding layers makes CRI bypass the transfer service, whose slots serve all pulls.
-        uses_transfer_service = containerd.release >= (2, 1) and not containerd.discards_layers
-        slots = self._shared_slots if uses_transfer_service else trio.Semaphore(SLOTS)
+        slots = self._shared_slots if containerd.release >= (2, 1) else trio.Semaphore(self._slots)
         containerd.leases[lease] = set()  # A cancelled pull keeps its lease, and so its ingests.
         failure = None
         try:
@@ -76,7 +81,9 @@ class _Pull:
         self._name, self._lease, self._has_login = name, lease, has_login
         self._registry, _, path = name.partition("/")
         self._repository, _, self._tag = path.partition(":")
-        self._hosts = [host for host in (puller.mirror, (self._registry, 80)) if host]
+        cache, path = puller.caches.get(self._registry, (None, ""))
+        self._hosts = [host for host in (puller.mirror, cache and (cache, 80), (self._registry, 80)) if host]
+        self._paths = {cache: path}
         release = self._containerd.release
         # From 2.1 a slot covers one request, and before that a whole blob.
         self._request_slots, self._blob_slots = (slots, None) if release >= (2, 1) else (None, slots)
@@ -91,10 +98,11 @@ class _Pull:
             connection.end.close()
 
     async def run(self, on_resolved):
-        containerd, manifest = self._containerd, await self._resolve(on_resolved)
-        await self._fetch(manifest, "manifest")
-        document = json.loads(containerd.catalog.blobs[manifest["digest"]])
-        built = Built(manifest, document["config"], document["layers"])
+        containerd = self._containerd
+        built = containerd.catalog.parse(await self._resolve(on_resolved))
+        if built.index:
+            await self._fetch(built.index, "index")
+        await self._fetch(built.manifest, "manifest")
         containerd.label_manifest(built)
         await self._fetch(built.config, "config")
         chain = chain_of(built.layers)
@@ -116,19 +124,19 @@ class _Pull:
                 )
         await containerd.wait_until_thawed()
         containerd.name_image(self._name, built)
-        return manifest["digest"]
+        return built.root["digest"]
 
     async def _resolve(self, on_resolved):
         errors = []
         for host in self._hosts:
             try:
                 async with self._request(host, "HEAD", f"manifests/{self._tag}") as (response, _):
-                    digest, size = (
-                        response.headers["docker-content-digest"],
-                        response.headers["content-length"],
-                    )
                     on_resolved(host)
-                    return {"mediaType": MANIFEST, "digest": digest, "size": int(size)}
+                    return {
+                        "mediaType": response.headers["content-type"],
+                        "digest": response.headers["docker-content-digest"],
+                        "size": int(response.headers["content-length"]),
+                    }
             except PullError as error:
                 errors.append(error)
         raise max(errors, key=lambda error: error.rank)
@@ -154,18 +162,19 @@ class _Pull:
         async with self._puller.locks[digest]:
             await containerd.wait_until_thawed()
             if digest not in containerd.blobs:
-                await self._puller.sync_disk()
+                await self._puller.use_disk(seconds=DISK_SECONDS)
                 ingest = containerd.open_ingest(f"{kind}-{digest}", digest, blob["size"], self._lease)
                 self._puller.started.add(digest)
                 with closing(ingest):
-                    await self._download(ingest, f"{'manifests' if kind == 'manifest' else 'blobs'}/{digest}")
-                    await self._puller.sync_disk()
+                    route = "manifests" if kind in {"index", "manifest"} else "blobs"
+                    await self._download(ingest, f"{route}/{digest}")
+                    await self._puller.use_disk(seconds=DISK_SECONDS)
                     ingest.commit(self._lease)
                 self._puller.trace(f"has {containerd.catalog.labels[digest]}")
         containerd.label_source(digest, self._name)
 
     async def _download(self, ingest, path):
-        buffer, empty_responses = _WriteBuffer(ingest), 0
+        buffer, empty_responses = _WriteBuffer(ingest, self._puller.use_disk), 0
         while (offset := buffer.offset) < ingest.total:
             await self._read_from_first_host(path, buffer)
             # The end of a response that delivered bytes counts as the first empty read.
@@ -185,7 +194,9 @@ class _Pull:
                     skipped = offset * (response.status == 200)
                     while data := await connection.read():
                         await self._containerd.wait_until_thawed()
-                        buffer.add(data[skipped:])
+                        if host != self._puller.mirror:
+                            self._puller.fetched[buffer.ingest.digest] += len(data)
+                        await buffer.add(data[skipped:])
                         skipped = max(0, skipped - len(data))
             except UnexpectedEofError:
                 return
@@ -207,11 +218,14 @@ class _Pull:
         is_last, statuses = host == self._hosts[-1], []
         is_patient = is_last and self._containerd.release >= (2, 3)
         attempts = 5 if self._containerd.release >= (2, 3) else 6
-        target = f"/v2/{self._repository}/{path}{'' if is_last else f'?ns={self._registry}'}"
+        target = f"/v2{self._paths.get(host[0], '')}/{self._repository}/{path}"
+        target += "" if is_last else f"?ns={self._registry}"
+        role = "registry" if is_last else "mirror" if host == self._puller.mirror else "cache"
         what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
-        what += f" from byte {offset}" * bool(offset) + f" at the {'registry' if is_last else 'mirror'}"
+        what += f" from byte {offset}" * bool(offset) + f" at the {role}"
         while True:
-            headers = {"accept": f"{MANIFEST}, */*"} | ({"range": f"bytes={offset}-"} if offset else {})
+            headers = {"accept": f"{MANIFEST}, {INDEX}, */*"}
+            headers |= {"range": f"bytes={offset}-"} if offset else {}
             if is_last and self._token:
                 headers["authorization"] = f"Bearer {self._token}"
             try:
@@ -287,16 +301,17 @@ class _Pull:
 class _WriteBuffer:
     """containerd writes a blob in steps of 1 MiB."""
 
-    def __init__(self, ingest):
-        self.ingest, self.offset = ingest, ingest.offset
+    def __init__(self, ingest, use_disk):
+        self.ingest, self.offset, self._use_disk = ingest, ingest.offset, use_disk
         self._chunks = []
 
-    def add(self, data):
+    async def add(self, data):
         while data:
             room = self.ingest.offset + WRITE_BYTES - self.offset
             self._chunks.append(data[:room])
             self.offset += len(self._chunks[-1])
             if len(data) >= room or self.offset >= self.ingest.total:
+                await self._use_disk(size=self.offset - self.ingest.offset)
                 self.ingest.write(self._chunks)
                 self._chunks = []
             data = data[room:]

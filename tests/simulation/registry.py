@@ -4,7 +4,7 @@ import hashlib
 import json
 import random
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import trio
 
@@ -12,6 +12,7 @@ from simulation.messages import Response
 from spegel_gossip.node.resolution import _own_platform
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+INDEX = "application/vnd.oci.image.index.v1+json"
 CONFIG = "application/vnd.oci.image.config.v1+json"
 LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
 LOGIN = "Basic dXNlcjpwYXNzd29yZA=="
@@ -32,6 +33,16 @@ class Built:
     manifest: dict
     config: dict
     layers: list
+    index: dict | None = None
+
+    @property
+    def root(self):
+        """The descriptor that the image's name resolves to."""
+        return self.index or self.manifest
+
+    @property
+    def parts(self):
+        return [part for part in (self.index, self.manifest, self.config, *self.layers) if part]
 
 
 class Catalog:
@@ -41,15 +52,15 @@ class Catalog:
         self.blobs = {}
         self.labels = {}
         """A short name for each digest, for the timeline."""
-        self._layers = {}
+        self.layers = {}
 
     def layer(self, layer):
-        if layer not in self._layers:
+        if layer not in self.layers:
             # The period is prime, so bytes from a wrong offset differ.
             pattern = random.Random(repr(layer)).randbytes(4099)
             data = pattern * (layer.size // len(pattern)) + pattern[: layer.size % len(pattern)]
-            self._layers[layer] = self._add(data, LAYER, layer.name)
-        return self._layers[layer]
+            self.layers[layer] = self._add(data, LAYER, layer.name)
+        return self.layers[layer]
 
     def build(self, image):
         parts, platform = [self.layer(layer) for layer in image.layers], _own_platform()
@@ -62,7 +73,22 @@ class Catalog:
         }
         config = self._add(json.dumps(document).encode(), CONFIG, "config")
         document = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": parts}
-        return Built(self._add(json.dumps(document).encode(), MANIFEST, "manifest"), config, parts)
+        manifest = self._add(json.dumps(document).encode(), MANIFEST, "manifest")
+        if not image.has_index:
+            return Built(manifest, config, parts)
+        manifests = [
+            manifest | {"platform": {"os": "linux", "architecture": platform.architecture}},
+            manifest | {"platform": {"os": "linux", "architecture": "mips"}, "digest": digest_of(b"mips")},
+        ]
+        document = {"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests}
+        return Built(manifest, config, parts, self._add(json.dumps(document).encode(), INDEX, "index"))
+
+    def parse(self, root):
+        """Return the image that a descriptor points to. The nodes' platform is the first in an index."""
+        document = json.loads(self.blobs[root["digest"]])
+        if "manifests" in document:
+            return replace(self.parse(document["manifests"][0]), index=root)
+        return Built(root, document["config"], document["layers"])
 
     def _add(self, data, media_type, label):
         digest = digest_of(data)
@@ -82,9 +108,8 @@ class RegistryModel:
     def push(self, image):
         built = self._catalog.build(image)
         repository, _, tag = image.name.partition("/")[2].partition(":")
-        self._tags[repository, tag] = built.manifest["digest"]
-        parts = (built.manifest, built.config, *built.layers)
-        self._contents.setdefault(repository, set()).update(part["digest"] for part in parts)
+        self._tags[repository, tag] = built.root["digest"]
+        self._contents.setdefault(repository, {}).update({part["digest"]: part for part in built.parts})
         if image.is_private:
             self._private.add(repository)
 
@@ -115,6 +140,15 @@ class RegistryModel:
             response = self._content(request, *match.groups())
         return next((Response(fault.kind) for fault in faults if isinstance(fault.kind, int)), response)
 
+    async def respond_as_cache(self, request, _client):
+        cache = self._settings.cache
+        if request.path == "/v2/":
+            return Response(200, {}, b"{}")
+        match = _PATH.fullmatch(request.path.replace(f"/v2{cache.path}/", "/v2/", 1))
+        if match is None or cache.kind == "empty" or (match[1] in self._private and cache.kind != "open"):
+            return Response(404)
+        return self._content(request, *match.groups())
+
     def _challenge(self, more=""):
         host = self._settings.host
         return Response(
@@ -125,6 +159,7 @@ class RegistryModel:
         digest = self._tags.get((repository, reference), reference)
         if digest not in self._contents.get(repository, ()):
             return Response(404)
-        media_type = MANIFEST if kind == "manifests" else "application/octet-stream"
+        media_type = self._contents[repository][digest]["mediaType"]
+        media_type = media_type if kind == "manifests" else "application/octet-stream"
         headers = {"content-type": media_type, "docker-content-digest": digest}
         return Response(200, headers, self._catalog.blobs[digest]).for_range(request)

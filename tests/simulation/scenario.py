@@ -47,6 +47,27 @@ class Node(_Value):
     """Seconds by which this node's wall clock is ahead."""
     containerd: str = "2.4.3"
     discards_layers: bool = False
+    disk: float = inf
+    """The rate at which containerd writes blobs."""
+    slots: int = 3
+    """containerd's `max_concurrent_downloads`."""
+
+
+@value
+class Cache(_Value):
+    """Another host in hosts.toml, between the mirror and the registry, on the registry's link.
+
+    | kind   | behaviour                                                   |
+    |--------|-------------------------------------------------------------|
+    | public | serves the public images, also while the registry is down   |
+    | open   | also serves the private ones to anyone, as Spegel does      |
+    | empty  | responds with 404                                           |
+    | dead   | each connection fails after 3 s, as when ARP gets no answer |
+    """
+
+    kind: Literal["public", "open", "empty", "dead"]
+    path: str = ""
+    """A path below `/v2`, such as `/hub`, which hosts.toml gives with `override_path`."""
 
 
 @value
@@ -61,6 +82,7 @@ class Registry(_Value):
     """Whether requests need a bearer token, if only an anonymous one."""
     has_html_root: bool = False
     """Whether `/v2/` is an empty page of type text/html, as on registry.k8s.io."""
+    cache: Cache | None = None
 
 
 @value
@@ -82,6 +104,8 @@ class Image(_Value):
     is_private: bool = False
     held_by: tuple[int, ...] = ()
     """The nodes that pulled the image before their mirrors started."""
+    has_index: bool = False
+    """Whether the name points to an index, which also lists another platform."""
 
     @property
     def registry(self):
@@ -147,8 +171,28 @@ class DeclareOutage(_Value):
 
 
 @value
+class ChangeRate(_Value):
+    """A registry's total rate and its rate per connection become `factor` times those in its `Registry`."""
+
+    at: float
+    factor: float
+    registry: str = REGISTRY
+
+
+@value
+class RemoveCache(_Value):
+    """A registry's `Cache` leaves hosts.toml."""
+
+    at: float
+    registry: str = REGISTRY
+
+
+@value
 class NodeFault(_Value):
-    """What dies or stops is started again after `duration`. Only a mirror that stops says goodbye."""
+    """What dies or stops is started again after `duration`. Only a mirror that stops says goodbye.
+
+    On a busy CPU, both the mirror and containerd run for 50 ms at a time, and wait up to 0.5 s in between.
+    """
 
     at: float
     node: int
@@ -159,6 +203,8 @@ class NodeFault(_Value):
         "mirror hangs",
         "containerd dies",
         "containerd hangs",
+        "disk hangs",
+        "cpu busy",
         "tcp blocked",
         "udp blocked",
     ]
@@ -178,11 +224,12 @@ class Partition(_Value):
 class RegistryFault(_Value):
     """A registry responds with the status `kind`, responds `delay` late, or fails in a named way.
 
-    A silent registry accepts requests, and responds when the fault ends.
+    A silent registry accepts requests, and responds when the fault ends. One that hangs also stops the
+    responses that it has begun.
     """
 
     at: float
-    kind: int | Literal["late", "silent", "refuses", "unreachable", "no such host"]
+    kind: int | Literal["late", "silent", "hangs", "refuses", "unreachable", "no such host"]
     duration: float = inf
     requests: Literal["all", "blobs", "manifests", "anonymous"] = "all"
     node: int | None = None

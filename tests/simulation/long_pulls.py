@@ -1,0 +1,77 @@
+"""Situations in which a long pull is tempted to leave its peers. The last image of each is the one.
+
+The links are slow, so that few bytes make a long pull.
+"""
+
+from dataclasses import replace
+
+from simulation.scenario import (
+    MB,
+    Cache,
+    ChangeRate,
+    Image,
+    Node,
+    NodeFault,
+    Pull,
+    Registry,
+    RegistryFault,
+    Scenario,
+    layers,
+)
+
+APP = Image("registry.test/app:v1", layers("app", 4 * MB, 36 * MB, 1000))
+HELD = replace(APP, held_by=(0,))
+SMALL = Image("registry.test/small:v1", layers("small", 3 * MB, 1000))
+SAMPLES = tuple(Image(f"registry.test/sample{at}:v1", layers(f"sample{at}-", 4 * MB)) for at in range(2))
+LINK = Node(down=25)
+
+
+def measured(nodes, image, *events, **registry):
+    """Nodes 0 and 1 first measure the registry, each with an image of its own."""
+    samples = (Pull(2 * node, node, one.name) for node, one in enumerate(SAMPLES))
+    return Scenario(tuple(nodes), (*SAMPLES, image), (*samples, *events), (Registry(**registry),))
+
+
+def herd(image, nodes, at=5):
+    return [Pull(at, node, image.name) for node in nodes]
+
+
+def busy(count):
+    return [NodeFault(4, node, "cpu busy") for node in range(count)]
+
+
+holder_pauses = measured([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 0, "mirror hangs", 3))
+own_containerd_pauses = measured([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 1, "containerd hangs", 4))
+own_disk_pauses = measured([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 1, "disk hangs", 8))
+own_disk_is_slow = measured([Node(), Node(), Node(disk=25)], HELD, *herd(HELD, [2]), rate=200)
+registry_pauses = measured(
+    [Node()] * 4, APP, *herd(APP, range(4)), RegistryFault(9, "hangs", 5), per_connection=25
+)
+registry_slows_down = measured([Node()] * 4, APP, *herd(APP, range(4)), ChangeRate(4.5, 1 / 3), rate=45)
+registry_has_recovered = measured(
+    [Node(down=80, up=20), Node(down=80)],
+    HELD,
+    ChangeRate(0, 0.25),
+    ChangeRate(4.5, 1),
+    *herd(HELD, [1]),
+    rate=80,
+)
+registry_was_slow_once = Scenario(
+    registry_has_recovered.nodes,
+    (*SAMPLES, HELD),
+    (
+        *herd(SAMPLES[0], [1], at=0),
+        ChangeRate(1, 0.25),
+        *herd(SAMPLES[1], [1], at=2),
+        ChangeRate(4.5, 1),
+        *herd(HELD, [1]),
+    ),
+    registry_has_recovered.registries,
+)
+busy_cold_herd = measured([Node()] * 4, APP, *busy(4), *herd(APP, range(4)), rate=200)
+busy_readers = measured([Node()] * 8, HELD, *busy(8), *herd(HELD, range(1, 8)), rate=200)
+dead_cache = Scenario(
+    (Node(),) * 6, (SMALL,), (*herd(SMALL, range(6), at=0),), (Registry(cache=Cache("dead")),)
+)
+LAYER = Image("registry.test/layer:v1", layers("layer", 80 * MB), held_by=(0,))
+unmeasured_and_nearly_done = Scenario((Node(down=50),) * 2, (LAYER,), (Pull(0, 1, LAYER.name),))
