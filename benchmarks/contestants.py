@@ -25,7 +25,6 @@ from lab.process import Process, wait_until
 from lab.registry import HOST
 
 BASELINES = ("no_mirror", "spegel")
-_BOOTSTRAP_PORT = 29503
 
 
 def spegel_program() -> Path | None:
@@ -55,21 +54,31 @@ def record_version(bench: Bench, name: str) -> None:
 
 @contextmanager
 def started(
-    lab: Lab, name: str, *, zones: Sequence[str] = (), flags: Sequence[str] = ()
+    lab: Lab,
+    name: str,
+    *,
+    zones: Sequence[str] = (),
+    flags: Sequence[str] = (),
+    nodes: Sequence[Node] = (),
+    members: Sequence[Node] = (),
 ) -> Iterator[dict[Node, Process]]:
-    """Run a contestant on every node, without state from earlier runs, and yield its processes.
+    """Run a contestant on `nodes` (default: all), without earlier state, and yield its processes.
 
-    Nodes take the zones in turn. `flags` are for our releases.
+    The nodes join `members`, which already run it, and take the zones in turn. `flags` are for our releases.
     """
+    nodes = nodes or lab.nodes
+    cluster = [*members, *nodes]
     with ExitStack() as stack:
         if name == "no_mirror":
             yield {}
         elif name == "spegel":
-            yield _start_spegel(lab, stack)
+            yield _start_spegel(nodes, cluster, stack)
         else:
             stack.callback(lab.end_nodes)
-            _start_releases(lab, ["ours", "before"] if name == "mixed" else [name], zones, flags)
-            yield {node: node.process for node in lab.nodes}
+            _start_releases(nodes, cluster, ["ours", "before"] if name == "mixed" else [name], zones, flags)
+            if not members:
+                nodes[0].wait_settled()
+            yield {node: node.process for node in nodes}
 
 
 def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Artifact) -> None:
@@ -82,33 +91,35 @@ def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Art
                 node.wait_holders(blob.digest, holder.name)
 
 
-def _start_releases(lab: Lab, releases: Sequence[str], zones: Sequence[str], more: Sequence[str]) -> None:
-    for node, release, zone in zip(lab.nodes, cycle(releases), cycle(zones or [""])):
+def _start_releases(
+    nodes: Sequence[Node],
+    cluster: Sequence[Node],
+    releases: Sequence[str],
+    zones: Sequence[str],
+    more: Sequence[str],
+) -> None:
+    for node, release, zone in zip(nodes, cycle(releases), cycle(zones or [""])):
         # The lab's defaults differ from those of a production node.
         flags = ["--log-level=info", "--bypass-slow-peers", *([f"--zone={zone}"] if zone else []), *more]
         with running(checkouts()[release]):
-            node.start(*flags, seeds=[other.address for other in lab.nodes if other is not node])
-    for node in lab.nodes:
+            node.start(*flags, seeds=[other.address for other in cluster if other is not node])
+    for node in nodes:
         node.wait_ready()
-        node.wait_members(*(member.name for member in lab.nodes))
-    lab.nodes[0].wait_settled()
+        node.wait_members(*(member.name for member in cluster))
 
 
-def _start_spegel(lab: Lab, stack: ExitStack) -> dict[Node, Process]:
+def _start_spegel(nodes: Sequence[Node], cluster: Sequence[Node], stack: ExitStack) -> dict[Node, Process]:
     processes = {}
-    for node in lab.nodes:
-        for port in (MIRROR_PORT, _BOOTSTRAP_PORT):
-            rule = ("INPUT", "-p", "tcp", "--dport", str(port), "-j", "ACCEPT")
-            node.namespace.run("iptables", "-A", *rule)
-            stack.callback(node.namespace.run, "iptables", "-D", *rule)
-    for node in lab.nodes:
-        seed = next(other for other in lab.nodes if other is not node)
+    for node in nodes:
+        rule = ("INPUT", "-p", "tcp", "--dport", str(MIRROR_PORT), "-j", "ACCEPT")
+        node.namespace.run("iptables", "-A", *rule)
+        stack.callback(node.namespace.run, "iptables", "-D", *rule)
+        seed = next(other for other in cluster if other is not node)
         argv = node.namespace.argv(
             str(spegel_program()),
             "registry",
-            "--bootstrap-kind=http",
-            f"--http-bootstrap-addr=:{_BOOTSTRAP_PORT}",
-            f"--http-bootstrap-peer=http://{seed.address}:{_BOOTSTRAP_PORT}",
+            "--bootstrap-kind=dns",
+            f"--dns-bootstrap-domain={seed.address}",  # an address resolves to itself
             f"--registry-addr=:{MIRROR_PORT}",
             f"--router-addr={node.address}:{PEER_PORT}",
             f"--metrics-addr=127.0.0.1:{STATUS_PORT}",
@@ -119,7 +130,7 @@ def _start_spegel(lab: Lab, stack: ExitStack) -> dict[Node, Process]:
         )
         processes[node] = Process(argv, log=node.log)
         stack.callback(processes[node].kill)
-    for node in lab.nodes:
+    for node in nodes:
         _wait_for_spegel(node, "GET", "/readyz")
     return processes
 

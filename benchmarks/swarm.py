@@ -7,18 +7,22 @@ measured the registry.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
+from statistics import median
 
-from benchmarks.drawn import report
 from benchmarks.harness import Bench, run
 from engines.swarm.cluster import SimSwarm
 from engines.swarm.containerd import Image
-from engines.swarm.drawn_clusters import draw, simulate
+from engines.swarm.drawn_clusters import DrawnCluster, draw, simulate, worst_ratio
 from engines.swarm.links import MBIT, Host
 
 RATE = 1_000 * MBIT
 SIZE = 1_000_000_000
 DRAWN_CLUSTERS = 200
+
+Result = tuple[DrawnCluster, Sequence[float], Sequence[float], float]
+"""A cluster, each node's seconds with no mirror and with the mirror, and the registry's copies."""
 
 
 def measure(bench: Bench) -> None:
@@ -37,6 +41,33 @@ def measure_drawn(bench: Bench, *, is_measured: bool) -> None:
         baseline, _ = simulate(cluster, has_mirrors=False)
         results.append((cluster, baseline, *simulate(cluster, is_measured=is_measured)))
     report(bench, results)
+
+
+def report(bench: Bench, results: Sequence[Result]) -> None:
+    """Record the figures of a set of clusters. A cluster is as good as its worst node."""
+    with_grace = [worst_ratio(seconds, baseline) for _, baseline, seconds, _ in results]
+    ratios = [
+        [ours / theirs for ours, theirs in zip(seconds, baseline, strict=True)]
+        for _, baseline, seconds, _ in results
+    ]
+    excess = [copies - (cluster.holder is None) for cluster, *_, copies in results if cluster.is_uniform]
+    bench.figure("clusters", len(results))
+    bench.figure("median node's time relative to no mirror", median(ratio for row in ratios for ratio in row))
+    bench.figure("clusters with a node over twice its time", sum(max(row) > 2 for row in ratios))
+    bench.figure("clusters with a node over twice its time plus 1 s", sum(ratio > 2 for ratio in with_grace))
+    over_bound = [
+        any(ours > 2 * theirs + 3 for ours, theirs in zip(seconds, baseline, strict=True))
+        for _, baseline, seconds, _ in results
+    ]
+    bench.at_most("clusters with a node over twice its time plus 3 s", sum(over_bound), 0)
+    bench.at_most(
+        "share of clusters with a node over 1.25 times plus 1 s",
+        sum(ratio > 1.25 for ratio in with_grace) / len(results),
+        0.1,
+    )
+    bench.at_most("worst node's time relative to no mirror", max(map(max, ratios)), 2)
+    bench.at_most("extra registry copies among alike nodes", max(excess, default=0), 0.01)
+    bench.at_most("registry copies", max(copies for *_, copies in results), 2.01)
 
 
 def measure_link(bench: Bench) -> None:

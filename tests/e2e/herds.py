@@ -1,6 +1,6 @@
 """Helpers for pulling one image on many nodes: simultaneously, staggered, or after one node has it.
 
-The tests assert byte counts and digests; `benchmarks/herd.py` measures the times.
+The tests assert byte counts and digests; `benchmarks/pulls.py` measures the times.
 """
 
 import signal

@@ -1,0 +1,66 @@
+"""Images with the layer sizes of well-known ones, made of this machine's programs and libraries."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import tarfile
+import zlib
+from collections.abc import Iterator, Sequence
+from functools import cache
+from itertools import cycle
+from pathlib import Path
+
+from lab.images import LAYER_GZIP, Artifact, Blob, image_of
+
+SHAPES = {
+    "web": (29_800_000, 33_300_000, 626, 955, 403, 1_200, 1_400),
+    "runtime": (28_200_000, 3_300, 49_900_000, 1_700_000, 448),
+    "dominant": (894_000, 472_000, 107_200_000, 32, 99),
+}
+"""Compressed layer sizes: of nginx 1.31, of node:22-slim, and of PyTorch 2.1's CUDA runtime divided by 32."""
+
+SOURCES = (Path("/usr/bin"), Path("/usr/lib"))
+END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
+
+
+def image(label: str, sizes: Sequence[int]) -> Artifact:
+    """Return an image that shares no layer or snapshot with an image of another label.
+
+    A layer is two gzip members: a file that holds the label, and then the files that all images reuse.
+    That adds about 150 bytes to each size.
+    """
+    layers = []
+    for number, size in enumerate(sizes):
+        own = _tar_entry(f"label-{number}", label.encode())
+        plain, compressed = archive(size)
+        diff_id = hashlib.sha256(own)
+        diff_id.update(plain)
+        blob = Blob.of(LAYER_GZIP, gzip.compress(own, mtime=0) + compressed)
+        layers.append((blob, f"sha256:{diff_id.hexdigest()}"))
+    return image_of(layers, label, "amd64")
+
+
+@cache
+def archive(size: int) -> tuple[bytes, bytes]:
+    """Return a tar archive that compresses to about `size` bytes, and its gzipped form."""
+    compressor = zlib.compressobj(level=4, wbits=zlib.MAX_WBITS | 16)
+    entries, compressed, files = [], bytearray(), _files()
+    while len(compressed) < size:
+        with next(files).open("rb") as file:
+            entries.append(_tar_entry(f"{size}/{len(entries)}", file.read(size - len(compressed))))
+        compressed += compressor.compress(entries[-1]) + compressor.flush(zlib.Z_SYNC_FLUSH)
+    compressed += compressor.compress(END_OF_ARCHIVE) + compressor.flush()
+    return b"".join([*entries, END_OF_ARCHIVE]), bytes(compressed)
+
+
+def _files() -> Iterator[Path]:
+    for source in cycle(SOURCES):
+        paths = sorted(source.rglob("*"))
+        yield from (path for path in paths if path.is_file() and not path.is_symlink())
+
+
+def _tar_entry(name: str, content: bytes) -> bytes:
+    header = tarfile.TarInfo(name)
+    header.size = len(content)
+    return header.tobuf() + content + bytes(-len(content) % tarfile.BLOCKSIZE)
