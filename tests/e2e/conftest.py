@@ -89,7 +89,11 @@ def shared_lab(containerd_version: str, request: pytest.FixtureRequest) -> Itera
     if reason is not None:
         not_run(reason)
     try:
-        lab = Lab(nodes=getattr(request.module, "NODES", NODES), containerd=containerd_version)
+        lab = Lab(
+            nodes=getattr(request.module, "NODES", NODES),
+            containerd=containerd_version,
+            is_stock=getattr(request.module, "IS_STOCK", False),
+        )
     except ContainerdMissingError as error:
         not_run(str(error))
     with lab:

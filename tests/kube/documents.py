@@ -2,13 +2,14 @@
 
 import re
 
-from kubelab.cluster import LOOPBACK_REGISTRY, ROOT
+from kubelab.cluster import ROOT
+from lab.registry import HOST
 
 
 def code_block(page: str, containing: str, *, language: str = "sh") -> str:
     """The first code block of a page that contains this text, with the lab's registry filled in."""
     blocks = re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
-    return next(one for one in blocks if containing in one).replace("registry.example.com", LOOPBACK_REGISTRY)
+    return next(one for one in blocks if containing in one).replace("registry.example.com", HOST)
 
 
 def command(page: str, containing: str) -> str:

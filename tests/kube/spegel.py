@@ -33,7 +33,7 @@ class Spegel:
         folder = self._top / HOST
         folder.mkdir()
         (folder / "hosts.toml").write_text(
-            f"server = 'http://{HOST}'\n\n[host.'http://{self._node.address}:{_PORT}']\n"
+            f"server = 'https://{HOST}'\n\n[host.'http://{self._node.address}:{_PORT}']\n"
             f"capabilities = ['pull', 'resolve']\ndial_timeout = '200ms'\n\n{existing}"
         )
 

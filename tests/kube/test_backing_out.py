@@ -6,7 +6,6 @@ import pytest
 
 from kube.documents import code_block, command
 from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kubelab.cluster import LOOPBACK_REGISTRY
 from lab.process import CommandError, wait_until
 
 pytestmark = pytest.mark.matrix
@@ -84,12 +83,12 @@ def test_a_crash_is_explained_and_its_entries_go_when_the_mirror_is_no_longer_ad
     release.uninstall()
 
 
-def test_an_image_that_nodes_cannot_pull_is_reported_and_leaves_nothing(cluster, release):
-    # The workstation can push to this name, but the nodes have no plain-HTTP setting for it.
-    elsewhere = cluster.registry.url.removeprefix("http://")
-    script = command("README.md", "scripts/install").replace(LOOPBACK_REGISTRY, elsewhere)
+def test_an_image_that_nodes_cannot_pull_is_reported_and_leaves_nothing(cluster, release, request):
+    # The workstation has logged in, but the nodes have no pull secret.
+    cluster.registry.start(is_private=True)
+    request.addfinalizer(cluster.registry.start)
     with pytest.raises(CommandError, match=r"ErrImagePull|ImagePullBackOff"):
-        cluster.shell(f"{script} --plain-http")
+        cluster.shell(command("README.md", "scripts/install").replace(f"/{NAME}", "/private"))
 
     with pytest.raises(CommandError, match=f"{NAME}-cleanup-pull"):
         release.uninstall()

@@ -1,5 +1,7 @@
 """Migration from Spegel as in docs/installation.md, on nodes whose certs.d Spegel manages."""
 
+import shutil
+
 from kube.documents import code_block
 from kube.release import IMAGE, Release
 from kube.spegel import BACKUP, Spegel
@@ -34,6 +36,10 @@ def wait_ours(nodes: list[KubeNode]) -> None:
 def test_pulls_work_throughout_the_migration_from_spegel_and_no_files_are_left(
     cluster: KubeCluster,
 ) -> None:
+    # An operator's own file, which Spegel moves into its backup.
+    for node in cluster.nodes:
+        original = f'server = "https://{HOST}"\n\n[host."https://{HOST}"]\n'
+        node.machine.write(node.runtime.hosts / HOST / "hosts.toml", original)
     release = Release(cluster, IMAGE)
     release.remember_hosts()
     spegels = {node.name: Spegel(node) for node in cluster.nodes}
@@ -84,3 +90,5 @@ def test_pulls_work_throughout_the_migration_from_spegel_and_no_files_are_left(
 
     release.uninstall()
     assert release.changed_nodes() == []
+    for node in cluster.nodes:
+        shutil.rmtree(node.machine.path(node.runtime.hosts / HOST))

@@ -18,7 +18,6 @@ from lab.built import image_archive
 from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
-from lab.registry import HOST
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +43,7 @@ def wait_mirrored(node: KubeNode) -> None:
     """Wait until a node's containerd is configured to use the mirror."""
     ours = f"127.0.0.1:{MIRROR_PORT}".encode()
     wait_until(
-        lambda: ours in node.hosts_files().get(f"{HOST}/hosts.toml", b""),
+        lambda: ours in node.hosts_files().get("_default/hosts.toml", b""),
         what=f"our mirror to be in the hosts.toml of {node.name}",
     )
 

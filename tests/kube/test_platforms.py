@@ -9,15 +9,14 @@ import pytest
 from kube.documents import code_block, command
 from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image
-from kubelab.cluster import LOOPBACK_REGISTRY, KubeCluster, missing_for_cluster
+from kubelab.cluster import KubeCluster, missing_for_cluster
 from kubelab.programs import program
-from kubelab.runtime import EMBEDDED, EXTERNAL_CONFIG
+from kubelab.runtime import EMBEDDED, EXTERNAL_CONFIG, PAUSE_IMAGE
 from lab.absent import not_run
 from lab.built import image_archive
 from lab.containerd import NEWEST
 from lab.images import MIB
 from lab.process import wait_until
-from lab.registry import HOST
 
 pytestmark = pytest.mark.matrix
 
@@ -64,15 +63,14 @@ def configuration_files(node):
 def test_a_second_pull_costs_no_blob_and_the_uninstall_restores_files_and_labels(platform):
     cluster = described_cluster(NEWEST, nodes=2)
     config = cluster.runtime.files[EXTERNAL_CONFIG].partition(f"{IMAGES}.registry]")[0] + SHIPPED[platform]
-    # These nodes ship without any hosts.toml, so the lab's own goes where nothing reads it.
-    cluster.runtime = replace(cluster.runtime, files={EXTERNAL_CONFIG: config}, hosts=Path("/etc/unused"))
+    cluster.runtime = replace(cluster.runtime, files={EXTERNAL_CONFIG: config})
     with cluster:
         first, second = cluster.nodes
         release = Release(cluster, IMAGE)
         before = [configuration_files(node) for node in cluster.nodes]
         cluster.shell(f"{command('README.md', 'scripts/install')} --platform {platform}")
         image = program_image(program("pause"), layers={84: 4 * MIB})
-        reference = cluster.push(image, "team/stock", "v1").replace(HOST, LOOPBACK_REGISTRY)
+        reference = cluster.push(image, "team/stock", "v1")
         cluster.registry.forget()
 
         first.pull(reference)
@@ -95,6 +93,7 @@ def test_an_imported_image_installs_and_uninstalls_under_gkes_quota_rule():
         (node,) = cluster.nodes
         release = Release(cluster, IMAGE)
         release.remember_hosts()
+        node.pull(PAUSE_IMAGE)
         cluster.registry.stop()
         node.machine.copy(image_archive(), Path("/opt", image_archive().name))
         node.machine.run("sh", "-ec", f"cd /opt\n{code_block('docs/installation.md', 'cp spegel-gossip-')}")

@@ -11,9 +11,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from kubelab.archives import program_image, write_archive
+from kubelab.archives import program_image
 from kubelab.cgroups import Cgroup, own_cgroups
-from kubelab.dns import ClusterDns
+from kubelab.dns import ClusterDns, SiteDns
 from kubelab.node import API_PORT, KubeNode
 from kubelab.programs import ProgramMissingError, cni_directory, program
 from kubelab.runtime import PAUSE_IMAGE, runtime
@@ -21,16 +21,15 @@ from lab.cluster import missing_for_lab
 from lab.images import Artifact
 from lab.network import Namespace, Network
 from lab.process import WAIT_TIMEOUT, CommandError, run, wait_until
-from lab.registry import HOST, REGISTRY_PORT, Registry
+from lab.registry import HOST
+from lab.stock_registry import SYSTEM_CAS, StockRegistry
+from lab.tokens import BASIC
 
 ROOT = Path(__file__).resolve().parents[2]
-LOOPBACK_REGISTRY = f"127.0.0.1:{REGISTRY_PORT}"
-"""A second name for the registry, which works on every machine without a hosts.toml or a certificate."""
-
 READY_TIMEOUT = 120.0
 HELM_TIMEOUT = 180.0
 _SIZE = "12g"
-_DNS, _REGISTRY, _FIRST_NODE = 3, 2, 11
+_REGISTRY, _DNS, _SITE_DNS, _FIRST_NODE = 2, 3, 4, 11
 _PROGRAMS = ("k3s", "containerd-shim-runc-v2", "coredns", "pause", "helm", "runc", "iptables", "ipset")
 
 
@@ -62,7 +61,7 @@ class KubeCluster:
     """A context manager for a cluster of ready nodes named `n1`, `n2` and so on.
 
     The first node is a k3s server, and the others are agents by default. The nodes reach the registry as
-    `registry.lab`.
+    `registry.lab` and as Docker Hub, and have no configuration for it.
     """
 
     def __init__(self, *, nodes: int, containerd: str, config: Mapping[str, object] | None = None) -> None:
@@ -87,14 +86,18 @@ class KubeCluster:
             self.directory = self._scratch(stack)
             # Kills any process that is still running after the rest of the teardown.
             stack.callback(Cgroup(self.network.prefix).delete)
-            self.registry = Registry(self._namespace("reg", _REGISTRY), self.directory)
-            stack.callback(self.registry.stop)
+            self.registry = StockRegistry(self._namespace("reg", _REGISTRY), self.directory)
+            stack.callback(self.registry.close)
             self.registry.start()
-            self.dns = ClusterDns(self._namespace("dns", _DNS), self.directory)
+            # Under another file name, the program's layer is not shared with the tests' images.
+            sandbox = Path(shutil.copy(program("pause"), self.directory / "sandbox"))
+            self.push(program_image(sandbox), *PAUSE_IMAGE.removeprefix("docker.io/").split(":"))
+            self.site_dns = SiteDns(self._namespace("site", _SITE_DNS), self.directory)
+            stack.callback(self.site_dns.stop)
+            self.site_dns.start(self.registry.hosts_file)
+            self.dns = ClusterDns(self._namespace("dns", _DNS), self.directory, self.site_dns)
             stack.callback(self.dns.stop)
-            self._forward_to_registry(self.workstation)
-            self._pause = self.directory / "pause.tar"
-            write_archive(program_image(program("pause")), self._pause, PAUSE_IMAGE)
+            self._log_in()
             stack.callback(self._delete_nodes)
             self.add_nodes(1, role="server")
             self.dns.start(self.server.kubeconfig())
@@ -118,7 +121,13 @@ class KubeCluster:
         """Where the administrator's commands run. It is not a node."""
         return self.dns.namespace
 
-    def add_nodes(
+    def add_nodes(self, count: int = 1, **options: Any) -> list[KubeNode]:
+        """Add nodes and wait until they are ready. It takes the options of `prepare_nodes`."""
+        new = self.prepare_nodes(count, **options)
+        self.start_nodes(new)
+        return new
+
+    def prepare_nodes(
         self,
         count: int = 1,
         *,
@@ -126,7 +135,7 @@ class KubeCluster:
         images: Mapping[str, Path] | None = None,
         config: Mapping[str, object] | None = None,
     ) -> list[KubeNode]:
-        """Add nodes and wait until they are ready. `images` are archives to preload on them."""
+        """Add nodes that are still powered off. `images` are archives to preload on them."""
         new = []
         for _ in range(count):
             self._added += 1
@@ -135,20 +144,21 @@ class KubeCluster:
             directory.mkdir()
             cgroup = Cgroup(f"{self.network.prefix}/{name}")
             namespace = self._namespace(name, _FIRST_NODE + self._added - 1)
-            self._forward_to_registry(namespace)
             node = KubeNode(name, self._added, namespace, directory, cgroup, self.runtime)
             node.prepare(
                 role=role,
                 config={**self._config_of(role), **(config or {})},
-                registries={HOST: self.registry.url},
-                images={"pause": self._pause, **(images or {})},
+                files={
+                    Path("/etc/resolv.conf"): f"nameserver {self.site_dns.address}\n",
+                    SYSTEM_CAS: self.registry.authority.read_text(),
+                },
+                images=images or {},
             )
             new.append(node)
         self.nodes += new
         if role == "server":
             self._servers += new
         self._route_pods()
-        self.start_nodes(new)
         return new
 
     def _config_of(self, role: str) -> dict[str, object]:
@@ -273,15 +283,15 @@ class KubeCluster:
         namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
         return namespace
 
-    def _forward_to_registry(self, namespace: Namespace) -> None:
-        registry = self.registry.namespace.address
-        nat, port = ("iptables", "-t", "nat", "-A"), ("-p", "tcp", "--dport", str(REGISTRY_PORT))
-        namespace.run("sysctl", "-qw", "net.ipv4.conf.all.route_localnet=1")
-        namespace.run(*nat, "OUTPUT", "-d", "127.0.0.1", *port, "-j", "DNAT", "--to-destination", registry)
-        namespace.run(*nat, "POSTROUTING", "-s", "127.0.0.1", *port, "-j", "MASQUERADE")
+    def _log_in(self) -> None:
+        """Store the registry's credentials on the workstation, as `docker login` does."""
+        self.registry.introduce_to(self.workstation)
+        config = self.directory / ".docker" / "config.json"
+        config.parent.mkdir()
+        config.write_text(json.dumps({"auths": {HOST: {"auth": BASIC.removeprefix("Basic ")}}}))
 
     def _route_pods(self) -> None:
-        everybody = [self.dns.namespace, self.registry.namespace, *(one.namespace for one in self.nodes)]
+        everybody = [one.namespace for one in (self.dns, self.site_dns, self.registry, *self.nodes)]
         for namespace in everybody:
             for node in self.nodes:
                 if node.namespace is not namespace:

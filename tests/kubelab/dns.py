@@ -9,8 +9,8 @@ from lab.process import Process, wait_until
 _READY_PORT = 8181
 
 
-class ClusterDns:
-    """The cluster's DNS server, which has its own IP address."""
+class _CoreDns:
+    """A DNS server, which has its own IP address."""
 
     def __init__(self, namespace: Namespace, directory: Path) -> None:
         self.namespace = namespace
@@ -19,22 +19,19 @@ class ClusterDns:
 
     @property
     def address(self) -> str:
-        """The IP address to which pods send DNS queries."""
+        """The IP address to which clients send DNS queries."""
         return self.namespace.address
 
-    def start(self, kubeconfig: str) -> None:
+    def _serve(self, plugins: str) -> None:
         """Start CoreDNS unless it is running, and wait until it responds."""
         if self._process is not None:
             return
-        admin = self._directory / "dns.conf"
-        admin.write_text(kubeconfig)
-        zone = f"kubernetes cluster.local in-addr.arpa {{\n    kubeconfig {admin}\n    ttl 1\n  }}"
-        corefile = self._directory / "Corefile"
+        corefile = self._directory / f"{self.namespace.name}.corefile"
         corefile.write_text(
-            f".:53 {{\n  bind {self.address}\n  errors\n  ready {self.address}:{_READY_PORT}\n  {zone}\n}}\n"
+            f".:53 {{\nbind {self.address}\nerrors\nready {self.address}:{_READY_PORT}\n{plugins}\n}}\n"
         )
         argv = self.namespace.argv(str(program("coredns")), "-conf", str(corefile))
-        self._process = process = Process(argv, log=self._directory / "dns.log")
+        self._process = process = Process(argv, log=corefile.with_suffix(".log"))
         wait_until(
             self._is_answering,
             what="CoreDNS to answer",
@@ -43,7 +40,7 @@ class ClusterDns:
         )
 
     def stop(self) -> None:
-        """Stop CoreDNS, so that cluster names no longer resolve."""
+        """Stop CoreDNS, so that its names no longer resolve."""
         if self._process is not None:
             self._process.kill()
             self._process = None
@@ -53,3 +50,24 @@ class ClusterDns:
             return self.namespace.get(self.address, _READY_PORT, "/ready", timeout=2.0)[0] == 200
         except OSError:
             return False
+
+
+class SiteDns(_CoreDns):
+    """The resolver in the nodes' resolv.conf, which knows the registry's names."""
+
+    def start(self, hosts_file: Path) -> None:
+        self._serve(f"hosts {hosts_file}")
+
+
+class ClusterDns(_CoreDns):
+    """The pods' resolver, which forwards the names outside the cluster to `upstream`."""
+
+    def __init__(self, namespace: Namespace, directory: Path, upstream: SiteDns) -> None:
+        super().__init__(namespace, directory)
+        self._upstream = upstream
+
+    def start(self, kubeconfig: str) -> None:
+        admin = self._directory / "dns.conf"
+        admin.write_text(kubeconfig)
+        zone = f"kubernetes cluster.local in-addr.arpa {{\nkubeconfig {admin}\nttl 1\n}}"
+        self._serve(f"{zone}\nforward . {self._upstream.address}")

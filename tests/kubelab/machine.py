@@ -188,4 +188,4 @@ class Machine:
         spaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--wd=/")
         environment = (f"PATH={BIN}:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
         target = ("nsenter", "--target", str(self._init_pid), *spaces)
-        return [*target, "--", "env", *environment, "bash", "-c", enter, name, *argv]
+        return [*target, "--", "env", "--ignore-environment", *environment, "bash", "-c", enter, name, *argv]

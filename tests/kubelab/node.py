@@ -7,14 +7,13 @@ from pathlib import Path
 from kubelab.cgroups import Cgroup
 from kubelab.machine import BIN, Machine
 from kubelab.programs import cni_directory, program
-from kubelab.runtime import PAUSE_IMAGE, Runtime
+from kubelab.runtime import Runtime
 from lab.network import Namespace
 from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 
 API_PORT = 6443
 _PULL_TIMEOUT = 120.0
 _CONFIG = Path("/etc/rancher/k3s/config.yaml")
-_REGISTRIES = Path("/etc/rancher/k3s/registries.yaml")
 _KUBECONFIG = Path("/etc/rancher/k3s/k3s.yaml")
 _IMAGES = Path("/var/lib/rancher/k3s/agent/images")
 
@@ -54,7 +53,7 @@ class KubeNode:
         *,
         role: str,
         config: Mapping[str, object],
-        registries: Mapping[str, str],
+        files: Mapping[Path, str],
         images: Mapping[str, Path],
     ) -> None:
         """Create the node's disk and configuration without starting anything.
@@ -62,7 +61,7 @@ class KubeNode:
         Args:
             role: `server` or `agent`
             config: extra k3s settings for this node
-            registries: the endpoint of each registry, by name
+            files: the content of further files, by path
             images: archives to import at the first start, by name
         """
         self._role = role
@@ -75,25 +74,17 @@ class KubeNode:
             "node-name": self.name,
             "node-ip": self.address,
             "token": "lab",
-            "pause-image": PAUSE_IMAGE,
             "kubelet-arg": _KUBELET,
         }
         if not self.runtime.is_embedded:
             everybody["container-runtime-endpoint"] = f"unix://{self.runtime.socket}"
-        mirrors = {name: {"endpoint": [url]} for name, url in registries.items()}
         texts = {
             _CONFIG: json.dumps({**everybody, **config}, indent=1),
-            _REGISTRIES: json.dumps({"mirrors": mirrors}, indent=1),
             Path("/etc/cni/net.d/10-lab.conflist"): _cni_config(self.pods),
-            Path("/etc/resolv.conf"): "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n",
             Path("/etc/hosts"): f"127.0.0.1 localhost\n{self.address} {self.name}\n",
+            **files,
             **self.runtime.files,
         }
-        if not self.runtime.is_embedded:
-            # k3s configures only its embedded containerd. containerd 1.6 rejects a file without a host.
-            for name, url in registries.items():
-                table = f'[host."{url}"]\n  capabilities = ["pull", "resolve"]\n'
-                texts[self.runtime.hosts / name / "hosts.toml"] = f'server = "{url}"\n\n{table}'
         for path, text in texts.items():
             self.machine.write(path, text)
         for name, archive in images.items():
@@ -126,8 +117,7 @@ class KubeNode:
         self.machine.start("containerd", *self.runtime.argv)
         self._wait_containerd("containerd")
         # Import the images, as k3s does for its embedded containerd.
-        known = self.ctr("images", "ls", "-q")
-        for archive in sorted(self.machine.path(_IMAGES).glob("*.tar")) if PAUSE_IMAGE not in known else []:
+        for archive in sorted(self.machine.path(_IMAGES).glob("*.tar")):
             ways = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
             self.ctr("images", "import", *ways, str(_IMAGES / archive.name), timeout=_PULL_TIMEOUT)
 

@@ -13,7 +13,7 @@ _BUILT = {
     "k3s": f"k3s-{K3S}",
     "kubectl": f"k3s-{K3S}",
     "containerd-shim-runc-v2": f"k3s-{K3S}",
-    "coredns": f"coredns-{COREDNS}",
+    "coredns": f"lab-coredns-{COREDNS}",
     "helm": f"helm-{HELM}",
     "pause": "pause",
 }

@@ -9,7 +9,9 @@ from lab.containerd import ContainerdMissingError, containerd_build
 EMBEDDED = "k3s"
 """The version name that selects the containerd embedded in k3s."""
 
-PAUSE_IMAGE = "pause.lab/pause:1"
+PAUSE_IMAGE = "docker.io/rancher/mirrored-pause:3.6"
+"""The default of k3s. Nodes pull it from the lab's registry, which answers as Docker Hub."""
+
 _SHIM = "containerd-shim-runc-v2"
 _RANCHER = Path("/var/lib/rancher/k3s/agent")
 EXTERNAL_CONFIG = Path("/etc/containerd/config.toml")

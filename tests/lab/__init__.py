@@ -10,6 +10,7 @@ because tests assert bytes, counts and results rather than times.
 - `network`: namespaces on a bridge, bandwidth limits and faults; `sites`: a second site behind a slow link
 - `images`: images and artifacts generated from a seed; `pushing`: uploads them to a registry
 - `registry`: docker-registry and its access log; `tokens`: its token service
+- `stock_registry`: the same with HTTPS, tokens and redirects to `blob_host`, which needs no hosts.toml
 - `containerd`: a containerd of any installed version; `kubelet`: pulls through CRI
 - `node`: a namespace, a containerd and a mirror
 - `cluster`: `Lab`, which sets up and tears down all of the above

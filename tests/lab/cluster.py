@@ -12,10 +12,11 @@ from types import TracebackType
 from typing import Any, Self
 
 from lab.containerd import Containerd, ContainerdBuild, containerd_build
+from lab.kubelet import enable_cri
 from lab.network import Network
 from lab.node import MIRROR_PORT, PEER_PORT, Node
-from lab.registry import HOST, REGISTRY_PORT, Registry
-from lab.tokens import TOKEN_PORT
+from lab.registry import HOST, Registry
+from lab.stock_registry import StockRegistry
 
 NODE_NAMES = [*ascii_lowercase, *(letter * 2 for letter in ascii_lowercase)]
 _REGISTRY_HOST = 2
@@ -41,12 +42,16 @@ class Lab:
 
     `outsider` is an empty namespace for clients outside the cluster. Entering the context starts the registry
     and the containerds; `start_nodes` starts the mirrors. Leaving it removes everything.
+
+    With `is_stock`, the registry is a `StockRegistry`, CRI is on, and the mirrors write the only hosts.toml.
+    Otherwise the registry speaks plain HTTP, so that tests can intercept it, and the lab writes the files.
     """
 
-    def __init__(self, *, nodes: int, containerd: str) -> None:
+    def __init__(self, *, nodes: int, containerd: str, is_stock: bool = False) -> None:
         self.build: ContainerdBuild = containerd_build(containerd)
         self.nodes: list[Node] = []
         self._count = nodes
+        self._is_stock = is_stock
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
@@ -57,12 +62,15 @@ class Lab:
             stack.callback(shutil.rmtree, name, ignore_errors=True)
             self.key = self.directory / "key"
             self.write_key(self.key)
-            reachable = self.network.add("reg", _REGISTRY_HOST, open_ports=[REGISTRY_PORT, TOKEN_PORT])
-            self.registry = Registry(reachable, self.directory)
-            stack.callback(self.registry.stop)
+            kind = StockRegistry if self._is_stock else Registry
+            reachable = self.network.add("reg", _REGISTRY_HOST, open_ports=kind.open_ports)
+            self.registry = kind(reachable, self.directory)
+            stack.callback(self.registry.close)
             self.outsider = self.network.add("out", _OUTSIDER_HOST, open_ports=[PEER_PORT])
             for name in NODE_NAMES[: self._count]:
                 self._add_node(name, stack)
+            if self._is_stock:
+                enable_cri(self.nodes)
             for node in self.nodes:
                 node.containerd.begin_start()
             self.registry.start()
@@ -82,13 +90,18 @@ class Lab:
     def _add_node(self, name: str, stack: ExitStack) -> None:
         directory = self.directory / name
         hosts = directory / "certs.d"
-        for host in (HOST, "docker.io"):
-            self._write_hosts(hosts / host)
+        hosts.mkdir(parents=True)
         number = _FIRST_NODE_HOST + len(self.nodes)
         namespace = self.network.add(name, number, open_ports=[PEER_PORT])
         containerd = Containerd(self.build, namespace, directory, hosts)
         stack.callback(containerd.kill)
         node = Node(name, namespace, containerd, directory, hosts, self.key)
+        if isinstance(self.registry, StockRegistry):
+            self.registry.introduce_to(namespace)
+            node.writes_hosts = True
+        else:
+            for host in (HOST, "docker.io"):
+                self._write_hosts(hosts / host)
         stack.callback(node.end)
         self.nodes.append(node)
 

@@ -11,6 +11,7 @@ import ctypes
 import http.client
 import os
 import re
+import shlex
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -44,6 +45,9 @@ class Namespace:
     def __init__(self, network: "Network", short_name: str, address: str) -> None:
         self.name = f"{network.prefix}-{short_name}"
         self.address = address
+        self.files: dict[Path, Path] = {}
+        """Replacements for system files such as /etc/hosts, which only commands in this namespace see."""
+
         self._network = network
         self._bridge_port = f"p-{short_name}"[:15]
 
@@ -78,6 +82,10 @@ class Namespace:
 
     def argv(self, *argv: str) -> list[str]:
         """Return the command that runs `argv` in this namespace."""
+        if self.files:
+            # `ip netns exec` gives each command a mount namespace of its own.
+            mounts = [shlex.join(["mount", "--bind", str(new), str(old)]) for old, new in self.files.items()]
+            argv = ("sh", "-ec", "; ".join([*mounts, "unset SSL_CERT_FILE", 'exec "$@"']), "sh", *argv)
         return ["ip", "netns", "exec", self.name, *argv]
 
     def run(self, *argv: str, timeout: float = WAIT_TIMEOUT) -> str:

@@ -47,6 +47,7 @@ class Node:
         self.hosts = hosts
         self.log = directory / "node.log"
         self.seeds: list[str] = []
+        self.writes_hosts = False
         self._key = key
         self._admin_socket = directory / "state" / "admin.sock"
         self._process: Process | None = None
@@ -73,7 +74,7 @@ class Node:
             f"--containerd-address={self.containerd.socket}",
             f"--containerd-root={self.containerd.root}",
             f"--hosts-dir={self.hosts}",
-            "--no-write-hosts",
+            "--write-hosts" if self.writes_hosts else "--no-write-hosts",
             # The schedule depends on the speed of the machine, and most tests assert exact byte counts.
             "--no-bypass-slow-peers",
             "--log-level=debug",

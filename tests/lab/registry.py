@@ -1,5 +1,6 @@
 """docker-registry in its own network namespace, with request accounting from its access log."""
 
+import http.client
 import re
 import shutil
 from collections.abc import Sequence
@@ -11,12 +12,12 @@ from lab.images import Artifact
 from lab.network import Namespace
 from lab.process import Process, wait_until
 from lab.pushing import push
-from lab.tokens import BASIC, LOGIN, TokenService
+from lab.tokens import BASIC, LOGIN, TOKEN_PORT, TokenService
 
 REGISTRY_PORT = 5000
 
 HOST = "registry.lab"
-"""The registry's name in image references. It resolves through hosts.toml, not through DNS."""
+"""The registry's name in image references. Only a `StockRegistry` is found without a hosts.toml."""
 
 _LINE = re.compile(
     r'^(?P<client>[\d.]+) - - \[[^]]*\] "(?P<method>[A-Z]+) (?P<path>\S+) HTTP/[\d.]+" '
@@ -30,7 +31,10 @@ log: {{level: warn, accesslog: {{disabled: false}}}}
 storage:
   filesystem: {{rootdirectory: {storage}}}
   maintenance: {{uploadpurging: {{enabled: false}}}}
-http: {{addr: '{address}:{port}', secret: lab, relativeurls: true}}
+http:
+  addr: '{address}:{port}'
+  secret: lab
+  relativeurls: true
 """
 
 USER, PASSWORD = LOGIN
@@ -52,8 +56,8 @@ class Request:
 
     @property
     def is_blob(self) -> bool:
-        """Whether this is a GET for a blob."""
-        return self.method == "GET" and "/blobs/" in self.path
+        """Whether this is a GET for a blob. A redirected one counts once, at the host that serves it."""
+        return self.method == "GET" and "/blobs/" in self.path and self.status != 307
 
     @property
     def is_manifest(self) -> bool:
@@ -90,6 +94,9 @@ def _authorize(connection, authorization: str) -> None:
 class Registry:
     """A lab's upstream registry. It starts empty and keeps its content across restarts."""
 
+    port = REGISTRY_PORT
+    open_ports: Sequence[int] = (REGISTRY_PORT, TOKEN_PORT)
+
     def __init__(self, namespace: Namespace, directory: Path) -> None:
         self.namespace = namespace
         self.url = f"http://{namespace.address}:{REGISTRY_PORT}"
@@ -110,7 +117,7 @@ class Registry:
             return
         self.stop()
         self._is_private, self._tokens = is_private, tokens
-        text = _CONFIG.format(storage=self._storage, address=self.namespace.address, port=REGISTRY_PORT)
+        text = self._settings()
         if is_private:
             passwords = self._config.with_name("registry.htpasswd")
             passwords.write_text(HTPASSWD)
@@ -133,17 +140,28 @@ class Registry:
             self._process.kill()
             self._process = None
 
+    def close(self) -> None:
+        """Stop the registry for good."""
+        self.stop()
+
+    def _settings(self) -> str:
+        return _CONFIG.format(storage=self._storage, address=self.namespace.address, port=self.port)
+
+    def _connect(self, timeout: float) -> http.client.HTTPConnection:
+        return self.namespace.http(self.namespace.address, self.port, timeout=timeout)
+
     def is_answering(self) -> bool:
         """Return whether the registry responds. An authentication challenge counts as a response."""
         try:
-            status, _ = self.namespace.get(self.namespace.address, REGISTRY_PORT, "/v2/", timeout=1.0)
+            with closing(self._connect(timeout=1.0)) as connection:
+                connection.request("GET", "/v2/")
+                return connection.getresponse().status in {200, 401}
         except OSError:
             return False
-        return status in {200, 401}
 
     def push(self, artifact: Artifact, repository: str, tag: str | None = "latest") -> str:
         """Push an artifact and return a reference to it, by tag, or by digest when `tag` is None."""
-        with closing(self.namespace.http(self.namespace.address, REGISTRY_PORT, timeout=120.0)) as connection:
+        with closing(self._connect(timeout=120.0)) as connection:
             if self._is_private or self._tokens is not None:
                 authorization = BASIC if self._tokens is None else self._tokens.push_authorization(repository)
                 _authorize(connection, authorization)

@@ -5,6 +5,7 @@ import datetime
 import json
 import threading
 import time
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
@@ -23,7 +24,8 @@ def _encode(data):
 
 
 class TokenService:
-    def __init__(self, namespace, directory):
+    def __init__(self, namespace, directory, *, tls=None, host=None):
+        self.public_prefix = "public/"
         self.failure = None
         """The status of every response while it is set."""
 
@@ -38,12 +40,15 @@ class TokenService:
         self._certificate = builder.sign(self._key, SHA256())
         bundle = directory / "tokens.pem"
         bundle.write_bytes(self._certificate.public_bytes(Encoding.PEM))
-        realm = f"http://{namespace.address}:{TOKEN_PORT}/token"
+        realm = f"{'https' if tls else 'http'}://{host or namespace.address}:{TOKEN_PORT}/token"
         settings = {"realm": realm, "service": "lab", "issuer": "lab", "rootcertbundle": str(bundle)}
         self.registry_config = f"auth: {json.dumps({'token': settings})}\n"
         self._server = ThreadingHTTPServer(("", 0), _Handler, bind_and_activate=False)
         self._server.socket.close()
-        self._server.socket = namespace.listen(TOKEN_PORT)
+        listener = namespace.listen(TOKEN_PORT)
+        if tls:
+            listener = tls.wrap_socket(listener, server_side=True, do_handshake_on_connect=False)
+        self._server.socket = listener
         self._server.tokens = self
         threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
 
@@ -66,12 +71,22 @@ class TokenService:
 
 
 class _Handler(BaseHTTPRequestHandler):
+    disable_nagle_algorithm = True
+
+    def handle(self):
+        with suppress(OSError):
+            super().handle()
+
     def do_GET(self):
         login = self.headers["Authorization"]
         wanted = [scope.split(":")[1] for scope in parse_qs(urlsplit(self.path).query).get("scope", [])]
-        granted = [name for name in wanted if login == BASIC or name.startswith("public/")]
+        granted = [
+            name for name in wanted if login == BASIC or name.startswith(self.server.tokens.public_prefix)
+        ]
         status = {None: self.server.tokens.anonymous_failure or 200, BASIC: 200}.get(login, 401)
-        self._respond(status, self.server.tokens.token(granted, ["pull"]))
+        self._respond(
+            status, self.server.tokens.token(granted, ["pull", "push"] if login == BASIC else ["pull"])
+        )
 
     def do_POST(self):
         # containerd tries OAuth first, and falls back to GET.

@@ -1,9 +1,11 @@
-// CoreDNS with only the four plugins that the tests use, which halves the build time.
+// CoreDNS with only the plugins that the tests use, which halves the build time.
 package main
 
 import (
 	_ "github.com/coredns/coredns/plugin/bind"
 	_ "github.com/coredns/coredns/plugin/errors"
+	_ "github.com/coredns/coredns/plugin/forward"
+	_ "github.com/coredns/coredns/plugin/hosts"
 	_ "github.com/coredns/coredns/plugin/kubernetes"
 	_ "github.com/coredns/coredns/plugin/ready"
 

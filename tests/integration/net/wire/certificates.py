@@ -25,10 +25,12 @@ class Authority:
         )
         self.path.write_bytes(_pem(certificate.sign(self._key, hashes.SHA256())))
 
-    def issue(self, name: str, address: str = "127.0.0.1", *, is_expired: bool = False) -> TlsFiles:
+    def issue(
+        self, name: str, address: str = "127.0.0.1", *, hosts: tuple[str, ...] = (), is_expired: bool = False
+    ) -> TlsFiles:
         """Create a key and a certificate, replacing any earlier files for `name`."""
         key = ec.generate_private_key(ec.SECP256R1())
-        names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address))])
+        names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address)), *map(x509.DNSName, hosts)])
         builder = _builder(_name(name), self._name, key.public_key(), is_expired=is_expired)
         certificate = builder.add_extension(names, critical=False).sign(self._key, hashes.SHA256())
         files = TlsFiles(self._directory / f"{name}.pem", self._directory / f"{name}.key", self.path)
