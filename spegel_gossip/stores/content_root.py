@@ -149,7 +149,7 @@ class ContentRoot:
 
     def _ingest_file(self, ingest_id: str, name: str) -> str:
         try:
-            with (self.ingests / ingest_id / name).open("rb") as file:
+            with open(f"{self._ingests}/{ingest_id}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
                 return file.read(MAX_REF_BYTES).decode("utf-8", "replace").strip()
         except (FileNotFoundError, NotADirectoryError):
             return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,10 +20,10 @@ from spegel_gossip.util.inotify import FileEvent, Inotify, Mask
 log = structlog.get_logger(__name__)
 
 BATCH_INTERVAL = 0.02
-"""Seconds between reads of the inotify queue.
+"""Minimum seconds between reads of the inotify queue.
 
 A fast download writes a thousand times a second. With batching, its file size is checked only once per
-interval.
+interval. An event after a longer pause is handled at once.
 """
 
 RESCAN_INTERVAL = 1.0
@@ -152,9 +153,12 @@ class _Watches:
     async def follow(self) -> None:
         """Process events until the root directory is removed or moved."""
         self._watch_all()
+        due_at = -math.inf
         while True:
             await self._inotify.wait()
-            await trio.sleep(BATCH_INTERVAL)
+            if trio.current_time() < due_at:
+                await trio.sleep_until(due_at)
+            due_at = trio.current_time() + BATCH_INTERVAL
             if not self._handle(list(self._inotify.read())):
                 return
 
@@ -214,7 +218,8 @@ class _Watches:
                 self._handle_blob(event, removed)
             else:
                 self._handle_directory(event)
-        self._callbacks.on_removal([digest for digest in removed if self._root.blob_size(digest) is None])
+        if removed:
+            self._callbacks.on_removal([digest for digest in removed if self._root.blob_size(digest) is None])
         for ingest_id in changed:
             self._ingests.refresh(self._root, ingest_id)
         for ingest_id in closed:
