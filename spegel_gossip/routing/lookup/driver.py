@@ -86,8 +86,6 @@ class DirectoryDriver:
         reply = self._receive(body, sender.name)
         if reply is not None:
             self._transport.reply(reply, to=sender.address, target=sender.name)
-        if self._next_timer_at() < self._sleeps_until:
-            self.wake()
 
     async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Process a routing message received by HTTP POST, and send the reply as the response body.
@@ -124,6 +122,8 @@ class DirectoryDriver:
         reply = self._directory.receive(body, sender, now)
         self._flush()
         self._schedule_metrics()
+        if self._next_timer_at() < self._sleeps_until:
+            self.wake()
         return reply
 
     def _flush(self) -> None:
