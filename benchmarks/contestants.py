@@ -114,6 +114,13 @@ def _start_spegel(nodes: Sequence[Node], cluster: Sequence[Node], stack: ExitSta
         rule = ("INPUT", "-p", "tcp", "--dport", str(MIRROR_PORT), "-j", "ACCEPT")
         node.namespace.run("iptables", "-A", *rule)
         stack.callback(node.namespace.run, "iptables", "-D", *rule)
+        if node.writes_hosts:
+            node.namespace.run(
+                str(spegel_program()),
+                "configuration",
+                f"--containerd-registry-config-path={node.hosts}",
+                f"--mirror-targets=http://127.0.0.1:{MIRROR_PORT}",
+            )
         seed = next(other for other in cluster if other is not node)
         argv = node.namespace.argv(
             str(spegel_program()),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import os
 import random
+import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -206,6 +207,13 @@ def cpu_seconds(pid: int) -> float:
     """User and system time of all threads of a process so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def peak_mebibytes(process: Process) -> int:
+    """Return a process's peak resident memory, plus the private memory of its children."""
+    children = "".join(Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in _children(process.pid))
+    private = sum(int(kib) << 10 for kib in re.findall(r"^Private_\w+: +(\d+)", children, re.MULTILINE))
+    return (process.peak_resident_bytes() + private) >> 20
 
 
 def make_blob(path: Path, size: int, seed: int) -> str:

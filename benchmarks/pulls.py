@@ -1,4 +1,4 @@
-"""Times simultaneous pulls by real containerds, for the cases of `herd`, `uneven` and `cost`."""
+"""Times simultaneous pulls by real containerds, for the cases of `uneven` and `cost`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
-from itertools import count, groupby, product, repeat
+from itertools import count, groupby, repeat
 from statistics import median
 
 from benchmarks import contestants
 from benchmarks.contestants import BASELINES
 from benchmarks.harness import Bench
+from benchmarks.programs import peak_mebibytes
 from e2e import herds
 from e2e.herds import Herd, Links
 from lab import images, kubelet
@@ -43,7 +44,6 @@ class Case:
     nodes: int
     links: Links = FAST_REGISTRY
     layers: Sequence[int] = (25 * MB,) * 4
-    containerd: str = NEWEST
     contestants: Sequence[str] = (*BASELINES, "ours")
     slow_link: tuple[float, float] | None = None
     """The first node's download and upload rates in Mbit/s. A slow node's own pull is not timed."""
@@ -56,9 +56,6 @@ class Case:
 
     pullers: int | None = None
     """How many of the other nodes pull it, if not all."""
-
-    images: int = 1
-    """How many different images each node pulls at once."""
 
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
@@ -90,8 +87,8 @@ def measure_cases(bench: Bench, cases: Mapping[str, Case]) -> None:
         layers = [SHORT_LAYER] * len(case.layers) if bench.is_short else case.layers
         if names:
             selected.append((name, replace(case, contestants=names, layers=layers)))
-    for (nodes, version), group in groupby(selected, lambda item: (item[1].nodes, item[1].containerd)):
-        with Lab(nodes=nodes, containerd=version) as lab:
+    for nodes, group in groupby(selected, lambda item: item[1].nodes):
+        with Lab(nodes=nodes, containerd=NEWEST) as lab:
             kubelet.enable_cri(lab.nodes)  # Spegel requires it
             for name, case in group:
                 _measure_case(bench, lab, name, case)
@@ -136,16 +133,16 @@ def _pull(
     bench: Bench, lab: Lab, case: Case, contestant: str, mirrors: Mirrors, number: int
 ) -> dict[str, float]:
     """Pull a new image on all nodes. Bytes are counted until the last node, even a slow one, is done."""
-    seeds = [bench.seed * 1000 + next(_image_numbers) for _ in range(case.images)]
-    made = {seed: images.image(seed, case.layers) for seed in seeds}
-    pushed = {lab.registry.push(image, f"bench/app{seed}"): image for seed, image in made.items()}
+    seed = bench.seed * 1000 + next(_image_numbers)
+    image = images.image(seed, case.layers)
+    reference = lab.registry.push(image, f"bench/app{seed}")
     first, holders, pulling = (
         lab.nodes[0],
         lab.nodes[: case.holders],
         lab.nodes[case.holders :][: case.pullers],
     )
     timed = [node for node in pulling if node is not first or not case.slow_link]
-    for holder, (reference, image) in product(holders, pushed.items()):
+    for holder in holders:
         holder.containerd.pull(reference)
         contestants.wait_advertised(contestant, holder, pulling, image)
     os.sync()  # keep the writeback of earlier images out of the measurement
@@ -157,21 +154,18 @@ def _pull(
             first.namespace.limit_bandwidth(case.slow_link[0], upload=case.slow_link[1])
         sites = remote_site(lab, lab.nodes[1::2], **SITE_LINK) if case.has_sites else nullcontext()
         site_link = stack.enter_context(sites)
-        crowd = [stack.enter_context(Herd(lab, image, reference)) for reference, image in pushed.items()]
-        for herd in crowd:
-            _start_pulls(herd, case, number)
-        for herd in crowd:
-            herd.wait_ended(timed, timeout=case.timeout)
+        herd = stack.enter_context(Herd(lab, image, reference))
+        _start_pulls(herd, case, number)
+        herd.wait_ended(timed, timeout=case.timeout)
         first.namespace.lift_bandwidth_limit()
-        for herd in crowd:
-            herd.wait_ended()
+        herd.wait_ended()
         cpu = {node: seconds - cpu_before[node] for node, seconds in _cpu_seconds(mirrors).items()}
-    results, size = [herd.result() for herd in crowd], sum(herd.size for herd in crowd)
-    if failed := [name for result in results for name in result.failed]:
+    result, size = herd.result(), herd.size
+    if failed := result.failed:
         raise RuntimeError(f"pulls failed on nodes {', '.join(failed)}\n{lab.describe()}")
     figures = {
-        "seconds": max(result.pulls[node.name].seconds for result in results for node in timed),
-        "registry copies": sum(result.blob_bytes for result in results) / size,
+        "seconds": max(result.pulls[node.name].seconds for node in timed),
+        "registry copies": result.egress,
     }
     if holders:
         figures["holder copies"] = (_bytes_sent(holders) - sent_before) / size
@@ -182,13 +176,12 @@ def _pull(
         figures["mirror CPU seconds"] = sum(cpu.values())
         figures["CPU seconds per GB of the median reader"] = per_node
         figures["Gbit/s that one core would read"] = 8 / per_node if per_node else 0.0
-        figures["peak MiB of one mirror"] = max(one.peak_resident_bytes() for one in mirrors.values()) >> 20
+        figures["peak MiB of one mirror"] = max(map(peak_mebibytes, mirrors.values()))
     if mirrors and holders:
         sent = (_bytes_sent(holders) - sent_before) / 1e9
         figures["CPU seconds per GB of the holders together"] = sum(cpu[node] for node in holders) / sent
     with ThreadPoolExecutor() as pool:
-        for reference in pushed:
-            list(pool.map(kubelet.remove, lab.nodes, repeat(reference)))
+        list(pool.map(kubelet.remove, lab.nodes, repeat(reference)))
     return figures
 
 

@@ -26,6 +26,7 @@ from typing import NamedTuple
 from benchmarks import contestants, shapes
 from benchmarks.contestants import BASELINES
 from benchmarks.harness import Bench, run
+from benchmarks.programs import peak_mebibytes
 from lab import kubelet
 from lab.cluster import Lab
 from lab.containerd import NEWEST
@@ -34,8 +35,8 @@ from lab.node import Node
 from lab.process import Process
 
 NODES = 4
-NODE_MEGABITS = 100.0
-SLOW_REGISTRY_MEGABITS = 50.0
+NODE_MEGABITS = 50.0
+SLOW_REGISTRY_MEGABITS = 25.0
 TCP_PAYLOAD = 1448 / 1514
 """The share of an Ethernet link's bytes that TCP delivers."""
 
@@ -78,8 +79,7 @@ def measure(bench: Bench) -> None:
 
 
 def run_round(part: Part, layers: Sequence[int], label: str) -> dict[str, float]:
-    with Lab(nodes=NODES + 1, containerd=NEWEST) as lab, ExitStack() as stack:
-        kubelet.enable_cri(lab.nodes)
+    with Lab(nodes=NODES + 1, containerd=NEWEST, is_stock=True) as lab, ExitStack() as stack:
         for node in lab.nodes:
             node.namespace.limit_bandwidth(NODE_MEGABITS)
         if part.registry == "slow":
@@ -139,7 +139,7 @@ class Cluster:
         }
         if self.mirrors:
             self.figures[f"{case}, CPU seconds of all mirrors"] = self._cpu_seconds() - cpu_before
-            self.figures["peak MiB"] = max(one.peak_resident_bytes() for one in self.mirrors.values()) >> 20
+            self.figures["peak MiB"] = max(map(peak_mebibytes, self.mirrors.values()))
 
     def _cpu_seconds(self) -> float:
         return sum(mirror.cpu_seconds() for mirror in self.mirrors.values())
