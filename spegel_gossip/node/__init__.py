@@ -2,8 +2,10 @@
 
 lifecycle     startup, signals and graceful shutdown
 assembly      builds the components
+tasks         the table of long-lived tasks, and their supervisor
 machine       the sockets, clocks and randomness that the components receive
 listeners     binds the registry and status ports
+status        serves the status port
 advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`

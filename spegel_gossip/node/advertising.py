@@ -63,19 +63,16 @@ class AddressSelector:
         seeds: Seeds,
         *,
         on_change: Callable[[tuple[Address, ...]], None],
-        members: Callable[[], Sequence[Address]] = tuple,
         source_towards: Callable[[str], str | None] = source_address,
     ) -> None:
-        """`on_change` is called whenever this node's addresses change after `start`.
-
-        A cluster's first node has no seeds. It uses its routes to the addresses that `members` returns.
-        """
+        """`on_change` is called whenever this node's addresses change after `start`."""
+        self.members: Callable[[], Sequence[Address]] = tuple
+        """Returns the other members' addresses. A cluster's first node has no seeds, and uses these."""
         self._configured = config.advertise_address
         self._bound_host = config.peer_listen.host
         self._port = port
         self._seeds = seeds
         self._on_change = on_change
-        self._members = members
         self._source_towards = source_towards
         self._addresses: tuple[Address, ...] = ()
         self._problem = ""
@@ -106,7 +103,7 @@ class AddressSelector:
         """Look up the seeds, and choose this node's addresses again from the routes to them."""
         seeds = await self._seeds()
         try:
-            addresses = self._choose(seeds or self._members())
+            addresses = self._choose(seeds or self.members())
         except ConfigError as exc:
             # This is fatal only at startup. Now transfers may be running, and the network may recover.
             if not self._problem:

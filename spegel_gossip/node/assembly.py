@@ -5,9 +5,11 @@ from __future__ import annotations
 import ipaddress
 import random
 import socket
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Generic, TypeVar
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
@@ -30,11 +32,13 @@ from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.net.wire.server import PeerServer
+from spegel_gossip.net.wire.sockets import PeerSockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.resolution import make_prober, make_resolver
 from spegel_gossip.node.transfers import make_transfers
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.rules import RegistryConfig
@@ -50,8 +54,10 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
-from spegel_gossip.util.findings import Diagnosis
+from spegel_gossip.util.findings import Diagnosis, FindingSource
 from spegel_gossip.version import __version__
+
+_Value = TypeVar("_Value")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +78,43 @@ class Parts(InspectedParts):
     seeds: Seeds
 
 
+class _Signal(Generic[_Value]):
+    """A callback whose receivers are connected later, because they are built from its sender."""
+
+    def __init__(self) -> None:
+        self._receivers: list[Callable[[_Value], object]] = []
+
+    def connect(self, receiver: Callable[[_Value], object]) -> None:
+        self._receivers.append(receiver)
+
+    def __call__(self, value: _Value) -> None:
+        for receiver in self._receivers:
+            receiver(value)
+
+
+@dataclass(frozen=True, slots=True)
+class _Wire:
+    """The authenticated transports between nodes."""
+
+    credentials: Credentials
+    tls: PeerTls | None
+    datagrams: Datagrams
+    server: PeerServer
+    client: PeerClient
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Membership:
+    wire: _Wire
+    seeds: Seeds
+    selector: AddressSelector
+    cache: MemberCache
+    gossip: Gossip
+    clock: ClusterClock
+    events: _Signal[MembershipEvent]
+    moved: _Signal[tuple[Address, ...]]
+
+
 async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts:
     """Bind the sockets and build all components, registering their cleanup on `stack`.
 
@@ -82,108 +125,22 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     stack.callback(peers.close)
     registry_listener = stack.enter_context(machine.listen("--registry-listen", config.registry_listen))
     status_listeners = tuple(map(stack.enter_context, machine.listen_for_status(config)))
-    member_cache = MemberCache(config.state_dir)
-    rng, wall_clock = machine.rng, machine.wall_clock
 
-    def move(addresses: tuple[Address, ...]) -> None:
-        gossip.change_record(replace(gossip.own.record, addresses=addresses))
-        lookup.set_own_addresses(addresses)
+    membership = await _make_membership(config, machine, peers)
+    wire, gossip, clock = membership.wire, membership.gossip, membership.clock
+    stack.callback(wire.client.close)
 
-    seeds = Seeds(_seed_sources(config, peers.port, rng))
-    selector = AddressSelector(
-        config,
-        peers.port,
-        seeds,
-        on_change=move,
-        members=lambda: gossip.addresses_of_others(),
-    )
-    record = MemberRecord(
-        name=config.node_name,
-        boot=member_cache.next_boot(wall_clock()),
-        addresses=await selector.start(),
-        zone=config.zone,
-        version=__version__,
-    )
-    credentials = Credentials(
-        name=record.name,
-        boot=record.boot,
-        cluster=config.cluster_name,
-        keyring=None if config.cluster_key_file is None else load_keyring(config.cluster_key_file),
-        accepts_plaintext=config.plaintext,
-    )
-    tls = None if config.peer_tls is None else PeerTls(config.peer_tls)
-    datagrams = Datagrams(peers.udp, credentials)
-    peer_server = PeerServer(peers.tcp, credentials, clock=wall_clock, tls=tls)
-    peer_client = PeerClient(credentials, clock=wall_clock, tls=tls)
-    stack.callback(peer_client.close)
-    pump = Pump(drop_cache_above=config.drop_cache_above, thread_time=machine.thread_time)
-    stack.callback(pump.close)
-    reach = Reach()
-    needs_reach = config.content_filter.is_set or config.repository_scope
-    containerd = None
-    if config.store is Store.CONTAINERD:
-        containerd = ContainerdStore(
-            replace(config.containerd, open_channel=machine.open_containerd_channel),
-            on_wrong_blob=lambda digest: fetcher.reject(digest),
-        )
+    wrong_blobs = _Signal[Digest]()
+    containerd = _make_containerd(config, machine, wrong_blobs)
     store: ContentStore = containerd or await open_layout(config, machine)
     ledger = make_ledger(store)
+
+    reach = Reach()
+    needs_reach = config.content_filter.is_set or config.repository_scope
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
-    clock = ClusterClock(wall_clock)
-    declarations = Declarations(
-        node=config.node_name,
-        cluster=config.cluster_name,
-        state_dir=config.state_dir,
-        client=peer_client,
-        server=peer_server,
-        members=lambda: gossip.details(),
-        on_purged=lambda tag: lookup.on_purged(tag),
-        keyring=lambda: credentials.keyring,
-        clock=clock,
-        rng=rng,
-    )
-    lookup: Lookup = Lookup(
-        record,
-        datagrams=datagrams,
-        client=peer_client,
-        server=peer_server,
-        set_note=lambda member, note: gossip.set_note(member, note),
-        is_udp_blocked=lambda member: gossip.is_udp_blocked(member),
-        on_unreachable=lambda member: gossip.probe_soon(member),
-        fails_over_tcp=lambda member: gossip.fails_over_tcp(member),
-        may_advertise=config.content_filter.allows_image,
-        purge_of=declarations.purge_of,
-        rng=rng,
-        indexer=indexer if needs_reach else None,
-        advertises_reached_only=config.content_filter.is_set,
-        state_dir=config.state_dir,
-    )
-    declarations.restore_purges(lookup.saved_tags.purged)
+    declarations, lookup = _make_routing(config, machine, membership, indexer if needs_reach else None)
 
-    def on_membership(event: MembershipEvent) -> None:
-        lookup.on_membership(event)
-        declarations.on_membership(event)
-
-    gossip: Gossip = Gossip(
-        record,
-        SwimConfig(),
-        rng,
-        credentials=credentials,
-        datagrams=datagrams,
-        server=peer_server,
-        client=peer_client,
-        member_cache=member_cache,
-        find_seeds=selector.find_seeds,
-        on_event=on_membership,
-        clock=wall_clock,
-    )
-    clock.members = gossip.details
-    registry_config = RegistryConfig(
-        default_registry=config.default_registry,
-        tag_policies=config.tag_policies,
-        resolve_policies=config.resolve_policies,
-        repository_scope=config.repository_scope,
-    )
+    registry_config = _registry_config(config)
     resolver = make_resolver(
         config,
         registry_config,
@@ -194,27 +151,23 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         pull_sources=None if containerd is None else containerd.pull_sources,
         clock=clock,
     )
+
+    pump = Pump(drop_cache_above=config.drop_cache_above, thread_time=machine.thread_time)
+    stack.callback(pump.close)
     fetcher, swarm = make_transfers(
         config,
         store=store,
         lookup=lookup,
         resolver=resolver,
         downloads=ledger.downloads,
-        client=peer_client,
-        server=peer_server,
+        client=wire.client,
+        server=wire.server,
         pump=pump,
         machine=machine,
     )
-    readiness = Readiness(
-        store=store,
-        needs_seed=partial(_needs_seed, config, gossip, selector),
-        has_peers=lambda: gossip.has_reached_seed,
-        former_peers=[]
-        if config.discovers_all_nodes
-        else [str(address) for address in member_cache.addresses],
-        seed_failures=lambda: [*selector.seed_failures(), *gossip.seed_failures()],
-        startup_warnings=_startup_warnings(config, record),
-    )
+    wrong_blobs.connect(fetcher.reject)
+
+    readiness = _make_readiness(config, store, membership)
     registry = RegistryServer(
         registry_listener,
         store=store,
@@ -231,24 +184,17 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         is_paused=declarations.is_paused,
         wall_clock=clock.now,
     )
-    diagnosis = Diagnosis()
-    diagnosis.add(gossip.findings)
-    diagnosis.add(readiness.findings)
-    # Until the node has joined, the readiness check reports these failures.
-    diagnosis.add(lambda: selector.findings() if gossip.has_reached_seed else ())
-    diagnosis.add(fetcher.findings)
-    diagnosis.add(resolver.findings)
     return Parts(
         config=config,
         machine=machine,
         containerd=containerd,
         status_listeners=status_listeners,
         store=store,
-        credentials=credentials,
-        datagrams=datagrams,
-        peer_server=peer_server,
-        peer_client=peer_client,
-        peer_tls=tls,
+        credentials=wire.credentials,
+        datagrams=wire.datagrams,
+        peer_server=wire.server,
+        peer_client=wire.client,
+        peer_tls=wire.tls,
         gossip=gossip,
         clock=clock,
         declarations=declarations,
@@ -260,11 +206,150 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         fetcher=fetcher,
         ledger=ledger,
         swarm=swarm,
-        seeds=seeds,
+        seeds=membership.seeds,
         puller=make_puller(config, containerd),
         reach=reach,
-        diagnosis=diagnosis,
+        diagnosis=_make_diagnosis(membership, readiness.findings, fetcher.findings, resolver.findings),
     )
+
+
+async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSockets) -> _Membership:
+    events, moved = _Signal[MembershipEvent](), _Signal[tuple[Address, ...]]()
+    cache = MemberCache(config.state_dir)
+    seeds = Seeds(_seed_sources(config, peers.port, machine.rng))
+    selector = AddressSelector(config, peers.port, seeds, on_change=moved)
+    record = MemberRecord(
+        name=config.node_name,
+        boot=cache.next_boot(machine.wall_clock()),
+        addresses=await selector.start(),
+        zone=config.zone,
+        version=__version__,
+    )
+    wire = _make_wire(config, machine, peers, record)
+    gossip = Gossip(
+        record,
+        SwimConfig(),
+        machine.rng,
+        credentials=wire.credentials,
+        datagrams=wire.datagrams,
+        server=wire.server,
+        client=wire.client,
+        member_cache=cache,
+        find_seeds=selector.find_seeds,
+        on_event=events,
+        clock=machine.wall_clock,
+    )
+    selector.members = gossip.addresses_of_others
+    moved.connect(lambda addresses: gossip.change_record(replace(gossip.own.record, addresses=addresses)))
+    clock = ClusterClock(machine.wall_clock)
+    clock.members = gossip.details
+    return _Membership(
+        wire=wire,
+        seeds=seeds,
+        selector=selector,
+        cache=cache,
+        gossip=gossip,
+        clock=clock,
+        events=events,
+        moved=moved,
+    )
+
+
+def _make_wire(config: NodeConfig, machine: Machine, peers: PeerSockets, record: MemberRecord) -> _Wire:
+    credentials = Credentials(
+        name=record.name,
+        boot=record.boot,
+        cluster=config.cluster_name,
+        keyring=None if config.cluster_key_file is None else load_keyring(config.cluster_key_file),
+        accepts_plaintext=config.plaintext,
+    )
+    tls = None if config.peer_tls is None else PeerTls(config.peer_tls)
+    return _Wire(
+        credentials,
+        tls,
+        Datagrams(peers.udp, credentials),
+        PeerServer(peers.tcp, credentials, clock=machine.wall_clock, tls=tls),
+        PeerClient(credentials, clock=machine.wall_clock, tls=tls),
+    )
+
+
+def _make_containerd(
+    config: NodeConfig, machine: Machine, on_wrong_blob: Callable[[Digest], None]
+) -> ContainerdStore | None:
+    if config.store is not Store.CONTAINERD:
+        return None
+    settings = replace(config.containerd, open_channel=machine.open_containerd_channel)
+    return ContainerdStore(settings, on_wrong_blob=on_wrong_blob)
+
+
+def _make_routing(
+    config: NodeConfig, machine: Machine, membership: _Membership, indexer: ImageIndexer | None
+) -> tuple[Declarations, Lookup]:
+    wire, gossip, purged = membership.wire, membership.gossip, _Signal[str]()
+    declarations = Declarations(
+        node=config.node_name,
+        cluster=config.cluster_name,
+        state_dir=config.state_dir,
+        client=wire.client,
+        server=wire.server,
+        members=gossip.details,
+        on_purged=purged,
+        keyring=lambda: wire.credentials.keyring,
+        clock=membership.clock,
+        rng=machine.rng,
+    )
+    lookup = Lookup(
+        gossip.own.record,
+        datagrams=wire.datagrams,
+        client=wire.client,
+        server=wire.server,
+        set_note=gossip.set_note,
+        is_udp_blocked=gossip.is_udp_blocked,
+        on_unreachable=gossip.probe_soon,
+        fails_over_tcp=gossip.fails_over_tcp,
+        may_advertise=config.content_filter.allows_image,
+        purge_of=declarations.purge_of,
+        rng=machine.rng,
+        indexer=indexer,
+        advertises_reached_only=config.content_filter.is_set,
+        state_dir=config.state_dir,
+    )
+    declarations.restore_purges(lookup.saved_tags.purged)
+    purged.connect(lookup.on_purged)
+    membership.moved.connect(lookup.set_own_addresses)
+    membership.events.connect(lookup.on_membership)
+    membership.events.connect(declarations.on_membership)
+    return declarations, lookup
+
+
+def _registry_config(config: NodeConfig) -> RegistryConfig:
+    return RegistryConfig(
+        default_registry=config.default_registry,
+        tag_policies=config.tag_policies,
+        resolve_policies=config.resolve_policies,
+        repository_scope=config.repository_scope,
+    )
+
+
+def _make_readiness(config: NodeConfig, store: ContentStore, membership: _Membership) -> Readiness:
+    gossip, selector = membership.gossip, membership.selector
+    return Readiness(
+        store=store,
+        needs_seed=partial(_needs_seed, config, gossip, selector),
+        has_peers=lambda: gossip.has_reached_seed,
+        former_peers=[] if config.discovers_all_nodes else list(map(str, membership.cache.addresses)),
+        seed_failures=lambda: [*selector.seed_failures(), *gossip.seed_failures()],
+        startup_warnings=_startup_warnings(config, gossip.own.record),
+    )
+
+
+def _make_diagnosis(membership: _Membership, *sources: FindingSource) -> Diagnosis:
+    diagnosis, gossip = Diagnosis(), membership.gossip
+    for source in (gossip.findings, *sources):
+        diagnosis.add(source)
+    # Until the node has joined, the readiness check reports these failures.
+    diagnosis.add(lambda: membership.selector.findings() if gossip.has_reached_seed else ())
+    return diagnosis
 
 
 def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> list[SeedSource]:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import errno
 import gc
 import signal
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import partial
 
 import structlog
 import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.client import has_listener
-from spegel_gossip.diagnostics.admin.server import AdminServer, show_log
+from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot, show_log
 from spegel_gossip.diagnostics.checks import NodeChecks
+from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
@@ -24,9 +24,6 @@ from spegel_gossip.diagnostics.status.app import create_status_app, export_findi
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.hosts.keeper import HostsKeeper
-from spegel_gossip.interfaces.content import ContentEvent, Emit
-from spegel_gossip.net.http.quart import QuartHandler
-from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
 from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
@@ -38,7 +35,9 @@ from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.spares import start_spares
+from spegel_gossip.node.status import StatusServers
 from spegel_gossip.node.storage import make_retention
+from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.version import __version__
 
 log = structlog.get_logger(__name__)
@@ -83,26 +82,67 @@ async def run_node(config: NodeConfig) -> None:
         log.info("node stopped", node=config.node_name)
 
 
-async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> list[HttpServer]:
-    """Start all of the node's components, and return the HTTP servers that serve the status page."""
-    config = parts.config
-    checks = NodeChecks(config, parts.store, lambda: parts.gossip.status().local_health)
-    parts.diagnosis.add(checks.findings)
-    pulls = make_pull_log(parts)
+async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> StatusServers:
+    """Start all of the node's tasks in `nursery`."""
+    config, tasks = parts.config, Supervisor(nursery)
+    parts.diagnosis.add(tasks.findings)
     configuration = None if parts.containerd is None else follow_configuration(config, parts.containerd)
     use = None if configuration is None else MirrorUse(config, configuration, parts.ledger)
     reporter = Reporter(parts)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
     explainer = Explainer(parts, use)
-    snapshots = views.by_name() | {"explain": explainer.explain}
     cluster = make_cluster_view(parts, reporter)
+    snapshots = views.by_name() | {"explain": explainer.explain}
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
-    keyring = KeyringControl(config.cluster_key_file, parts.credentials)
     prefetching = PrefetchControl(parts)
+
+    # Start what can fail through misconfiguration before announcing this node to peers.
+    await tasks.start("admin", _make_admin(parts, snapshots, views, cluster, prefetching).run)
+    # The resolver comes first, so that an image's origin is published no later than its tag.
+    tasks.subscribe("resolver", parts.resolver.on_content)
+    tasks.subscribe("directory", parts.lookup.on_content)
+    tasks.subscribe("swarm", parts.swarm.on_content)
+    tasks.subscribe("prefetch-jobs", prefetching.jobs.on_content)
+    tasks.start_soon("prefetch-jobs", prefetching.jobs.run)
+    tasks.start_soon("prefetch-campaigns", prefetching.campaigns.run)
+    _start_diagnostics(parts, tasks, reporter, cluster, use)
+    if configuration is not None and parts.containerd is not None:
+        tasks.start_soon("containerd-config", configuration.run)
+        retention = make_retention(config, parts.containerd, parts.lookup, configuration.may_discard)
+        parts.registry.before_blob = retention.protect
+        tasks.subscribe("retention", retention.on_content)
+        tasks.start_soon("retention", retention.run)
+        parts.diagnosis.add(retention.findings)
+        start_spares(parts, retention, reporter.inventory, explainer, tasks)
+    tasks.start_soon("store", parts.store.run, tasks.emit)
+    tasks.start_soon("resolver", parts.resolver.run)
+    await _join_cluster(parts, tasks)
+
+    app = create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)
+    status = StatusServers(parts, app)
+    await tasks.start("status", status.run)
+    await tasks.start("registry", parts.registry.run)
+    # Write hosts.toml after the registry endpoint is up, and before reporting ready.
+    if config.write_hosts:
+        keeper = HostsKeeper(_hosts_config(config), remove_on_exit=config.remove_hosts_on_exit)
+        await tasks.start("hosts", _keep_hosts, keeper, stopping)
+        parts.diagnosis.add(keeper.findings)
+    parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)
+    return status
+
+
+def _make_admin(
+    parts: Parts,
+    snapshots: Mapping[str, Snapshot],
+    views: Snapshots,
+    cluster: ClusterView,
+    prefetching: PrefetchControl,
+) -> AdminServer:
+    keyring = KeyringControl(parts.config.cluster_key_file, parts.credentials)
     declaring = DeclarationControl(parts.declarations)
     parts.diagnosis.add(declaring.findings)
-    admin = AdminServer(
-        config.admin_socket_path,
+    return AdminServer(
+        parts.config.admin_socket_path,
         {f"/{name}": snapshot for name, snapshot in snapshots.items()}
         | {
             "/findings": views.examine,
@@ -121,62 +161,37 @@ async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> li
             "/prefetch/stop": prefetching.stop,
         },
     )
-    # Start what can fail through misconfiguration before announcing this node to peers.
-    await nursery.start(admin.run)
-    nursery.start_soon(monitor_loop_lag, checks.record_stall)
-    nursery.start_soon(export_findings, parts.diagnosis.findings)
-    # The resolver comes first, so that an image's origin is published no later than its tag.
-    listeners: list[Emit] = [
-        parts.resolver.on_content,
-        parts.lookup.on_content,
-        parts.swarm.on_content,
-        prefetching.jobs.on_content,
-        pulls.on_content,
-        reporter.inventory.on_content,
-    ]
-    if configuration is not None and use is not None:
-        nursery.start_soon(pulls.run)
-        nursery.start_soon(use.run)
-        nursery.start_soon(configuration.run)
+
+
+def _start_diagnostics(
+    parts: Parts, tasks: Supervisor, reporter: Reporter, cluster: ClusterView, use: MirrorUse | None
+) -> None:
+    checks = NodeChecks(parts.config, parts.store, lambda: parts.gossip.status().local_health)
+    parts.diagnosis.add(checks.findings)
+    tasks.start_soon("loop-lag", monitor_loop_lag, checks.record_stall)
+    tasks.start_soon("findings", export_findings, parts.diagnosis.findings)
+    pulls = make_pull_log(parts)
+    tasks.subscribe("pull-log", pulls.on_content)
+    if use is not None:
+        tasks.start_soon("pull-log", pulls.run)
+        tasks.start_soon("mirror-use", use.run)
         parts.diagnosis.add(use.findings, refresh=use.refresh)
-    if configuration is not None and parts.containerd is not None:
-        retention = make_retention(config, parts.containerd, parts.lookup, configuration.may_discard)
-        parts.registry.before_blob = retention.protect
-        listeners.append(retention.on_content)
-        nursery.start_soon(retention.run)
-        parts.diagnosis.add(retention.findings)
-        listeners += start_spares(parts, retention, reporter.inventory, explainer, nursery)
-    nursery.start_soon(parts.store.run, partial(_on_content, listeners))
-    nursery.start_soon(reporter.traffic.run, parts.peer_client, cluster.other_members)
-    nursery.start_soon(parts.resolver.run)
-    nursery.start_soon(prefetching.jobs.run)
-    nursery.start_soon(prefetching.campaigns.run)
-    nursery.start_soon(cluster.run)
+    tasks.subscribe("cluster-view", reporter.inventory.on_content)
+    tasks.start_soon("cluster-view", cluster.run)
+    tasks.start_soon("traffic", reporter.traffic.run, parts.peer_client, cluster.other_members)
+
+
+async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
     if parts.peer_tls is not None:
-        await nursery.start(parts.peer_tls.run)
-    await nursery.start(parts.swarm.run)
-    await nursery.start(parts.datagrams.run)
-    await nursery.start(parts.peer_server.run)
-    await nursery.start(parts.lookup.run)
-    await nursery.start(parts.gossip.run)
-    nursery.start_soon(parts.declarations.run)
-    if config.cluster_key_file is not None:
-        nursery.start_soon(run_keyring_reload, config.cluster_key_file, parts.credentials)
-    quart = QuartHandler(
-        create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)
-    )
-    status = [HttpServer(listener, quart) for listener in parts.status_listeners]
-    await nursery.start(quart.serve_through, status[0])
-    for server in status[1:]:
-        await nursery.start(server.run)
-    await nursery.start(parts.registry.run)
-    # Write hosts.toml after the registry endpoint is up, and before reporting ready.
-    if config.write_hosts:
-        keeper = HostsKeeper(_hosts_config(config), remove_on_exit=config.remove_hosts_on_exit)
-        await nursery.start(_keep_hosts, keeper, stopping)
-        parts.diagnosis.add(keeper.findings)
-    parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)
-    return status
+        await tasks.start("peer-tls", parts.peer_tls.run)
+    await tasks.start("swarm", parts.swarm.run)
+    await tasks.start("datagrams", parts.datagrams.run)
+    await tasks.start("peer-server", parts.peer_server.run)
+    await tasks.start("directory", parts.lookup.run)
+    await tasks.start("gossip", parts.gossip.run)
+    tasks.start_soon("declarations", parts.declarations.run)
+    if (key_file := parts.config.cluster_key_file) is not None:
+        tasks.start_soon("keyring", run_keyring_reload, key_file, parts.credentials)
 
 
 def _hosts_config(config: NodeConfig) -> HostsConfig:
@@ -218,20 +233,14 @@ async def _keep_hosts(
         nursery.cancel_scope.cancel()
 
 
-async def _on_content(listeners: Sequence[Emit], event: ContentEvent) -> None:
-    for listener in listeners:
-        await listener(event)
-
-
-async def shut_down(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
+async def shut_down(parts: Parts, status: StatusServers, everything: trio.CancelScope) -> None:
     """Leave the cluster, drain active transfers and cancel the remaining tasks."""
     parts.readiness.stopping()
     parts.swarm.engine.pulls.is_stopping = True
     with trio.move_on_after(DRAIN_TIMEOUT):
         async with trio.open_nursery() as draining:
             draining.start_soon(parts.registry.drain)
-            for server in status:
-                draining.start_soon(server.drain)
+            draining.start_soon(status.drain)
             await parts.gossip.leave()
             await parts.peer_server.drain()
     everything.cancel()

@@ -6,15 +6,15 @@ from contextlib import suppress
 from functools import partial
 
 import structlog
-import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.explain import Explainer
-from spegel_gossip.interfaces.content import ContentStoreUnavailableError, Emit
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.warming import make_grantee, start_warming
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
@@ -41,19 +41,18 @@ def start_spares(
     retention: LayerRetention,
     inventory: ImageInventory,
     explainer: Explainer,
-    nursery: trio.Nursery,
-) -> list[Emit]:
-    """Start the tasks that maintain spares, and return the callbacks for the content store's events."""
+    tasks: Supervisor,
+) -> None:
     config, cluster = parts.config, _Cluster(parts)
     grantee = make_grantee(parts)
     receiver = _make_receiver(parts, retention, cluster, grantee)
-    listeners = start_warming(parts, receiver, grantee, explainer, nursery)
+    start_warming(parts, receiver, grantee, explainer, tasks)
     if config.min_copies == 1 or not config.warms_images:
-        nursery.start_soon(_remove_leftovers, retention.store, config)
+        tasks.start_soon("spare-cleanup", _remove_leftovers, retention.store, config)
     if config.min_copies > 1 or config.warms_images:
         retention.release_spares = receiver.give_way
         inventory.spares = lambda: [local.image for local in receiver.store.images.values()]
-        listeners.append(receiver.on_content)
+        tasks.subscribe("spare-receiver", receiver.on_content)
     if config.min_copies > 1:
         replicator = Replicator(
             node=config.node_name,
@@ -73,10 +72,9 @@ def start_spares(
         )
         parts.peer_server.route(OFFER_PATH, receiver.serve)
         parts.diagnosis.add(replicator.findings)
-        nursery.start_soon(receiver.run)
-        nursery.start_soon(replicator.run)
-        listeners.append(replicator.on_content)
-    return listeners
+        tasks.start_soon("spare-receiver", receiver.run)
+        tasks.start_soon("spare-replicator", replicator.run)
+        tasks.subscribe("spare-replicator", replicator.on_content)
 
 
 def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, grantee: Grantee) -> Receiver:

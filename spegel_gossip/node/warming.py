@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
-import trio
-
 from spegel_gossip.diagnostics.explain import Explainer
-from spegel_gossip.interfaces.content import Emit
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.replication.spares.grants import GRANT_PATH, Grantee, Grantor
 from spegel_gossip.replication.spares.latest import LATEST_PATH, LatestImages
 from spegel_gossip.replication.spares.receiver import Receiver
@@ -28,9 +26,8 @@ def make_grantee(parts: Parts) -> Grantee:
 
 
 def start_warming(
-    parts: Parts, receiver: Receiver, grantee: Grantee, explainer: Explainer, nursery: trio.Nursery
-) -> list[Emit]:
-    """Start the tasks, and return the callbacks for the content store's events."""
+    parts: Parts, receiver: Receiver, grantee: Grantee, explainer: Explainer, tasks: Supervisor
+) -> None:
     config, filters = parts.config, parts.config.content_filter
     latest = LatestImages(
         store=receiver.store,
@@ -44,9 +41,10 @@ def start_warming(
     )
     parts.peer_server.route(LATEST_PATH, latest.serve)
     parts.peer_server.route(GRANT_PATH, Grantor(parts.store.blobs()).serve, method="POST")
-    nursery.start_soon(latest.run_announcer)
+    tasks.subscribe("warm-announcer", latest.on_content)
+    tasks.start_soon("warm-announcer", latest.run_announcer)
     if not config.warms_images:
-        return [latest.on_content]
+        return
     warmer = Warmer(
         store=receiver.store,
         room=receiver.room,
@@ -59,8 +57,8 @@ def start_warming(
     latest.on_heard = warmer.hear
     explainer.warm_state = warmer.state
     parts.diagnosis.add(warmer.findings)
-    nursery.start_soon(warmer.run)
-    return [latest.on_content, warmer.on_content]
+    tasks.start_soon("warmer", warmer.run)
+    tasks.subscribe("warmer", warmer.on_content)
 
 
 async def _call(parts: Parts, name: str, body: bytes | None) -> bytes | None:

@@ -58,9 +58,9 @@ class Node:
             PORT,
             Seeds(sources),
             on_change=lambda addresses: self.told.append([one.host for one in addresses]),
-            members=lambda: self.members,
             source_towards=self._source_towards,
         )
+        self._advertising.members = lambda: self.members
 
     async def start(self) -> list[str]:
         return [one.host for one in await self._advertising.start()]

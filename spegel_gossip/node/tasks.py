@@ -1,0 +1,182 @@
+"""The table of a node's long-lived tasks, and the supervisor that runs them.
+
+All nodes see the same images, so a bug that ends one node can end them all. A task is therefore essential
+only if pulls could hang or get a wrong image without it. Its failure ends the process, and containerd goes on
+to the registry. Any other task is restarted, so it must be able to run again on the same object.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+import trio
+from prometheus_client import Counter
+
+from spegel_gossip.errors import ConfigError, first_of
+from spegel_gossip.interfaces.content import ContentEvent, Emit
+from spegel_gossip.util.backoff import backoff
+from spegel_gossip.util.findings import Check, Finding, format_count
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    purpose: str
+    """Completes the sentence "the task that ..."."""
+
+    is_essential: bool = False
+
+
+TASKS: Final = {
+    # Without these, the node would resolve names from stale knowledge, or miss a purge.
+    "store": Task("follows the content store", is_essential=True),
+    "resolver": Task("resolves image names", is_essential=True),
+    "directory": Task("advertises and finds content", is_essential=True),
+    "declarations": Task("shares pauses, outages and purges", is_essential=True),
+    "gossip": Task("tracks the members and the cluster's clock", is_essential=True),
+    # Without these, requests would wait for a response that never comes.
+    "registry": Task("serves containerd", is_essential=True),
+    "swarm": Task("schedules downloads", is_essential=True),
+    "datagrams": Task("receives UDP messages", is_essential=True),
+    "peer-server": Task("serves other nodes", is_essential=True),
+    "peer-tls": Task("encrypts connections between nodes", is_essential=True),
+    # Upkeep.
+    "hosts": Task("keeps the mirror in hosts.toml"),
+    "keyring": Task("reloads the cluster key"),
+    # Content that is held for later.
+    "retention": Task("keeps layers"),
+    "spare-receiver": Task("downloads spare copies"),
+    "spare-replicator": Task("places spare copies"),
+    "spare-cleanup": Task("removes unwanted spare copies"),
+    "warm-announcer": Task("announces new images for warming"),
+    "warmer": Task("warms images"),
+    "prefetch-jobs": Task("pulls images for `prefetch`"),
+    "prefetch-campaigns": Task("coordinates `prefetch`"),
+    # Diagnostics.
+    "admin": Task("serves the admin socket"),
+    "status": Task("serves the status page, the metrics and the health probes"),
+    "loop-lag": Task("measures event loop lag"),
+    "findings": Task("exports health checks as metrics"),
+    "pull-log": Task("records pulls"),
+    "mirror-use": Task("checks that containerd uses the mirror"),
+    "containerd-config": Task("reads containerd's configuration"),
+    "traffic": Task("saves and shares traffic totals"),
+    "cluster-view": Task("reports on the whole cluster"),
+}
+
+FAILURES = Counter(
+    "spegel_gossip_task_failures",
+    "Unhandled exceptions in optional tasks. The task restarts, and the node keeps running.",
+    ["task"],
+)
+
+FIRST_RESTART_DELAY: Final = 1.0
+MAX_RESTART_DELAY: Final = 60.0
+
+FAILURE_TTL: Final = 900.0
+"""Seconds without a failure after which `doctor` stops warning about a task, and its backoff starts over."""
+
+Run = Callable[..., Awaitable[object]]
+
+
+@dataclass(slots=True)
+class _Failures:
+    count: int = 0
+    error: str = ""
+    failed_at: float = 0.0
+
+
+class Supervisor:
+    """Runs tasks, and passes the content store's events to them, under their names in `TASKS`."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._listeners: list[tuple[str, Emit]] = []
+        self._failures: dict[str, _Failures] = {}
+
+    def start_soon(self, name: str, run: Run, *args: object) -> None:
+        self._nursery.start_soon(self.supervise, name, run, *args, name=name)
+
+    async def start(self, name: str, run: Run, *args: object) -> None:
+        """Start a task that takes `task_status`, and wait until it has started or failed once.
+
+        Raises:
+            ConfigError: the task cannot start with these settings.
+        """
+        attempted = trio.Event()
+        refusals: list[ConfigError] = []
+
+        async def attempt() -> None:
+            async with trio.open_nursery() as nursery:
+                try:
+                    await nursery.start(run, *args)
+                except ConfigError as exc:
+                    if attempted.is_set():
+                        raise
+                    refusals.append(exc)
+                finally:
+                    attempted.set()
+
+        self.start_soon(name, attempt)
+        await attempted.wait()
+        if refusals:
+            raise refusals[0]
+
+    async def supervise(self, name: str, run: Run, *args: object) -> None:
+        """Run a task until it returns. An optional one is restarted after each exception."""
+        if TASKS[name].is_essential:
+            await run(*args)
+            return
+        FAILURES.labels(name)  # An alert sees the first increase only if the series began at zero.
+        while True:
+            try:
+                await run(*args)
+            except Exception as exc:  # noqa: BLE001 - logged and counted
+                count = self._record(name, exc)
+            else:
+                return
+            await trio.sleep(backoff(count - 1, first=FIRST_RESTART_DELAY, longest=MAX_RESTART_DELAY))
+
+    def subscribe(self, name: str, listener: Emit) -> None:
+        """Add a listener for the store's events. Its exceptions count as failures of the task `name`."""
+        self._listeners.append((name, listener))
+
+    async def emit(self, event: ContentEvent) -> None:
+        for name, listener in self._listeners:
+            try:
+                await listener(event)
+            except Exception as exc:
+                if TASKS[name].is_essential:
+                    raise
+                self._record(name, exc)
+
+    def findings(self) -> Iterator[Finding]:
+        for name, failures in self._failures.items():
+            if (age := trio.current_time() - failures.failed_at) < FAILURE_TTL:
+                yield Check.NODE.warn(
+                    f"the task {name}, which {TASKS[name].purpose}, has failed "
+                    f"{format_count(failures.count, 'time')} ({failures.error}); it restarts by itself",
+                    "unless the node is short of a resource, report a bug with the traceback from its log",
+                    age=age,
+                    cause=f"the task {name} has failed",
+                )
+
+    def _record(self, name: str, exc: Exception) -> int:
+        """Record an exception, and return the task's number of recent failures."""
+        now, failures = trio.current_time(), self._failures.get(name)
+        if failures is None or now - failures.failed_at >= FAILURE_TTL:
+            failures = self._failures[name] = _Failures()
+        first = first_of(exc) if isinstance(exc, ExceptionGroup) else exc
+        failures.count += 1
+        failures.error, failures.failed_at = f"{type(first).__name__}: {first}", now
+        FAILURES.labels(name).inc()
+        # A listener may fail on every event, so only failures 1, 2, 4, 8 and so on are logged.
+        if failures.count.bit_count() == 1:
+            log.error(
+                "unhandled exception in an optional task", task=name, failures=failures.count, exc_info=exc
+            )
+        return failures.count
