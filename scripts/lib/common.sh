@@ -46,7 +46,8 @@ need_packages() {
 # need_lab [PROGRAM=PACKAGE...]: requires root and the packages for nodes in network namespaces. Assumes procps and util-linux.
 need_lab() {
     is_root || fail "network namespaces need root. Run: sudo $0"
-    need_packages containerd=containerd runc=runc docker-registry=docker-registry skopeo=skopeo ip=iproute2 iptables=iptables "$@"
+    need_packages containerd=containerd runc=runc docker-registry=docker-registry skopeo=skopeo ip=iproute2 iptables=iptables \
+        mkfs.ext4=e2fsprogs "$@"
 }
 
 # apt_install OPTION-OR-PACKAGE...: updates the package lists first, because stale ones refer to deleted files.

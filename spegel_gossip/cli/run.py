@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import signal
 import sys
@@ -11,6 +12,8 @@ from types import ModuleType
 from typing import TypeVar, cast
 
 import click
+
+from spegel_gossip.util.log_queue import queue_stderr
 
 # structlog imports rich if it is installed, which costs a node 66 modules and 3 MB. None in sys.modules makes
 # that import fail. This must run before any other module imports structlog.
@@ -82,11 +85,15 @@ def run(**flags: object) -> None:
     configure_logs(config.log_level, config.log_format)
     for warning in warnings:
         structlog.get_logger(__name__).warning("ambiguous setting", reason=warning)
+    # Imports create many objects and little garbage, so collections would only delay the start.
+    gc.disable()
     # Imported late, so that invalid settings are reported quickly.
     import trio
 
     from spegel_gossip.node import run_node
 
+    gc.freeze()
+    gc.enable()
     with one_failure():
         trio.run(run_node, config)
 
@@ -148,6 +155,7 @@ def configure_logs(level: LogLevel, log_format: LogFormat) -> None:
     Libraries such as Hypercorn and grpc use `logging`. Only their warnings and errors are shown, in the same
     format, so that a JSON stream stays valid.
     """
+    queue_stderr()
     number = logging.getLevelNamesMapping()[level.upper()]
     shared: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,

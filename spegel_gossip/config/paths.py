@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.util.selinux import permission_remedy
 
-_STATE_DIR_MODE = 0o700
+STATE_DIR_MODE = 0o700
 
 
 def check_paths(config: NodeConfig, *, create_state_dir: bool = True) -> None:
@@ -44,8 +45,10 @@ def check_paths(config: NodeConfig, *, create_state_dir: bool = True) -> None:
 
 def _make_state_dir(path: Path) -> None:
     try:
-        path.mkdir(mode=_STATE_DIR_MODE, exist_ok=True)
+        path.mkdir(mode=STATE_DIR_MODE, exist_ok=True)
     except OSError as exc:
+        if exc.errno in {errno.ENOSPC, errno.EDQUOT}:
+            return  # The node runs without its state, and creates the directory once there is room.
         raise ConfigError(
             f"--state-dir: cannot create {path} ({exc.strerror}): use a directory that this user can write to"
         ) from exc

@@ -21,6 +21,7 @@ from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.health import Health
+from spegel_gossip.util.resources import run_in_thread, shortage
 
 SEED_TIMEOUT = 1.0
 """Seconds after startup to wait for a seed before reporting ready without one."""
@@ -38,7 +39,10 @@ The score rises when the node's pings get no timely reply.
 """
 
 STALL_WARNING_INTERVAL = 900.0
-"""Seconds for which `doctor` keeps warning after the event loop was blocked or the process was paused."""
+"""Seconds for which `doctor` keeps warning after the process stalled or ran out of a resource."""
+
+FILES_INTERVAL = 15.0
+FILES_TIMEOUT = 2.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -135,16 +139,51 @@ class NodeChecks:
         self._local_health = local_health
         self._stalled_at = -STALL_WARNING_INTERVAL
         self._stall_seconds = 0.0
+        self._files: list[Finding] = []
+        self._reading_since: float | None = None
+        self._thread = trio.CapacityLimiter(1)
+
+    async def run(self) -> None:
+        while True:
+            await self.refresh()
+            await trio.sleep(FILES_INTERVAL)
+
+    async def refresh(self) -> None:
+        """Check the files again. That takes a thread, because their disk may hang."""
+        if self._reading_since is None:
+            self._reading_since = trio.current_time()
+        with trio.move_on_after(FILES_TIMEOUT):
+            self._files = await run_in_thread(self._check_files, limiter=self._thread, abandon_on_cancel=True)
+            self._reading_since = None
 
     def record_stall(self, seconds: float) -> None:
         self._stalled_at, self._stall_seconds = trio.current_time(), seconds
 
     def findings(self) -> Iterator[Finding]:
         yield self._content()
-        yield machine.state_dir(self._config.state_dir)
+        yield from self._files
         yield self._node()
         yield self._plaintext()
-        yield from self._key_file()
+        is_reading = self._thread.borrowed_tokens
+        if is_reading and (since := self._reading_since) and trio.current_time() - since >= FILES_TIMEOUT:
+            yield Check.STATE_DIR.fail(
+                f"the disk that holds {self._config.state_dir}, the key file or the images does not respond",
+                "check the node's disks and mounts",
+            )
+        if (age := trio.current_time() - shortage().seen_at) < STALL_WARNING_INTERVAL:
+            yield Check.NODE.warn(
+                f"this process ran out of {shortage().resource}; pulls bypass the mirror during a shortage",
+                "raise the limit of the mirror's service or pod, or find the program that uses them up",
+                age=age,
+            )
+
+    def _check_files(self) -> list[Finding]:
+        found = [machine.state_dir(self._config.state_dir), *self._key_file()]
+        if self._config.store is Store.CONTAINERD and (
+            full := machine.full_disk(self._config.containerd_root)
+        ):
+            found.append(full)
+        return found
 
     def _key_file(self) -> Iterator[Finding]:
         if (path := self._config.cluster_key_file) is None:
@@ -164,10 +203,6 @@ class NodeChecks:
         kind = "containerd" if self._config.store is Store.CONTAINERD else "the image layout"
         availability = self._store.availability()
         if not availability.reason:
-            if self._config.store is Store.CONTAINERD and (
-                full := machine.full_disk(self._config.containerd_root)
-            ):
-                return full
             name = f"{kind} {availability.version}".strip()
             return Check.CONTAINERD.ok(f"{name} responds, and its content is readable")
         level = Level.WARN if availability.is_connected and availability.is_readable else Level.FAIL

@@ -24,6 +24,7 @@ from spegel_gossip.replication.prefetch.campaign import MAX_AT_ONCE, Campaign, C
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import PULL_PATH, PullStatus
 from spegel_gossip.swim.member import MemberState
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -52,7 +53,7 @@ class KeyringControl:
     async def _change(self, verb: str, name: str, arguments: Mapping[str, str]) -> KeyringShape:
         file = self._require_file()
         change = {"add": file.add, "use": file.use, "remove": file.remove}[verb]
-        keyring = await trio.to_thread.run_sync(change, arguments.get(name, ""))
+        keyring = await run_in_thread(change, arguments.get(name, ""))
         self._credentials.keyring = keyring
         log.info("keyring changed by an admin command", change=verb, keys=len(keyring.keys))
         return self._shape(file, keyring)

@@ -7,11 +7,13 @@ import gc
 import signal
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import partial
 
 import structlog
 import trio
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.config.paths import STATE_DIR_MODE
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot, show_log
 from spegel_gossip.diagnostics.checks import NodeChecks
@@ -38,6 +40,8 @@ from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.status import StatusServers
 from spegel_gossip.node.storage import make_retention
 from spegel_gossip.node.tasks import Supervisor
+from spegel_gossip.node.watchdog import run_watchdog
+from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.version import __version__
 
 log = structlog.get_logger(__name__)
@@ -59,7 +63,7 @@ async def run_node(config: NodeConfig) -> None:
         parts = await build(await with_zone(config), Machine(), stack)
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
-            status = await start(parts, stopping, nursery)
+            status = await start(parts, stopping, nursery, has_watchdog=True)
             # Exclude startup objects from later collections, which would block the event loop for 30 ms.
             gc.collect()
             gc.freeze()
@@ -82,10 +86,13 @@ async def run_node(config: NodeConfig) -> None:
         log.info("node stopped", node=config.node_name)
 
 
-async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> StatusServers:
-    """Start all of the node's tasks in `nursery`."""
+async def start(
+    parts: Parts, stopping: trio.Event, nursery: trio.Nursery, *, has_watchdog: bool = False
+) -> StatusServers:
+    """Start all of the node's tasks in `nursery`. A watchdog needs a node with a process to itself."""
     config, tasks = parts.config, Supervisor(nursery)
     parts.diagnosis.add(tasks.findings)
+    parts.diagnosis.guard = partial(tasks.guard, "findings")
     configuration = None if parts.containerd is None else follow_configuration(config, parts.containerd)
     use = None if configuration is None else MirrorUse(config, configuration, parts.ledger)
     reporter = Reporter(parts)
@@ -97,7 +104,8 @@ async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> St
     prefetching = PrefetchControl(parts)
 
     # Start what can fail through misconfiguration before announcing this node to peers.
-    await tasks.start("admin", _make_admin(parts, snapshots, views, cluster, prefetching).run)
+    admin = _make_admin(parts, snapshots, views, cluster, prefetching)
+    await tasks.start("admin", _serve_admin, admin, config)
     # The resolver comes first, so that an image's origin is published no later than its tag.
     tasks.subscribe("resolver", parts.resolver.on_content)
     tasks.subscribe("directory", parts.lookup.on_content)
@@ -122,6 +130,8 @@ async def start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> St
     status = StatusServers(parts, app)
     await tasks.start("status", status.run)
     await tasks.start("registry", parts.registry.run)
+    if has_watchdog:
+        tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
     # Write hosts.toml after the registry endpoint is up, and before reporting ready.
     if config.write_hosts:
         keeper = HostsKeeper(_hosts_config(config), remove_on_exit=config.remove_hosts_on_exit)
@@ -163,11 +173,18 @@ def _make_admin(
     )
 
 
+async def _serve_admin(admin: AdminServer, config: NodeConfig, *, task_status: trio.TaskStatus[None]) -> None:
+    # A full disk may have had no room for the directory at startup.
+    await run_in_thread(partial(config.state_dir.mkdir, STATE_DIR_MODE, exist_ok=True))
+    await admin.run(task_status=task_status)
+
+
 def _start_diagnostics(
     parts: Parts, tasks: Supervisor, reporter: Reporter, cluster: ClusterView, use: MirrorUse | None
 ) -> None:
     checks = NodeChecks(parts.config, parts.store, lambda: parts.gossip.status().local_health)
-    parts.diagnosis.add(checks.findings)
+    parts.diagnosis.add(checks.findings, refresh=checks.refresh)
+    tasks.start_soon("file-checks", checks.run)
     tasks.start_soon("loop-lag", monitor_loop_lag, checks.record_stall)
     tasks.start_soon("findings", export_findings, parts.diagnosis.findings)
     pulls = make_pull_log(parts)

@@ -13,12 +13,10 @@ import structlog
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.http.server import BACKLOG
 from spegel_gossip.swim.address import Address
 
 log = structlog.get_logger(__name__)
-
-_BACKLOG = 4096
-"""A large accept queue, so that a burst of connections causes no SYN retransmissions."""
 
 MAX_FILES = 65_536
 
@@ -40,13 +38,20 @@ def listen(flag: str, address: Address) -> socket.socket:
     is_dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     try:
         listener = socket.create_server(
-            (address.host, address.port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack
+            (address.host, address.port), family=family, backlog=BACKLOG, dualstack_ipv6=is_dual_stack
         )
     except OSError as exc:
         remedy = _REMEDIES.get(exc.errno or 0, "choose another address")
         why = os.strerror(exc.errno or 0)
         raise ConfigError(f"{flag}: cannot listen on {address} ({why}); {remedy}") from exc
     listener.setblocking(False)
+    return listener
+
+
+def reserve(flag: str, address: Address) -> socket.socket:
+    """Like `listen`, but refuse connections until a server runs, so that a hung start holds up no pull."""
+    listener = listen(flag, address)
+    listener.shutdown(socket.SHUT_RDWR)
     return listener
 
 

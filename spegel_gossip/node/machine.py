@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.net.splice.file_copy import ThreadTime
 from spegel_gossip.net.wire.sockets import PeerSockets, open_peer_sockets
-from spegel_gossip.node.listeners import listen, listen_for_status
+from spegel_gossip.node.listeners import listen_for_status, reserve
 from spegel_gossip.stores.containerd.config import OpenChannel
 from spegel_gossip.swim.address import Address
 
@@ -24,7 +24,7 @@ class Machine:
     """
 
     open_peer_sockets: Callable[[str, int], PeerSockets] = open_peer_sockets
-    listen: Callable[[str, Address], socket.socket] = listen
+    listen: Callable[[str, Address], socket.socket] = reserve
     listen_for_status: Callable[[NodeConfig], Iterable[socket.socket]] = listen_for_status
     open_containerd_channel: OpenChannel | None = None
 

@@ -8,6 +8,7 @@ to the registry. Any other task is restarted, so it must be able to run again on
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,6 +20,7 @@ from spegel_gossip.errors import ConfigError, first_of
 from spegel_gossip.interfaces.content import ContentEvent, Emit
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.findings import Check, Finding, format_count
+from spegel_gossip.util.resources import missing_resource
 
 log = structlog.get_logger(__name__)
 
@@ -26,7 +28,7 @@ log = structlog.get_logger(__name__)
 @dataclass(frozen=True, slots=True)
 class Task:
     purpose: str
-    """Completes the sentence "the task that ..."."""
+    """Completes the phrase "the task, which ..."."""
 
     is_essential: bool = False
 
@@ -45,6 +47,7 @@ TASKS: Final = {
     "peer-server": Task("serves other nodes", is_essential=True),
     "peer-tls": Task("encrypts connections between nodes", is_essential=True),
     # Upkeep.
+    "watchdog": Task("releases pulls if the event loop is stuck"),
     "hosts": Task("keeps the mirror in hosts.toml"),
     "keyring": Task("reloads the cluster key"),
     # Content that is held for later.
@@ -60,7 +63,8 @@ TASKS: Final = {
     "admin": Task("serves the admin socket"),
     "status": Task("serves the status page, the metrics and the health probes"),
     "loop-lag": Task("measures event loop lag"),
-    "findings": Task("exports health checks as metrics"),
+    "findings": Task("collects the health checks"),
+    "file-checks": Task("checks the state directory, the key file and the free space"),
     "pull-log": Task("records pulls"),
     "mirror-use": Task("checks that containerd uses the mirror"),
     "containerd-config": Task("reads containerd's configuration"),
@@ -128,18 +132,17 @@ class Supervisor:
 
     async def supervise(self, name: str, run: Run, *args: object) -> None:
         """Run a task until it returns. An optional one is restarted after each exception."""
-        if TASKS[name].is_essential:
-            await run(*args)
-            return
-        FAILURES.labels(name)  # An alert sees the first increase only if the series began at zero.
+        if not TASKS[name].is_essential:
+            FAILURES.labels(name)  # An alert sees the first increase only if the series began at zero.
         while True:
             try:
                 await run(*args)
-            except Exception as exc:  # noqa: BLE001 - logged and counted
-                count = self._record(name, exc)
+            except Exception as exc:  # noqa: BLE001 - logged or raised again
+                self._fail(name, exc)
             else:
                 return
-            await trio.sleep(backoff(count - 1, first=FIRST_RESTART_DELAY, longest=MAX_RESTART_DELAY))
+            restarts = self._failures[name].count - 1
+            await trio.sleep(backoff(restarts, first=FIRST_RESTART_DELAY, longest=MAX_RESTART_DELAY))
 
     def subscribe(self, name: str, listener: Emit) -> None:
         """Add a listener for the store's events. Its exceptions count as failures of the task `name`."""
@@ -149,10 +152,16 @@ class Supervisor:
         for name, listener in self._listeners:
             try:
                 await listener(event)
-            except Exception as exc:
-                if TASKS[name].is_essential:
-                    raise
-                self._record(name, exc)
+            except Exception as exc:  # noqa: BLE001 - logged or raised again
+                self._fail(name, exc)
+
+    @contextmanager
+    def guard(self, name: str) -> Iterator[None]:
+        """Treat an exception in the block as a failure of the task `name`."""
+        try:
+            yield
+        except Exception as exc:  # noqa: BLE001 - logged or raised again
+            self._fail(name, exc)
 
     def findings(self) -> Iterator[Finding]:
         for name, failures in self._failures.items():
@@ -165,8 +174,9 @@ class Supervisor:
                     cause=f"the task {name} has failed",
                 )
 
-    def _record(self, name: str, exc: Exception) -> int:
-        """Record an exception, and return the task's number of recent failures."""
+    def _fail(self, name: str, exc: Exception) -> None:
+        if TASKS[name].is_essential:
+            raise exc
         now, failures = trio.current_time(), self._failures.get(name)
         if failures is None or now - failures.failed_at >= FAILURE_TTL:
             failures = self._failures[name] = _Failures()
@@ -175,8 +185,11 @@ class Supervisor:
         failures.error, failures.failed_at = f"{type(first).__name__}: {first}", now
         FAILURES.labels(name).inc()
         # A listener may fail on every event, so only failures 1, 2, 4, 8 and so on are logged.
-        if failures.count.bit_count() == 1:
+        if failures.count.bit_count() > 1:
+            return
+        if resource := missing_resource(exc):
+            log.warning("an optional task lacks a resource, and will restart", task=name, resource=resource)
+        else:
             log.error(
                 "unhandled exception in an optional task", task=name, failures=failures.count, exc_info=exc
             )
-        return failures.count

@@ -119,14 +119,14 @@ class RegistryServer:
         self._causes = None if resolver is None else resolver.causes
         self._default_registry = config.default_registry
         self._tags_of = tags_of
-        self._server = HttpServer(listener, self._serve)
+        self.http = HttpServer(listener, self._serve, sheds_load=self._is_mirror)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        await self._quart.serve_through(self._server, task_status=task_status)
+        await self._quart.serve_through(self.http, task_status=task_status)
 
     async def drain(self) -> None:
         """Stop accepting requests, and wait for the active ones. The caller sets the timeout."""
-        await self._server.drain()
+        await self.http.drain()
 
     async def _serve(self, exchange: Exchange) -> None:
         with ExitStack() as until_sent:

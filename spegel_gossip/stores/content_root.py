@@ -12,11 +12,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-import trio
-
 from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, MAX_SIZE
+from spegel_gossip.util.resources import run_in_thread
 
 ALGORITHMS = ("sha256", "sha512")
 
@@ -205,9 +204,12 @@ class FileReader(OpenFile):
         """Read up to `length` bytes from `offset` in a worker thread, because the disk may be slow."""
         # A cancelled read leaves its thread running. Give the thread a duplicate descriptor, which cannot be
         # closed or reused under it.
-        handoff = [os.dup(self._descriptor)]
         try:
-            return await trio.to_thread.run_sync(_read, handoff, offset, length, abandon_on_cancel=True)
+            handoff = [os.dup(self._descriptor)]
+        except OSError as exc:
+            raise ContentStoreUnavailableError(f"cannot read a blob: {exc}") from exc
+        try:
+            return await run_in_thread(_read, handoff, offset, length, abandon_on_cancel=True)
         finally:
             # Close the duplicate if the thread never started.
             with suppress(IndexError):

@@ -7,6 +7,7 @@ the status page and the metrics all read from it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -148,6 +149,8 @@ class Diagnosis:
     """Collects the health check results of all components."""
 
     def __init__(self) -> None:
+        self.guard: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Surrounds each call of a source, so that one that raises need not hide the others."""
         self._sources: list[FindingSource] = []
         self._refreshers: list[Callable[[], Awaitable[None]]] = []
 
@@ -163,11 +166,16 @@ class Diagnosis:
     async def refresh(self) -> None:
         """Run the registered refresh callbacks, which update cached health check results."""
         for refresh in self._refreshers:
-            await refresh()
+            with self.guard():
+                await refresh()
 
     def findings(self) -> list[Finding]:
         """Return the current health check results of all components, most severe first."""
-        return in_order(finding for source in self._sources for finding in source())
+        found: list[Finding] = []
+        for source in self._sources:
+            with self.guard():
+                found += source()
+        return in_order(found)
 
 
 def in_order(findings: Iterable[Finding]) -> list[Finding]:

@@ -1,8 +1,9 @@
-"""Saves a table to a JSON file in the state directory, in batches and off the event loop."""
+"""Saves files in the state directory off the event loop, so that a hung disk holds up nothing else."""
 
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Generic, TypeVar
@@ -10,6 +11,7 @@ from typing import Final, Generic, TypeVar
 import trio
 
 from spegel_gossip.util.durable import StateFile
+from spegel_gossip.util.resources import run_in_thread
 
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
 """Maximum size of a file. It fits the maximum number of tags, even with the longest names."""
@@ -17,11 +19,42 @@ MAX_FILE_BYTES: Final = 64 * 1024 * 1024
 SAVE_INTERVAL: Final = 2.0
 """Seconds to batch changes before writing."""
 
+EXIT_TIMEOUT: Final = 4.0
+"""Seconds for which a stopping node waits for the disk."""
+
 Table = TypeVar("Table")
 Content = TypeVar("Content")
 
 
+class StateWriter:
+    """Writes a state file in at most one thread. While that is busy, only the newest content waits."""
+
+    def __init__(self, file: StateFile) -> None:
+        self._file = file
+        self._waiting: deque[Callable[[], bytes]] = deque(maxlen=1)
+        self._thread = trio.CapacityLimiter(1)
+
+    def put(self, render: Callable[[], bytes]) -> None:
+        """Set the content for the next flush. `render` runs in the thread."""
+        self._waiting.append(render)
+
+    async def flush(self) -> None:
+        """Wait until the content is written. If this is cancelled, a write that has begun continues."""
+        if self._waiting or self._thread.borrowed_tokens:
+            await run_in_thread(self._write, limiter=self._thread, abandon_on_cancel=True)
+
+    async def flush_on_exit(self) -> None:
+        with trio.move_on_after(EXIT_TIMEOUT, shield=True):
+            await self.flush()
+
+    def _write(self) -> None:
+        while self._waiting:
+            self._file.write(self._waiting.pop()())
+
+
 class SavedTable(Generic[Table]):
+    """A table that is saved as JSON after each batch of changes."""
+
     def __init__(
         self,
         path: Path | None,
@@ -32,6 +65,7 @@ class SavedTable(Generic[Table]):
     ) -> None:
         """Without `path`, nothing is saved. `to_json` runs in a thread. For `loss`, see `StateFile`."""
         self._file = None if path is None else StateFile(path, max_bytes=MAX_FILE_BYTES, loss=loss)
+        self._writer = None if self._file is None else StateWriter(self._file)
         self._snapshot, self._to_json = snapshot, to_json
         self._changed = trio.Event()
 
@@ -47,21 +81,20 @@ class SavedTable(Generic[Table]):
 
     async def run(self) -> None:
         """Write the file after each batch of changes, and when cancelled."""
+        if (writer := self._writer) is None:
+            return
         try:
-            while self._file is not None:
+            while True:
                 await self._changed.wait()
                 await trio.sleep(SAVE_INTERVAL)
-                self.mark_saved()
-                with trio.CancelScope(shield=True):
-                    await trio.to_thread.run_sync(self._write, self._snapshot())
+                self._put_changes(writer)
+                await writer.flush()
         finally:
-            self.save()
+            self._put_changes(writer)
+            await writer.flush_on_exit()
 
-    def save(self) -> None:
-        """Write unsaved changes now. This blocks."""
+    def _put_changes(self, writer: StateWriter) -> None:
         if self._changed.is_set():
-            self._write(self._snapshot())
-
-    def _write(self, table: Table) -> None:
-        if self._file is not None:
-            self._file.write(json.dumps(self._to_json(table)).encode())
+            self.mark_saved()
+            table = self._snapshot()
+            writer.put(lambda: json.dumps(self._to_json(table)).encode())

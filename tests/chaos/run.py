@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -20,6 +20,7 @@ from lab.containerd import containerd_build
 from lab.front import Front, delay, once_a_second, rate_limit
 from lab.process import wait_until
 from lab.registry import HOST
+from lab.sickness import LogPipe, StateDisk, few_descriptors, no_new_threads
 from lab.tokens import LOGIN, TokenService
 
 TAG = "v1"
@@ -50,6 +51,7 @@ class ChaosRun:
         self._oracle = Oracle()
         self._published = []
         self._pulls = []
+        self._pipes, self._disks = {}, {}
         self._held = {name: {} for name in self._nodes}
         self._is_over = threading.Event()
         self._began_at = time.monotonic()
@@ -60,8 +62,11 @@ class ChaosRun:
 
     def run(self):
         """Return the violations."""
-        with closing(self._tokens), closing(self._front), self._threads as threads:
+        with closing(self._tokens), closing(self._front), ExitStack() as stack, self._threads as threads:
             try:
+                for name, node in self._mirrored.items():
+                    self._pipes[name] = stack.enter_context(closing(LogPipe(node)))
+                    self._disks[name] = stack.enter_context(closing(StateDisk(node)))
                 self._set_up()
                 pullers = [threads.submit(self._keep_pulling, name) for name in self._nodes]
                 list(threads.map(self._follow_plan, [*self._mirrored, REGISTRY]))
@@ -128,23 +133,20 @@ class ChaosRun:
         self._log(f"{name} is {_id(image)[:15] if image else 'deleted'}")
 
     def _inject(self, planned):
-        begin, end = self._actions(planned)
         fault = replace(planned, began_at=self._now(), ended_at=inf)
         self._oracle.faults.append(fault)
         self._log(f"{fault.subject} {fault.kind}")
-        begin()
-        self._sleep_until(planned.ended_at)
-        end()
+        with self._fault(planned):
+            self._sleep_until(planned.ended_at)
         fault.ended_at = self._now()
         self._log(f"{fault.subject} is back")
 
-    def _actions(self, fault):
-        """Return the functions that begin and end a fault."""
+    def _fault(self, fault):
+        """Return a context manager that begins and ends a fault."""
         if fault.kind is Kind.REGISTRY:
-            return self._lab.registry.stop, partial(self._lab.registry.start, tokens=self._tokens)
+            return _between(self._lab.registry.stop, partial(self._lab.registry.start, tokens=self._tokens))
         if fault.subject == REGISTRY:
-            stack = ExitStack()
-            return partial(stack.enter_context, self._front.intercepting(_rule(fault.kind))), stack.close
+            return self._front.intercepting(_rule(fault.kind))
         node = self._nodes[fault.subject]
         send, set_link = node.process.signal, node.namespace.set_link
 
@@ -153,11 +155,15 @@ class ChaosRun:
             node.wait_ready()
 
         return {
-            Kind.LEAVE: (node.stop, restart),
-            Kind.DIE: (node.kill, restart),
-            Kind.FREEZE: (partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT)),
-            Kind.CUT: (partial(set_link, up=False), partial(set_link, up=True)),
-            Kind.CONTAINERD: (node.containerd.kill, partial(kubelet.enable_cri, [node])),
+            Kind.LEAVE: _between(node.stop, restart),
+            Kind.DIE: _between(node.kill, restart),
+            Kind.FREEZE: _between(partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT)),
+            Kind.CUT: _between(partial(set_link, up=False), partial(set_link, up=True)),
+            Kind.CONTAINERD: _between(node.containerd.kill, partial(kubelet.enable_cri, [node])),
+            Kind.DESCRIPTORS: few_descriptors(node.process.pid, random.Random(fault.began_at).randrange(6)),
+            Kind.THREADS: no_new_threads(node.process.pid),
+            Kind.LOG: self._pipes[node.name].blocked(),
+            Kind.DISK: self._disks[node.name].hung(),
         }[fault.kind]
 
     # -- pulls ----------------------------------------------------------------------------------
@@ -201,7 +207,7 @@ class ChaosRun:
         pending = self._threads.submit(kubelet.pull, self._nodes[node], name, login)
         while wait([pending], SAMPLE_INTERVAL).not_done:
             now, progress = self._now(), _progress(self._nodes[node].containerd)
-            if progress != last_progress or self._oracle.has_fault(node, now, now):
+            if progress != last_progress or self._oracle.has_fault(node, now, now, OUTAGES):
                 progress_at, last_progress = now, progress
             stall = max(stall, now - progress_at)
         holdings &= self._holdings(name, but=node)
@@ -256,6 +262,13 @@ class ChaosRun:
                 if (found := {*node.holders(digest)} - {name}) != holders - {name}:
                     return f"{name} finds {sorted(found)} as holders of {digest}, not {sorted(holders)}"
         return None
+
+
+@contextmanager
+def _between(begin, end):
+    begin()
+    yield
+    end()
 
 
 def _rule(kind):

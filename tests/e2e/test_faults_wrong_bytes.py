@@ -4,7 +4,7 @@ import subprocess
 
 from e2e.containerd_bench import ctr_argv
 from e2e.fault_recoveries import corrupt, error_of_pull, upstream_only, wait_judged
-from lab import images
+from lab import images, kubelet
 from lab.cluster import Lab
 from lab.containerd import BOTH
 from lab.node import Node
@@ -57,6 +57,22 @@ def test_without_another_holder_the_next_pull_goes_upstream(lab: Lab) -> None:
 
     assert c.containerd.wrong_digests(image.digests) == []
     assert [one.path.rpartition("/")[2] for one in lab.registry.requests() if one.is_blob] == [layer]
+
+
+def test_an_immediate_retry_succeeds(lab: Lab) -> None:
+    a, c = lab.nodes[0], lab.nodes[2]
+    kubelet.enable_cri([c])
+    lab.start_nodes(nodes=[a, c])
+    attempts = []
+    for seed in range(704, 707):
+        image = images.image(seed, [10 * images.MIB])
+        reference = lab.registry.push(image, f"team/retried{seed}", "v1")
+        a.containerd.pull(reference)
+        c.wait_holders(image.blobs[1].digest, "a")
+        corrupt(a, image.blobs[1].digest, at=LAYER_SIZE)
+        attempts.append([kubelet.pull(c, reference).image_id is not None for _ in range(2)])
+
+    assert attempts == [[False, True]] * 3
 
 
 def test_a_leftover_corrupt_ingest_is_aborted(lab: Lab) -> None:

@@ -48,6 +48,8 @@ class Node:
         self.log = directory / "node.log"
         self.seeds: list[str] = []
         self.writes_hosts = False
+        self.wrapper: Sequence[str] = ()
+        """A command that `start` puts before the mirror's."""
         self._key = key
         self._admin_socket = directory / "state" / "admin.sock"
         self._process: Process | None = None
@@ -103,7 +105,7 @@ class Node:
         (self.directory / "state").mkdir(mode=0o700, exist_ok=True)
         key = [f"--cluster-key-file={self._key}"] if with_key else []
         flags = [*self.arguments(), *key, *arguments]
-        argv = self.namespace.argv(*_AS_IN_A_CONTAINER, str(PROGRAM), "run", *flags)
+        argv = self.namespace.argv(*self.wrapper, *_AS_IN_A_CONTAINER, str(PROGRAM), "run", *flags)
         self._process = Process(argv, log=self.log, environment={**_ENVIRONMENT, **(environment or {})})
 
     def stop(self) -> int:

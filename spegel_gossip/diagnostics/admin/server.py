@@ -12,6 +12,7 @@ import stat
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -26,6 +27,7 @@ from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer
+from spegel_gossip.util.resources import missing_resource, run_in_thread
 
 REQUESTS = Counter(
     "spegel_gossip_admin_requests",
@@ -45,6 +47,8 @@ MAX_BODY_BYTES = 64 * 1024
 
 HANDLER_TIMEOUT = 30.0
 """Seconds that a request handler may take, including its requests to other nodes."""
+
+UNLINK_TIMEOUT = 2.0
 
 _Response = tuple[int, object, dict[str, str]]
 """Status, JSON body and extra headers."""
@@ -72,11 +76,12 @@ class AdminServer:
         Raises:
             ConfigError: the socket cannot be created; raised before the task reports that it started.
         """
-        listener = listen_at(self._path)
+        listener = await run_in_thread(listen_at, self._path)
         try:
             await HttpServer(listener, self._serve, LIMITS).run(task_status=task_status)
         finally:
-            self._path.unlink(missing_ok=True)
+            with trio.move_on_after(UNLINK_TIMEOUT, shield=True):
+                await run_in_thread(partial(self._path.unlink, missing_ok=True), abandon_on_cancel=True)
 
     async def _serve(self, exchange: Exchange) -> None:
         response: _Response = 504, _error("the request timed out; see the node's log"), {}
@@ -127,6 +132,7 @@ def listen_at(path: Path) -> socket.socket:
 
     Raises:
         ConfigError: the path is in use, is not a socket, or cannot be created.
+        OSError: the disk is full, or another resource is lacking.
     """
     try:
         _remove_stale_socket(path)
@@ -139,6 +145,8 @@ def listen_at(path: Path) -> socket.socket:
             listener.listen(_BACKLOG)
             on_failure.pop_all()
     except OSError as exc:
+        if missing_resource(exc):
+            raise
         raise ConfigError(
             f"--admin-socket: cannot listen at {path} ({exc.strerror or exc}): "
             "give a path in a directory that this user may write to"

@@ -32,6 +32,7 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.durable import StateFile
+from spegel_gossip.util.saved_table import StateWriter
 
 TRAFFIC_PATH: Final = "/report/traffic"
 FILE_NAME: Final = "traffic.json"
@@ -93,8 +94,9 @@ class Traffic:
         self._pulls = pulls
         self._cross_zone = 0
         loss = "after a restart, this node counts its registry traffic from zero"
-        self._file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_FILE_BYTES, loss=loss)
-        saved = self._file.read(_parse_untrusted) or []
+        file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_FILE_BYTES, loss=loss)
+        self._writer = StateWriter(file)
+        saved = file.read(_parse_untrusted) or []
         # The first entry belongs to another node if the state directory was cloned with a machine image.
         self._at_startup = (
             saved.pop(0) if saved and saved[0].node == node else NodeTraffic(node, now_ms, 0, 0)
@@ -159,11 +161,12 @@ class Traffic:
                         for witness in self._witnesses(other_members()):
                             if self._sent.get(witness.name) != own:
                                 nursery.start_soon(self._send, client, witness, own)
-                    if (copies := self.copies()) != self._saved:
-                        await trio.to_thread.run_sync(self._save, copies)
+                    self._put_changes()
+                    with trio.move_on_after(SYNC_INTERVAL):
+                        await self._writer.flush()
         finally:
-            if (copies := self.copies()) != self._saved:
-                self._save(copies)
+            self._put_changes()
+            await self._writer.flush_on_exit()
 
     def _on_pulled(self) -> None:
         self._sent = {}  # The pull's state has changed, even if the totals have not.
@@ -192,9 +195,10 @@ class Traffic:
         if key not in self._witnessed or copy.version > self._witnessed[key].version:
             self._witnessed[key] = copy
 
-    def _save(self, copies: tuple[NodeTraffic, ...]) -> None:
-        self._file.write(msgspec.json.encode(copies))
-        self._saved = copies
+    def _put_changes(self) -> None:
+        if (copies := self.copies()) != self._saved:
+            self._writer.put(lambda: msgspec.json.encode(copies))
+            self._saved = copies
 
 
 def _parse_untrusted(data: bytes) -> list[NodeTraffic]:

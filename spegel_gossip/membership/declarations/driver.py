@@ -41,6 +41,7 @@ from spegel_gossip.swim.events import MemberJoined, MembershipEvent
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import Member, MemberState
 from spegel_gossip.util.durable import StateFile
+from spegel_gossip.util.saved_table import StateWriter
 
 log = structlog.get_logger(__name__)
 
@@ -49,6 +50,9 @@ FILE_NAME: Final = "declarations.json"
 MAX_FILE_BYTES: Final = 8 << 20
 
 EXCHANGE_TIMEOUT: Final = 3.0
+
+SAVE_TIMEOUT: Final = 1.0
+"""Seconds for which a command or an exchange waits for the disk."""
 
 FAN_OUT: Final = 2
 """Number of random members in one round of exchanges."""
@@ -116,14 +120,14 @@ class Declarations:
         self._news = trio.Event()
         self._has_exchanged = False
         self._peer_count = 0
-        self._saving = trio.Lock()
         self._saved: object = None
-        self._file = StateFile(
+        file = StateFile(
             state_dir / FILE_NAME,
             max_bytes=MAX_FILE_BYTES,
             loss="after a restart, this node learns of a pause, an outage or a purge only from its peers",
         )
-        saved = self._file.read(_parse_saved)
+        self._writer = StateWriter(file)
+        saved = file.read(_parse_saved)
         if saved is not None and saved.cluster == cluster:
             self._restore(saved)
         server.route(EXCHANGE_PATH, self._serve)
@@ -213,7 +217,8 @@ class Declarations:
             await self._keep_in_step()
         finally:
             if self._table:
-                await self._save()
+                self._put_state()
+            await self._writer.flush_on_exit()
 
     async def _keep_in_step(self) -> NoReturn:
         interval = MIN_INTERVAL
@@ -284,11 +289,14 @@ class Declarations:
                 log.info(event, topic=" ".join(one.topic).strip(), issuer=one.issuer, seconds=one.duration)
 
     async def _save(self) -> None:
-        with trio.CancelScope(shield=True):
-            async with self._saving:
-                self._saved, snapshot = self._state(), self._table.snapshot(trio.current_time())
-                saved = _Saved(self._cluster, self._clock.local(), snapshot, self._fingerprints())
-                await trio.to_thread.run_sync(self._file.write, msgspec.json.encode(saved))
+        self._put_state()
+        with trio.move_on_after(SAVE_TIMEOUT, shield=True):
+            await self._writer.flush()
+
+    def _put_state(self) -> None:
+        self._saved, snapshot = self._state(), self._table.snapshot(trio.current_time())
+        saved = _Saved(self._cluster, self._clock.local(), snapshot, self._fingerprints())
+        self._writer.put(lambda: msgspec.json.encode(saved))
 
     def _state(self) -> object:
         """Return a value that changes when the file is out of date, as after an expiry or with a new key."""

@@ -212,7 +212,14 @@ async def close_gracefully(sock: trio.socket.SocketType) -> None:
     except OSError:
         pass  # the client already closed or reset the connection
     finally:
-        sock.close()
+        close_now(sock)
+
+
+def close_now(sock: trio.socket.SocketType) -> None:
+    """End a connection, even if another process holds a duplicate of its socket."""
+    with suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
+    sock.close()
 
 
 class Exchange:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import errno
+import math
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import structlog
 import trio
+from prometheus_client import Counter
 
 from spegel_gossip.net.http.connection import (
     DISCONNECT_ERRNOS,
@@ -17,18 +19,37 @@ from spegel_gossip.net.http.connection import (
     Exchange,
     Handler,
     close_gracefully,
+    close_now,
     disable_nagle,
 )
 from spegel_gossip.net.http.head import BadRequestError, render_error, render_refusal
 from spegel_gossip.net.http.limits import ConnectionLimiter, DisconnectWatcher, Limits, Permit
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.resources import missing_resource, shortage
 
 log = structlog.get_logger(__name__)
+
+SHED = Counter(
+    "spegel_gossip_requests_shed",
+    "Requests whose connection was closed because the node lacked a resource, or had just failed on them.",
+)
 
 ACCEPT_BACKOFF: Final = 0.2
 """Seconds to stop accepting connections after the process runs out of file descriptors."""
 
+BACKLOG: Final = 4096
+"""A large accept queue, so that a burst of connections causes no SYN retransmissions."""
+
 MAX_REFUSALS: Final = 64
 """Maximum number of over-limit connections that are being sent a 503 at once. Any more are just closed."""
+
+BROKEN_TTL: Final = 30.0
+"""Seconds for which a target is shed after its handler failed in mid-response.
+
+containerd repeats such a request, and fails the pull after three responses without a byte.
+"""
+
+MAX_BROKEN: Final = 256
 
 _FULL = render_refusal(503, "connection limit reached: retry, or use another node")
 """The response sent at the connection limit. It makes containerd try the next host instead of waiting."""
@@ -68,11 +89,15 @@ class HttpServer:
         observer: Observer | None = None,
         secure: Secure | None = None,
         send_error: SendError | None = None,
+        sheds_load: bool = False,
     ) -> None:
         """Create a server, which closes `listener` when it stops.
 
         An exception in `handler` affects only its connection. It is reported to the client by
         `send_error`, by default as JSON.
+
+        Set `sheds_load` if clients have another host to turn to. Without resources, the server then closes
+        and refuses connections, as a dead one would. An error status would hide that other host's error.
         """
         self._listener = (
             trio.socket.from_stdlib_socket(listener) if isinstance(listener, socket.socket) else listener
@@ -86,6 +111,24 @@ class HttpServer:
         self._accepting = trio.CancelScope()
         self._ended = trio.Event()
         self._refusing = 0
+        self._sheds_load = sheds_load
+        self._broken_at: BoundedTable[str, float] = BoundedTable(MAX_BROKEN)
+        self._open: dict[Permit, trio.socket.SocketType] = {}
+        self._share: Callable[[int], None] | None = None
+
+    @contextmanager
+    def sharing_sockets(self, share: Callable[[int], None]) -> Iterator[None]:
+        """Pass the descriptors of the listener and of all present and future connections to `share`.
+
+        The receiver may keep duplicates, and shut them down. The server then listens again.
+        """
+        for sock in (self._listener, *self._open.values()):
+            share(sock.fileno())
+        self._share = share
+        try:
+            yield
+        finally:
+            self._share = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests until cancelled, or until `drain` completes."""
@@ -93,11 +136,18 @@ class HttpServer:
             async with trio.open_nursery() as monitors:
                 monitors.start_soon(self._limiter.run)
                 monitors.start_soon(self._disconnects.run)
+                if self._sheds_load:
+                    monitors.start_soon(self._shed_without_threads)
                 async with trio.open_nursery() as connections:
                     task_status.started()
-                    with self._accepting:
-                        await self._accept(connections)
-                    self._listener.close()  # otherwise the kernel keeps accepting connections
+                    try:
+                        with self._accepting:
+                            await self._accept(connections)
+                    finally:
+                        # The kernel accepts connections for as long as any duplicate is open.
+                        if self._share is not None:
+                            self._stop_listening()
+                        self._listener.close()
                 monitors.cancel_scope.cancel()
         finally:
             self._listener.close()
@@ -117,17 +167,49 @@ class HttpServer:
             try:
                 sock, peer = await self._listener.accept()
             except OSError as exc:
-                # Out of file descriptors, or the client has already gone. Keep listening.
-                self._observer.refused("accept", str(exc))
-                if exc.errno in {errno.EMFILE, errno.ENFILE}:
-                    self._limiter.evict()
-                    await trio.sleep(ACCEPT_BACKOFF)
+                await self._recover(exc)
                 continue
             if self._make_room():
                 connections.start_soon(self._serve, sock, peer, self._limiter.acquire())
             else:
                 self._observer.refused("connections_full", str(peer))
                 connections.start_soon(self._refuse, sock)
+
+    async def _recover(self, exc: OSError) -> None:
+        """Handle an error of accept(). Most mean that the client has already gone."""
+        if exc.errno == errno.EINVAL:  # The listener was shut down.
+            # A second shutdown leaves flags that connections inherit. Only one while listening clears them.
+            self._listener.listen(0)
+            self._stop_listening()
+            self._listener.listen(BACKLOG)
+            if self._share is not None:
+                self._share(self._listener.fileno())
+            return
+        self._observer.refused("accept", str(exc))
+        if resource := missing_resource(exc):
+            shortage().record(resource)
+            self._limiter.evict()
+            if self._sheds_load:
+                self._stop_listening()
+            await trio.sleep(ACCEPT_BACKOFF)
+
+    def _stop_listening(self) -> None:
+        """Refuse queued and new connections, but keep the port. This needs no free descriptor."""
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+
+    async def _shed_without_threads(self) -> None:
+        """Close all connections when threads run out, because any request may be waiting for one."""
+        while True:
+            await shortage().wait_until_out_of_threads()
+            for permit in self._open:
+                SHED.inc(not permit.is_idle)
+                permit.scope.cancel()
+
+    def _must_shed(self, target: str) -> bool:
+        return (
+            shortage().is_acute() or trio.current_time() < self._broken_at.get(target, -math.inf) + BROKEN_TTL
+        )
 
     def _make_room(self) -> bool:
         if not self._limiter.is_full:
@@ -151,6 +233,9 @@ class HttpServer:
 
     async def _serve(self, sock: trio.socket.SocketType, peer: object, permit: Permit) -> None:
         self._observer.opened()
+        self._open[permit] = sock
+        if self._share is not None:
+            self._share(sock.fileno())
         try:
             with permit.scope:
                 if sock.family != socket.AF_UNIX:
@@ -165,15 +250,20 @@ class HttpServer:
             if not _is_disconnect(exc):
                 self._observer.refused("socket", f"{peer}: {exc}")
         finally:
+            del self._open[permit]
             self._limiter.release(permit)
             self._observer.closed()
             if permit.is_idle:
-                sock.close()  # no response is in flight, so an RST is harmless
+                close_now(sock)  # no response is in flight, so an RST is harmless
             else:
                 await close_gracefully(sock)
 
     async def _handle(self, exchange: Exchange) -> None:
         """Run the handler, and turn an unhandled exception into a 500 so that the node survives."""
+        request = exchange.request
+        if self._sheds_load and self._must_shed(request.target):
+            SHED.inc()
+            return
         failure = 500, "internal error: see the node's log"
         try:
             await self._handler(exchange)
@@ -183,10 +273,15 @@ class HttpServer:
         except Exception as exc:
             if _is_disconnect(exc):
                 raise
-            request = exchange.request
-            log.exception(
-                "unhandled exception in request handler", method=request.method, target=request.target
-            )
+            if exchange.has_sent_headers:
+                self._broken_at[request.target] = trio.current_time()
+            if resource := missing_resource(exc):
+                shortage().record(resource)
+                failure = 503, f"the node is short of {resource}"
+            else:
+                log.exception(
+                    "unhandled exception in request handler", method=request.method, target=request.target
+                )
         if not exchange.has_sent_headers:
             await self._send_error(exchange, *failure)
 

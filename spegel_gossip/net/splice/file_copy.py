@@ -16,6 +16,7 @@ from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, SourceFailedError
 from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, read_cached, sendfile, splice
 from spegel_gossip.net.splice.pipes import Pipe, PipePool
+from spegel_gossip.util.resources import run_in_thread
 
 FIRST_BYTES: Final = 64 << 10
 """Maximum number of body bytes to send together with the response headers.
@@ -113,9 +114,7 @@ class FileSender:
             if is_fresh and _is_cached(fd, offset, count := min(count, MAX_INLINE_BYTES)):
                 sent = sendfile(writer.fileno(), fd, offset, count)
                 return sent, sent < count
-            return await trio.to_thread.run_sync(
-                self._send, writer.fileno(), fd, offset, count, limiter=self._threads
-            )
+            return await run_in_thread(self._send, writer.fileno(), fd, offset, count, limiter=self._threads)
         except BlockingIOError:
             return 0, True
         except OSError as exc:

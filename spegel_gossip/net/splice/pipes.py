@@ -27,9 +27,14 @@ class Pipe:
     """A pipe for splice(2), with an enlarged buffer if possible. `pending` counts the unread bytes."""
 
     def __init__(self) -> None:
-        self.reader, self.writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self.pending = 0
         self.capacity = 0
+        try:
+            self.reader, self.writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError:
+            # The response has begun. A pipe without capacity makes it continue without splice.
+            self.reader = self.writer = -1
+            return
         for size in PIPE_SIZES:
             with contextlib.suppress(OSError, AttributeError):
                 fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, size)
@@ -43,8 +48,9 @@ class Pipe:
 
     def close(self) -> None:
         """Close both ends, discarding pending bytes."""
-        os.close(self.reader)
-        os.close(self.writer)
+        if self.reader >= 0:
+            os.close(self.reader)
+            os.close(self.writer)
 
 
 class PipePool:

@@ -24,6 +24,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import KEY_BYTES, Keyring, load_keyring
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -235,7 +236,7 @@ async def run_keyring_reload(path: Path, credentials: Credentials) -> None:
     while True:
         await trio.sleep(RELOAD_INTERVAL)
         try:
-            found = await trio.to_thread.run_sync(load_keyring, path)
+            found = await run_in_thread(load_keyring, path, abandon_on_cancel=True)
         except ConfigError as exc:
             if str(exc) != problem:
                 log.warning("cannot reload the keyring; keeping the current keys", problem=str(exc))

@@ -135,6 +135,7 @@ class PeerServer:
             observer=self._metrics,
             secure=None if tls is None else tls.accept,
             send_error=self._send_error,
+            sheds_load=True,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

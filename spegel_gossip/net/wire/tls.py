@@ -24,6 +24,7 @@ import trio
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.http.connection import send_all
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -121,10 +122,10 @@ class PeerTls:
         while True:
             await trio.sleep(RELOAD_INTERVAL)
             try:
-                found = self._files.fingerprint()
+                found = await run_in_thread(self._files.fingerprint, abandon_on_cancel=True)
                 if found == self._read:
                     continue
-                self._server, self._client = await trio.to_thread.run_sync(_contexts, self._files)
+                self._server, self._client = await run_in_thread(_contexts, self._files)
             except (ConfigError, OSError) as exc:
                 if str(exc) != problem:
                     log.warning(

@@ -23,6 +23,7 @@ from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -148,7 +149,7 @@ class DirectoryDriver:
         members = dict(self._directory.members)
         if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
             # Building a ring of 1,000 members takes 0.3 s of CPU time.
-            ring = await trio.to_thread.run_sync(Ring.of, members)
+            ring = await run_in_thread(Ring.of, members)
         else:
             ring = self._directory.ring.changed_to(members)
         change = self._directory.change_to(ring)

@@ -240,7 +240,9 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
 def _matching(pattern: Path, root: Path) -> list[Path]:
     if "*" not in str(pattern):
         return [pattern]
-    return [Path("/") / path.relative_to(root) for path in sorted(root.glob(str(pattern.relative_to("/"))))]
+    # In Go's patterns, `**` means the same as `*`, and `^` negates a class.
+    translated = re.sub(r"\*+", "*", str(pattern).lstrip("/")).replace("[^", "[!")
+    return [Path("/") / path.relative_to(root) for path in sorted(root.glob(translated))]
 
 
 def _under_root(path: Path, root: Path) -> Path:

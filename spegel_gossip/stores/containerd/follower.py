@@ -34,6 +34,7 @@ from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
+from spegel_gossip.util.resources import has_spare_threads, run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -132,11 +133,13 @@ class ContainerdFollower:
         try:
             while True:
                 try:
+                    _require_threads()
                     await self.link.connect()
                     while True:
                         await self._follow_one_subscription()
                         # A containerd that ends every subscription at once must not keep us spinning.
                         await trio.sleep(self._config.min_retry_interval)
+                        _require_threads()
                 except ContentStoreUnavailableError as exc:
                     if self._is_connected:
                         retry = self._config.min_retry_interval
@@ -182,7 +185,7 @@ class ContainerdFollower:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_at_end, subscription)
             # This blocks for the whole subscription, so it does not use the shared thread pool.
-            await trio.to_thread.run_sync(pump, limiter=trio.CapacityLimiter(1))
+            await run_in_thread(pump, limiter=trio.CapacityLimiter(1))
             nursery.cancel_scope.cancel()
         cancel_scope.cancel()
 
@@ -361,6 +364,14 @@ class ContainerdFollower:
             log.warning("containerd is unavailable; retrying", reason=reason, is_readable=is_readable)
         self._inventory.set_availability(
             Availability(is_connected=False, is_readable=is_readable, reason=reason)
+        )
+
+
+def _require_threads() -> None:
+    """Check before subscribing, because a gRPC channel hangs for good if it cannot start its thread."""
+    if not has_spare_threads():
+        raise ContentStoreUnavailableError(
+            "the mirror cannot start the threads that follow containerd: raise its limit on process IDs"
         )
 
 

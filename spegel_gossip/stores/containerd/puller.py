@@ -20,6 +20,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
+from spegel_gossip.util.resources import run_in_thread
 
 NAMESPACE: Final = "k8s.io"
 """The containerd namespace into which the CRI plugin pulls all images."""
@@ -58,7 +59,7 @@ class ContainerdPuller:
         except ContentStoreUnavailableError as exc:
             raise PullFailedError(PullProblem.UNAVAILABLE, str(exc)) from exc
         try:
-            await trio.to_thread.run_sync(_wait, call, limiter=self._limiter, abandon_on_cancel=True)
+            await run_in_thread(_wait, call, limiter=self._limiter, abandon_on_cancel=True)
         finally:
             call.cancel()
 

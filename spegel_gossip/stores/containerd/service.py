@@ -49,6 +49,7 @@ from spegel_gossip.stores.containerd.api import (
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, decode_spare
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
+from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.selinux import permission_remedy
 
 log = structlog.get_logger(__name__)
@@ -540,9 +541,7 @@ class ContainerdLink:
             ContentStoreUnavailableError: the disk failed, or the process ran out of file descriptors.
         """
         try:
-            return await trio.to_thread.run_sync(
-                function, *args, limiter=self._limiter, abandon_on_cancel=True
-            )
+            return await run_in_thread(function, *args, limiter=self._limiter, abandon_on_cancel=True)
         except OSError as exc:
             raise ContentStoreUnavailableError(
                 f"containerd's content cannot be read ({exc}): check the disk"

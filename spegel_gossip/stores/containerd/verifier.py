@@ -30,6 +30,7 @@ from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdSe
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.ingests import IngestDirectory
 from spegel_gossip.stores.inventory import digest_of_ref
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -149,7 +150,7 @@ class IngestVerifier:
             # Duplicate the descriptor, because the original is closed when the ingest ends.
             file = os.dup(watched.file)
             try:
-                watched.is_valid = await trio.to_thread.run_sync(_has_digest, file, watched.digest)
+                watched.is_valid = await run_in_thread(_has_digest, file, watched.digest)
             finally:
                 os.close(file)
         except OSError as exc:

@@ -30,6 +30,7 @@ from spegel_gossip.stores.content_root import ALGORITHMS, ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex, InvalidIndexError, NamedEntry
 from spegel_gossip.util.durable import replace_file, sync_directory
+from spegel_gossip.util.resources import run_in_thread
 
 T = TypeVar("T")
 
@@ -321,7 +322,7 @@ async def in_thread(work: Callable[[], T], where: str | Path = "the image layout
         ContentStoreUnavailableError: the I/O failed. The message names the file, or else `where`.
     """
     try:
-        return await trio.to_thread.run_sync(work)
+        return await run_in_thread(work)
     except OSError as exc:
         raise ContentStoreUnavailableError(
             f"cannot access {exc.filename or where}: {exc.strerror or exc}: check the disk"

@@ -25,6 +25,7 @@ from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import ImageRecord, Inventory
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, Signature, in_thread
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -286,7 +287,7 @@ class LayoutFollower:
         size = None
         signature = self._layout.blob_signature(digest)
         try:
-            size = await trio.to_thread.run_sync(self._layout.verified_size, digest, abandon_on_cancel=True)
+            size = await run_in_thread(self._layout.verified_size, digest, abandon_on_cancel=True)
         except OSError as exc:
             log.warning("cannot read a blob to verify its digest", digest=str(digest), reason=str(exc))
         if self._unverified.get(digest) is not token:
