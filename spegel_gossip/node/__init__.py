@@ -12,7 +12,7 @@ commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
 resolution    wiring for image name resolution
 transfers     wiring for the swarm and the routes that serve peers
-storage       wiring for `--keep-layers`
+storage       wiring for `--keep-layers` and for corrupt downloads
 spares        wiring for `--min-copies`
 warming       wiring for `--warm`
 cluster_view  wiring for cluster-wide reports

@@ -38,7 +38,7 @@ from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.status import StatusServers
-from spegel_gossip.node.storage import make_retention
+from spegel_gossip.node.storage import make_retention, settle_downloads
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.util.resources import run_in_thread
@@ -116,6 +116,8 @@ async def start(
     _start_diagnostics(parts, tasks, reporter, cluster, use)
     if configuration is not None and parts.containerd is not None:
         tasks.start_soon("containerd-config", configuration.run)
+        tasks.start_soon("verifier", parts.containerd.verifier.run)
+        parts.registry.before_resolve = partial(settle_downloads, parts.containerd, parts.resolver)
         retention = make_retention(config, parts.containerd, parts.lookup, configuration.may_discard)
         parts.registry.before_blob = retention.protect
         tasks.subscribe("retention", retention.on_content)
@@ -123,7 +125,7 @@ async def start(
         parts.diagnosis.add(retention.findings)
         start_spares(parts, retention, reporter.inventory, explainer, tasks)
     tasks.start_soon("store", parts.store.run, tasks.emit)
-    tasks.start_soon("resolver", parts.resolver.run)
+    tasks.start_soon("resolver", parts.resolver.run, tasks.supervise)
     await _join_cluster(parts, tasks)
 
     app = create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)
@@ -205,7 +207,7 @@ async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
     await tasks.start("datagrams", parts.datagrams.run)
     await tasks.start("peer-server", parts.peer_server.run)
     await tasks.start("directory", parts.lookup.run)
-    await tasks.start("gossip", parts.gossip.run)
+    await tasks.start("gossip", parts.gossip.run, tasks.supervise)
     tasks.start_soon("declarations", parts.declarations.run)
     if (key_file := parts.config.cluster_key_file) is not None:
         tasks.start_soon("keyring", run_keyring_reload, key_file, parts.credentials)

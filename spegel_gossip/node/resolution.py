@@ -5,7 +5,9 @@ from __future__ import annotations
 import platform
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, ParamSpec
+
+import structlog
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.probing import runtime_prober
@@ -16,12 +18,17 @@ from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
-from spegel_gossip.registry.resolve.probe import Prober
+from spegel_gossip.registry.resolve.probe import Outcome, Prober, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.util.resources import missing_resource, shortage
 
 _LEGACY_RELEASES: Final = ("0.1.", "0.2.")
+
+log = structlog.get_logger(__name__)
+
+_Arguments = ParamSpec("_Arguments")
 
 
 def make_resolver(
@@ -39,7 +46,7 @@ def make_resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=make_prober(config).probe,
+        probe=contain(make_prober(config).probe),
         is_declared_down=is_declared_down,
         pull_sources=pull_sources,
         is_legacy=partial(is_legacy, gossip),
@@ -63,6 +70,24 @@ def is_legacy(gossip: Gossip, name: str) -> bool:
 
 def make_prober(config: NodeConfig) -> Prober:
     return runtime_prober(config.hosts_dir, config.mirror, config.containerd_address)
+
+
+def contain(
+    probe: Callable[_Arguments, Awaitable[ProbeResult]],
+) -> Callable[_Arguments, Awaitable[ProbeResult]]:
+    """Make a probe inconclusive if this node is at fault, which must not look like an outage."""
+
+    async def contained(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> ProbeResult:
+        try:
+            result = await probe(*args, **kwargs)
+            if not (result.outcome.is_failure and shortage().is_acute()):
+                return result
+        except Exception as exc:
+            if not missing_resource(exc):
+                log.exception("unhandled exception in a registry probe")
+        return ProbeResult(Outcome.INCONCLUSIVE, "the mirror could not complete its probe of the registry")
+
+    return contained
 
 
 def _own_platform() -> Platform:

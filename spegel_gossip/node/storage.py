@@ -1,4 +1,4 @@
-"""Sets up layer retention, which stops containerd from discarding layers after it unpacks them."""
+"""Sets up the upkeep of containerd's store: keeping unpacked layers, and discarding corrupt downloads."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from functools import partial
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.interfaces.routing import Router, RoutingError
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -25,6 +27,19 @@ def make_retention(
         may_discard=may_discard,
         find_holders=partial(_holders, router),
     )
+
+
+async def settle_downloads(store: ContainerdStore, resolver: Resolver, name: Reference) -> None:
+    """Discard any corrupt download that an earlier pull from the repository of `name` has left."""
+
+    def is_needed(digest: Digest) -> bool:
+        earlier = resolver.requested_as(digest)
+        return earlier is not None and (earlier.registry, earlier.repository) == (
+            name.registry,
+            name.repository,
+        )
+
+    await store.verifier.settle(is_needed)
 
 
 async def _holders(router: Router, digest: Digest) -> list[str]:

@@ -49,6 +49,9 @@ TASKS: Final = {
     # Upkeep.
     "watchdog": Task("releases pulls if the event loop is stuck"),
     "hosts": Task("keeps the mirror in hosts.toml"),
+    "verifier": Task("discards corrupt downloads"),
+    "member-cache": Task("saves the members' addresses"),
+    "tcp-watch": Task("probes members over TCP"),
     "keyring": Task("reloads the cluster key"),
     # Content that is held for later.
     "retention": Task("keeps layers"),
@@ -65,6 +68,8 @@ TASKS: Final = {
     "loop-lag": Task("measures event loop lag"),
     "findings": Task("collects the health checks"),
     "file-checks": Task("checks the state directory, the key file and the free space"),
+    "member-log": Task("logs changes of membership"),
+    "pull-errors": Task("finds out why pulls fail"),
     "pull-log": Task("records pulls"),
     "mirror-use": Task("checks that containerd uses the mirror"),
     "containerd-config": Task("reads containerd's configuration"),

@@ -29,7 +29,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import ByteRange, parse_range_header
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import DOCKER_HUB
+from spegel_gossip.oci.reference import DOCKER_HUB, Reference
 from spegel_gossip.oci.request import (
     ApiRequest,
     BlobRequest,
@@ -105,6 +105,8 @@ class RegistryServer:
             wall_clock=wall_clock,
         )
         self._ledgers = {} if ledger is None else {store_client: ledger}
+        self.before_resolve: Callable[[Reference], Awaitable[None]] | None = None
+        """A hook that is awaited with each name that containerd begins to pull, even during a pause."""
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
         """A hook that is awaited with the digest of each blob that the container runtime requests.
 
@@ -209,6 +211,8 @@ class RegistryServer:
             kind = _KINDS[type(parsed)]
             if self._is_mirror and kind is Kind.BLOB:
                 _refuse_lazy_probe(request)
+            if containerd and is_head and isinstance(parsed, ManifestRequest) and self.before_resolve:
+                await self.before_resolve(parsed.name)
             if client in self._ledgers and not isinstance(parsed, ApiRequest):
                 _record(self._ledgers[client], parsed, request)
             if self._causes and containerd and is_head and isinstance(parsed, ManifestRequest):

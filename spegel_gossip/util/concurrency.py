@@ -1,4 +1,4 @@
-"""A bounded worker pool."""
+"""A bounded worker pool, and the hook through which a node supervises the tasks within a component."""
 
 from __future__ import annotations
 
@@ -12,6 +12,13 @@ from spegel_gossip.errors import one_failure
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+
+Supervise = Callable[..., Awaitable[None]]
+"""Runs a task, given its name in `node/tasks.py`, its function and its arguments."""
+
+
+async def unsupervised(_name: str, run: Callable[..., Awaitable[object]], *args: object) -> None:
+    await run(*args)
 
 
 async def map_concurrently(

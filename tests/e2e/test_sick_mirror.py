@@ -1,18 +1,18 @@
 """A half-dead mirror does not hold up or fail a pull, and serves again once the fault is over."""
 
 import itertools
+import os
 import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from lab import images
-from lab.containerd import BOTH
 from lab.process import wait_until
 from lab.sickness import LogPipe, StateDisk, few_descriptors, no_new_threads
 
-CONTAINERD_VERSIONS = BOTH
 NODES = 2
 
 _seeds = itertools.count(6_300)
@@ -34,6 +34,13 @@ def blobs_from_registry(lab, image, reference):
     lab.nodes[1].containerd.pull(reference)
     assert lab.nodes[1].containerd.wrong_digests(image.digests) == []
     return sum(one.is_blob for one in lab.registry.requests())
+
+
+def children(node):
+    listing = subprocess.run(
+        ["ps", "-o", "pid=", "--ppid", str(node.process.pid)], capture_output=True, check=False
+    )
+    return set(map(int, listing.stdout.split()))
 
 
 def assert_recovers(lab):
@@ -100,6 +107,12 @@ def test_a_node_starts_without_free_inodes(lab):
 def test_a_pull_continues_at_the_registry_when_its_mirror_stops_in_mid_layer(lab):
     holder, node = lab.nodes
     lab.start_nodes()
+    # The release must also work with a watchdog that has been restarted.
+    wait_until(lambda: children(node), what="the watchdog")
+    (first,) = children(node)
+    os.kill(first, signal.SIGKILL)
+    wait_until(lambda: children(node) - {first}, what="another watchdog")
+    node.log.write_text("")
     held = held_image(lab, 6 * images.MIB)
     holder.namespace.limit_bandwidth(20)
     with ThreadPoolExecutor() as threads:

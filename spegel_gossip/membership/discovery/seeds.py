@@ -62,7 +62,7 @@ async def resolve(host: str, port: int) -> list[Address]:
         addresses = [Address.make(str(info[4][0]), port) for info in found]
     except OSError as exc:
         raise DiscoveryError(f"{host} does not resolve ({exc.strerror or exc})") from exc
-    except (UnicodeError, ConfigError) as exc:
+    except (UnicodeError, ConfigError, RuntimeError) as exc:  # RuntimeError: no thread is available
         raise DiscoveryError(f"{host} does not resolve ({exc})") from exc
     return list(dict.fromkeys(addresses))
 

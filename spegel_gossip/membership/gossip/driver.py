@@ -55,6 +55,7 @@ from spegel_gossip.swim.events import (
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.concurrency import Supervise, unsupervised
 from spegel_gossip.util.findings import Finding
 
 LEAVE_TIMEOUT = 1.0
@@ -123,7 +124,12 @@ class Gossip:
         server.route(PUSH_PULL_PATH, self._streams.serve_push_pull, method="POST")
         server.route(PING_PATH, self._streams.serve_ping)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self,
+        supervise: Supervise = unsupervised,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
         """Run the membership protocol until cancelled.
 
         `task_status` is signalled once seed discovery begins.
@@ -137,9 +143,11 @@ class Gossip:
                 stack.callback(setattr, self, "_nursery", None)
                 self._engine.start(trio.current_time())
                 self._flush()
-                nursery.start_soon(self._event_log.run)
-                nursery.start_soon(self._member_cache.run, self.addresses_of_others, self._rng)
-                nursery.start_soon(self._tcp_watch.run)
+                nursery.start_soon(supervise, "member-log", self._event_log.run)
+                nursery.start_soon(
+                    supervise, "member-cache", self._member_cache.run, self.addresses_of_others, self._rng
+                )
+                nursery.start_soon(supervise, "tcp-watch", self._tcp_watch.run)
                 nursery.start_soon(self._inbound.run, self._rng)
                 nursery.start_soon(
                     run_joining,
@@ -296,7 +304,8 @@ class Gossip:
         match event:
             case BootRaised(boot):
                 self._credentials.boot = boot
-                self._member_cache.save_boot(boot)
+                self._member_cache.boot = boot
+                self._member_cache.changed()
             case ClockDiffers(member, seconds):
                 self._client.set_clock_offset(member.name, seconds)
             case MemberJoined(member):

@@ -96,7 +96,7 @@ class MemberCache:
             if not known:
                 continue  # stale addresses are better than none
             chosen = rng.sample(known, min(MAX_CACHED_ADDRESSES, len(known)))
-            await trio.to_thread.run_sync(self.save_addresses, chosen)
+            await trio.to_thread.run_sync(self.save_addresses, chosen, abandon_on_cancel=True)
             await trio.sleep(SAVE_INTERVAL)
 
     def _write(self) -> None:

@@ -49,6 +49,7 @@ from spegel_gossip.registry.responses import (
 )
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.concurrency import Supervise, unsupervised
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
@@ -423,10 +424,10 @@ class Resolver:
             )
         )
 
-    async def run(self) -> None:
+    async def run(self, supervise: Supervise = unsupervised) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.upstreams.run)
-            nursery.start_soon(self.causes.run)
+            nursery.start_soon(supervise, "pull-errors", self.causes.run)
             await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:

@@ -84,9 +84,9 @@ class ContainerdFollower:
         self.queue = WorkQueue()
         self._manifests = ManifestCache()
         self._images = Images(inventory, self._manifests)
-        self._verifier = IngestVerifier(self.link, on_wrong_blob)
+        self.verifier = IngestVerifier(self.link, on_wrong_blob)
         self.ingests = Ingests(
-            f"{config.namespace}/", inventory, on_commit=self._on_blob_file, observer=self._verifier
+            f"{config.namespace}/", inventory, on_commit=self._on_blob_file, observer=self.verifier
         )
         self.disk = DiskWatch(
             self.ingests,
@@ -117,7 +117,6 @@ class ContainerdFollower:
             self.disk.follow(configured)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.disk.run)
-            nursery.start_soon(self._verifier.run)
             await self._follow()
 
     @property

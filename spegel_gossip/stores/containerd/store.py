@@ -51,6 +51,8 @@ class ContainerdStore(InventoriedStore):
         super().__init__(f"not yet connected to containerd at {config.address}")
         self._follower = ContainerdFollower(config, self._inventory, on_wrong_blob=on_wrong_blob)
         self.link = self._follower.link
+        self.verifier = self._follower.verifier
+        """Its task is not part of `run`."""
 
         self.puller = ContainerdPuller(config, self.link)
 

@@ -1,9 +1,8 @@
 """Detects downloads whose content does not match their digest, and aborts them.
 
-containerd verifies a blob when it commits the finished download. A corrupt download is normally deleted when
-the client releases its containerd lease. Otherwise it stays on disk, and every later pull of the blob fails
-until the download is aborted. In both cases the mirror must detect the corruption, or it would use the same
-peer again.
+containerd verifies a blob when it commits the finished download. A corrupt download stays on disk until a
+garbage collection after its client's lease has ended. Meanwhile every pull of the blob fails without a
+request, unless the download is aborted. The mirror must also detect the corruption to avoid the same peer.
 
 An uncommitted download is not necessarily corrupt: a commit may be slow, a client may disconnect, and one bad
 layer aborts the others. The mirror therefore hashes the data itself. It keeps each download's file open, so
@@ -15,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -39,6 +38,9 @@ CHECK_INTERVAL: Final = 1.0
 
 COMMIT_TIMEOUT: Final = 5.0
 """Seconds to wait for containerd to commit a fully downloaded blob before the mirror checks its digest."""
+
+SETTLE_TIMEOUT: Final = 1.5
+"""Seconds for which a new pull waits for the check of what an earlier attempt has left."""
 
 HASH_CHUNK_BYTES: Final = 4 << 20
 """Bytes hashed between cancellation checks."""
@@ -67,6 +69,13 @@ class _WatchedDownload:
     is_valid: bool | None = None
     """Whether the downloaded data matches the expected digest, or None if it has not been hashed yet."""
 
+    hashing: trio.Lock = field(default_factory=trio.Lock)
+
+    def close(self) -> None:
+        """Close the file. A check that is still waiting for its turn then fails with `OSError`."""
+        file, self.file = self.file, -1
+        os.close(file)
+
     @property
     def digest(self) -> Digest:
         return self.ingest.digest
@@ -84,7 +93,8 @@ class IngestVerifier:
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _WatchedDownload] = {}
-        self._deleted_send, self._deleted = trio.open_memory_channel[_WatchedDownload](MAX_WAITING)
+        self._deleted: list[_WatchedDownload] = []
+        self._has_deleted = trio.lowlevel.ParkingLot()
 
     def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
         """Open a new download's data file, so that it can be hashed even after containerd deletes it."""
@@ -92,18 +102,31 @@ class IngestVerifier:
             file = os.open(root.ingest_data(ingest.id), os.O_RDONLY | os.O_CLOEXEC)
             self._watched[ingest.id] = _WatchedDownload(ingest, file)
         if len(self._watched) > MAX_OPEN:
-            os.close(self._watched.pop(next(iter(self._watched))).file)
+            self._watched.pop(next(iter(self._watched))).close()
 
     def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
         """Queue the data for a digest check if containerd received all bytes but discarded them."""
         watched = self._watched.pop(ingest.id, None)
         if watched is None:
             return
-        with suppress(trio.WouldBlock, OSError):  # the queue is full, or the disk has failed
-            if not is_committed and watched.is_valid is None and watched.is_full:
-                self._deleted_send.send_nowait(watched)
+        with suppress(OSError):  # the disk has failed
+            has_room = len(self._deleted) < MAX_WAITING
+            if not is_committed and watched.is_valid is None and watched.is_full and has_room:
+                self._deleted.append(watched)
+                self._has_deleted.unpark()
                 return
-        os.close(watched.file)
+        watched.close()
+
+    async def settle(self, is_needed: Callable[[Digest], bool]) -> None:
+        """Check now the complete but uncommitted downloads that a new pull may need.
+
+        This does not wait for the watcher's events, which can arrive later than the retry of a failed pull.
+        """
+        with trio.move_on_after(SETTLE_TIMEOUT):
+            for watched in [*self._watched.values(), *self._deleted]:
+                if is_needed(watched.digest):
+                    with suppress(OSError):  # the download has ended meanwhile, or the disk has failed
+                        await self._check(watched, 0)
 
     async def run(self) -> None:
         try:
@@ -115,29 +138,28 @@ class IngestVerifier:
                         # This ingest may have ended while another was being hashed.
                         if (watched := self._watched.get(ingest_id)) is not None:
                             with suppress(OSError):  # the disk has failed
-                                await self._check(watched, trio.current_time())
+                                await self._check(watched, COMMIT_TIMEOUT)
         finally:
             while self._watched:
-                os.close(self._watched.popitem()[1].file)
-            with suppress(trio.WouldBlock):
-                while True:
-                    os.close(self._deleted.receive_nowait().file)
+                self._watched.popitem()[1].close()
+            while self._deleted:
+                self._deleted.pop().close()
 
     async def _verify_deleted(self) -> None:
-        async for watched in self._deleted:
-            try:
-                await self._verify(watched)
-            finally:
-                os.close(watched.file)
+        while True:
+            while self._deleted:
+                await self._verify(self._deleted[0])
+                self._deleted.pop(0).close()
+            await self._has_deleted.park()
 
-    async def _check(self, watched: _WatchedDownload, now: float) -> None:
-        written_at = os.fstat(watched.file).st_mtime_ns
+    async def _check(self, watched: _WatchedDownload, patience: float) -> None:
+        """Abort a download that has been complete for `patience` seconds, if it is corrupt."""
+        now, written_at = trio.current_time(), os.fstat(watched.file).st_mtime_ns
         if written_at != watched.written_at:
             watched.written_at, watched.idle_since, watched.is_valid = written_at, now, None
-        if watched.is_valid or now < watched.idle_since + COMMIT_TIMEOUT or not watched.is_full:
+        if watched.is_valid or now < watched.idle_since + patience or not watched.is_full:
             return
-        if watched.is_valid is None:
-            await self._verify(watched)
+        await self._verify(watched)
         if watched.is_valid is False:
             try:
                 await self._link.call(partial(_abort, digest=watched.digest))
@@ -145,6 +167,11 @@ class IngestVerifier:
                 log.warning("cannot abort a corrupt download in containerd; retrying", reason=str(exc))
 
     async def _verify(self, watched: _WatchedDownload) -> None:
+        async with watched.hashing:
+            if watched.is_valid is None:
+                await self._hash(watched)
+
+    async def _hash(self, watched: _WatchedDownload) -> None:
         """Hash a download's data, and report the blob as corrupt if the digest does not match."""
         try:
             # Duplicate the descriptor, because the original is closed when the ingest ends.

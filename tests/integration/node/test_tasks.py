@@ -3,7 +3,9 @@ import trio
 from prometheus_client import REGISTRY
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.node.resolution import contain
 from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor
+from spegel_gossip.registry.resolve.probe import Outcome
 from spegel_gossip.util.findings import Check, Diagnosis
 
 
@@ -60,3 +62,10 @@ async def test_a_failing_health_check_does_not_hide_the_others(nursery):
         diagnosis.add(source)
 
     assert [one.check for one in diagnosis.findings()] == [Check.NODE, Check.CLOCK]
+
+
+async def test_a_probe_that_raises_is_inconclusive():
+    async def probe():
+        raise RuntimeError("can't start new thread")
+
+    assert (await contain(probe)()).outcome is Outcome.INCONCLUSIVE

@@ -30,6 +30,7 @@ class Table:
 
     async def follow(self) -> None:
         self._nursery.start_soon(self.store.run, self.witness.emit)
+        self._nursery.start_soon(self.store.verifier.run)
         await self.witness.until(lambda: self.store.availability().is_connected)
 
     async def until_seen(self, digest: Digest) -> None:
@@ -70,6 +71,20 @@ async def test_a_complete_corrupt_ingest_is_aborted_and_reported(table: Table) -
     assert table.wrong == [DIGEST]
     assert not ingest.exists()
     assert DIGEST not in table.store.partials()
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_new_pull_does_not_meet_the_corrupt_blob_again(table: Table, monkeypatch, is_deleted) -> None:
+    monkeypatch.setattr(verifier, "COMMIT_TIMEOUT", 1_000)
+    monkeypatch.setattr(verifier, "SETTLE_TIMEOUT", WAIT_TIMEOUT)
+    ingest = table.containerd.add_ingest(DIGEST, WRONG)
+    await table.until_seen(DIGEST)
+    if is_deleted:
+        shutil.rmtree(ingest)
+
+    await table.store.verifier.settle(lambda digest: digest == DIGEST)
+
+    assert (table.wrong, ingest.exists()) == ([DIGEST], False)
 
 
 async def test_a_blob_whose_commit_is_slow_is_left_alone(table: Table) -> None:

@@ -148,10 +148,11 @@ def test_versions_are_read_as_distributions_write_them(version: str, release: tu
     assert parse_release(version) == release
 
 
-def test_files_and_imports_are_read_under_the_mounted_root(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pattern", ["conf.d/*.toml", "conf.d/**.toml", "**/[^a].toml"])
+def test_files_and_imports_are_read_under_the_mounted_root(tmp_path: Path, pattern: str) -> None:
     directory = tmp_path / "etc" / "containerd"
     (directory / "conf.d").mkdir(parents=True)
-    (directory / "config.toml").write_text('imports = ["conf.d/*.toml", "/etc/containerd/config.toml"]')
+    (directory / "config.toml").write_text(f'imports = ["{pattern}", "/etc/containerd/config.toml"]')
     (directory / "conf.d" / "b.toml").write_text("version = 3")
 
     found = read_files(FILE, tmp_path)
