@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Final, ParamSpec
 
@@ -74,7 +74,7 @@ def make_prober(config: NodeConfig) -> Prober:
 
 def contain(
     probe: Callable[_Arguments, Awaitable[ProbeResult]],
-) -> Callable[_Arguments, Awaitable[ProbeResult]]:
+) -> Callable[_Arguments, Coroutine[None, None, ProbeResult]]:
     """Make a probe inconclusive if this node is at fault, which must not look like an outage."""
 
     async def contained(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> ProbeResult:
