@@ -142,6 +142,7 @@ class Explainer:
             "senders": pull.senders,
             "registry_bound": pull.is_registry_bound,
             "failed_peers": pull.failures,
+            "trials": [download.trial for download in pull.downloads.values() if download.trial],
         }
 
     async def _tag(

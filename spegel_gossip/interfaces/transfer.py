@@ -87,6 +87,9 @@ class BlobStream(Protocol):
             RoutingError, SlotYieldedError: the caller must end its own response early.
         """
 
+    def blocked(self, *, is_blocked: bool) -> None:
+        """Record that the caller has begun or ceased to wait for its client, which is not a peer's fault."""
+
     async def aclose(self, *, delivered: int) -> None:
         """Close the stream. It is safe to call this more than once.
 

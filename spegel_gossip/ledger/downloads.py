@@ -79,6 +79,9 @@ class DownloadRecord:
     failures: dict[str, str] = field(default_factory=dict)
     """Why each peer failed, by name."""
 
+    trial: str = ""
+    """Why the pull tried the registry instead of its peers, and the outcome."""
+
     relays: list[Relay] = field(default_factory=list)
     unnamed: int = 0
     """Relayed bytes that are written, but that no transfer has reported yet."""
@@ -177,6 +180,9 @@ class Downloads:
         failures = self._entry(digest).failures
         if len(failures) < MAX_FAILURES:
             failures[peer] = reason
+
+    def tried_registry(self, digest: Digest, why: str) -> None:
+        self._entry(digest).trial = why
 
     def requested(
         self, digest: Digest, now: float, *, start: int = 0, is_writing: bool = False

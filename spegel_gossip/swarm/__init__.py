@@ -8,11 +8,12 @@ and their reasons are in docs/architecture.md#the-swarm.
 
 On a node that downloads a blob:
 
-    state     requests, leases and pulls, and `owner_choice`, the owner that each asks
+    state     requests and leases, and `owner_choice`, the owner that each asks
     pieces    which piece moves on which link
     slots     this node's leases, and containerd's download queue
-    pulls     groups the requests of one pull, and sends a late pull to the registry
-    schedule  when a pull is late, and when its trial wins
+    pulls     groups the requests into pulls, and reports them to their registry's owner
+    pull      one pull's state machine, and `transitions`, its table
+    schedule  how long a pull can afford to wait
     history   the rates that registries have given the cluster
 
 On a ring owner:

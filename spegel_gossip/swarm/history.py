@@ -1,60 +1,57 @@
-"""Remembers the rates that registries have given this node and others.
+"""Measures registries, and remembers the best rates that they have given this node and others.
 
-The best recent rate counts, as in BBR, because most errors make a measurement too low: a slow node, a queue,
-or other downloads. Nodes merge their tables whenever they talk about a pull. Ages travel instead of times.
+The best rate counts, as in BBR, because a measurement is a lower bound: a slow node, a queue or a slow spell
+all lower it. Nodes merge their tables whenever they talk about a pull. Ages travel instead of times.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+import math
+from collections.abc import Callable, Iterable
+from functools import reduce
+from typing import Final
 
 from msgspec.structs import replace
 
-from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, REPORT_INTERVAL, TICK_INTERVAL, Measurement
+from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, TICK_INTERVAL, Measurement
 from spegel_gossip.swarm.pieces import STEP_BYTES
-from spegel_gossip.swarm.schedule import FACTOR
+from spegel_gossip.swarm.schedule import FACTOR, Rates
 from spegel_gossip.util.bounded import BoundedTable
 
 HISTORY_TTL: Final = 86_400.0
-"""Seconds for which a measurement counts."""
+"""Seconds for which a measurement counts. After half of them, its node can replace it with a worse one."""
+
+CAP_TTL: Final = 3_600.0
+"""Seconds for which a node assumes that its own link or disk is the limit."""
+
+LAP_SECONDS: Final = 1.0
+LAP_BYTES: Final = 2 * STEP_BYTES
+"""A download is timed in laps of at least this size and `LAP_SECONDS`."""
 
 MAX_REGISTRIES: Final = 256
 
 
-class Rates(NamedTuple):
-    """What a registry gives one node."""
-
-    total: float
-    per_blob: float
-    """Less than `total` if the registry limits each connection."""
-
-    latency: float
-
-    @classmethod
-    def best_of(cls, many: Collection[Rates]) -> Rates:
-        totals, per_blob, latencies = zip(*many, strict=True)
-        return cls(max(totals), max(per_blob), min(latencies))
-
-
-@dataclass(frozen=True, slots=True)
 class Stopwatch:
     """Times a lease from containerd's first write, so that a late start does not lower the rate."""
 
-    started_at: float
-    waited: float
-    offset: int
-    total: int
-    """The bytes that all of this node's leases had written by then."""
+    def __init__(self, now: float, *, waited: float, offset: int, total: int) -> None:
+        """`total` counts the bytes that all of this node's leases have written."""
+        self._waited, self._lap_began = waited, (now, offset, total)
+        self.rates: Rates | None = None
+        """The latest lap's result."""
 
-    def rates(self, now: float, *, offset: int, total: int) -> Rates | None:
-        if offset - self.offset < STEP_BYTES:
-            return None
+    def lap(self, now: float, *, offset: int, total: int, is_done: bool) -> Rates | None:
+        """Return the rates of the lap that this write ends, if any. A short download is one lap."""
+        began_at, began_offset, began_total = self._lap_began
         # The store's events can arrive in a burst, so shorter times mean nothing.
-        seconds = max(now - self.started_at, TICK_INTERVAL)
-        per_blob = (offset - self.offset) / seconds
-        return Rates((total - self.total) / seconds, per_blob, max(0.0, self.waited - STEP_BYTES / per_blob))
+        seconds, count = max(now - began_at, TICK_INTERVAL), offset - began_offset
+        is_only_lap = is_done and self.rates is None and count >= STEP_BYTES
+        if not (is_only_lap or (seconds >= LAP_SECONDS and count >= LAP_BYTES)):
+            return None
+        latency = self.rates.latency if self.rates else max(0.0, self._waited - seconds * STEP_BYTES / count)
+        self.rates = Rates((total - began_total) / seconds, count / seconds, latency)
+        self._lap_began = now, offset, total
+        return self.rates
 
 
 class History:
@@ -62,32 +59,38 @@ class History:
         """`own` is the hash of this node's name."""
         self._own = own
         self._tables: BoundedTable[str, dict[int, tuple[float, Measurement]]] = BoundedTable(MAX_REGISTRIES)
-        self._capacity = 0.0, 0.0
-        """The best rate at which this node has received a pull, from anywhere, and when that expires."""
-
-        self._capped_until = 0.0
+        self._capacity, self._capped_until = 1.0, -math.inf
         self.on_changed: Callable[[], None] = lambda: None
 
-    def received(self, rate: float, now: float) -> None:
-        if rate >= self._capacity_at(now):
-            self._capacity = rate, now + HISTORY_TTL
+    def received(self, rate: float) -> None:
+        """Record a rate at which this node has received a pull, from anywhere."""
+        self._capacity = max(self._capacity, rate)
+
+    def cap(self, now: float) -> None:
+        """Expect no more than this node has ever received, because no source was faster."""
+        self._capped_until = now + CAP_TTL
 
     def measured(self, registry: str, rates: Rates, now: float) -> None:
-        self.received(rates.total, now)
-        total, per_blob, capacity = (max(1, round(rate)) for rate in (*rates[:2], self._capacity_at(now)))
-        own = Measurement(self._own, 0, total, per_blob, round(rates.latency * 1000), capacity)
-        self._put(registry, own, now)
-
-    def trial_lost(self, now: float) -> None:
-        """Record that the registry was no faster than the peers, so this node's own link may be the limit."""
-        self._capped_until = now + HISTORY_TTL
+        self.received(rates.total)
+        total, per_blob, latency_ms = map(math.ceil, (rates.total, rates.per_blob, rates.latency * 1000))
+        solo_rate = per_blob if per_blob == total else 0
+        self.merge(registry, [Measurement(self._own, 0, total, per_blob, latency_ms, total, solo_rate)], now)
 
     def merge(self, registry: str, measurements: Iterable[Measurement], now: float) -> None:
+        before = self._tables.get(registry, {})
+        table = dict(before)
         for one in measurements:
-            at, known = now - one.age_ms / 1000, self._tables.get(registry, {}).get(one.node)
-            # An echo of a known measurement looks younger by its time in transit.
-            if known is None or (at > known[0] and one.node != self._own and not _is_echo(one, at, *known)):
-                self._put(registry, one, at)
+            at = now - one.age_ms / 1000
+            known_at, known = table.get(one.node, (-math.inf, one))
+            if at > known_at + HISTORY_TTL / 2:
+                table[one.node] = at, one
+            elif at > known_at - HISTORY_TTL / 2:
+                table[one.node] = known_at, _best_of(known, one)
+        fresh = (node for node, (at, _) in table.items() if now < at + HISTORY_TTL)
+        ranked = sorted(fresh, key=lambda node: (node != self._own, -table[node][1].rate))
+        if (table := {node: table[node] for node in ranked[:MAX_MEASUREMENTS]}) != before:
+            self._tables[registry] = table
+            self.on_changed()
 
     def of(self, registry: str, now: float) -> tuple[Measurement, ...]:
         return tuple(
@@ -100,48 +103,26 @@ class History:
         return list(self._tables)
 
     def is_measured(self, registry: str, now: float) -> bool:
-        """Return whether this node has measured a registry, or two others that are not both slower."""
+        """Return whether this node or two others have measured a registry. One may have a slow route."""
         known = self.of(registry, now)
-        is_own = any(one.node == self._own for one in known)
-        return is_own or (len(known) > 1 and bool(self._comparable(registry, now)))
+        return len(known) > 1 or any(one.node == self._own for one in known)
 
-    def expected(self, registry: str, now: float, *, triers: Collection[int], within: float) -> Rates | None:
-        """Return what this node can expect. Trials of the last `within` seconds outrank the history."""
+    def expected(self, registry: str, now: float) -> Rates:
+        """Return what this node can expect of a registry. Unknown rates are infinite."""
         if not (known := self.of(registry, now)):
-            return None
-        best = Rates.best_of([_rates(one) for one in known])
-        tried = {
-            one.node: _rates(one)
-            for one in self._comparable(registry, now)
-            if one.node in triers and one.age_ms <= within * 1000
-        }
-        if tried:
-            best = (tried.get(self._own) or Rates.best_of(tried.values()))._replace(total=best.total)
-        if now < self._capped_until:
-            best = best._replace(total=min(best.total, self._capacity_at(now) or best.total))
-        return best
-
-    def _comparable(self, registry: str, now: float) -> list[Measurement]:
-        """Return the measurements that can show this node that a registry is slow."""
-        slowest = self._capacity_at(now) / FACTOR
-        return [one for one in self.of(registry, now) if one.node == self._own or one.capacity >= slowest]
-
-    def _capacity_at(self, now: float) -> float:
-        rate, until = self._capacity
-        return rate if now < until else 0.0
-
-    def _put(self, registry: str, one: Measurement, at: float) -> None:
-        table = self._tables[registry] = self._tables.get(registry, {})
-        table[one.node] = at, one
-        if len(table) > MAX_MEASUREMENTS:
-            del table[min(table, key=lambda node: table[node][0])]
-        if one.node in table:
-            self.on_changed()
+            return Rates()
+        best = reduce(_best_of, known)
+        total = min(best.rate, self._capacity) if now < self._capped_until else best.rate
+        # Downloads that shared a link say nothing about a limit on each connection.
+        per_blob = best.blob_rate if FACTOR * best.solo_rate >= best.blob_rate else total
+        return Rates(total, per_blob, best.latency_ms / 1000)
 
 
-def _rates(one: Measurement) -> Rates:
-    return Rates(one.rate, one.blob_rate, one.latency_ms / 1000)
-
-
-def _is_echo(one: Measurement, at: float, known_at: float, known: Measurement) -> bool:
-    return at < known_at + REPORT_INTERVAL and _rates(one) == _rates(known)
+def _best_of(one: Measurement, other: Measurement) -> Measurement:
+    return replace(
+        one,
+        rate=max(one.rate, other.rate),
+        blob_rate=max(one.blob_rate, other.blob_rate),
+        solo_rate=max(one.solo_rate, other.solo_rate),
+        latency_ms=min(one.latency_ms, other.latency_ms),
+    )

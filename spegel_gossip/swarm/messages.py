@@ -65,7 +65,7 @@ class Report(WireStruct, frozen=True, tag=40):
     """The sources that failed for this download."""
 
     wants_lease: bool = False
-    """Set only by 0.4.0, and ignored."""
+    """Reserved."""
 
     is_queued: bool = False
     """Whether the lease has no byte because containerd is fetching other blobs first."""
@@ -98,7 +98,7 @@ class Deal(WireStruct, frozen=True, tag=41):
     verdict: Verdict
     sources: Names = ()
     origins: Names = ()
-    """The same as `holders`. Only 0.4.0 reads it."""
+    """Reserved."""
 
     holders: Names = ()
     """Those of `sources` that have a complete copy."""
@@ -112,7 +112,7 @@ Rate = Annotated[int, Meta(ge=1)]
 
 
 class Measurement(WireStruct, frozen=True):
-    """What a registry gave one node in that node's latest pull."""
+    """The best that a registry has given one node."""
 
     node: Unsigned
     age_ms: Unsigned
@@ -120,7 +120,20 @@ class Measurement(WireStruct, frozen=True):
     blob_rate: Rate
     latency_ms: Unsigned
     capacity: Rate
-    """The best rate that the node has received from anywhere."""
+    """Only 0.5.0 reads it."""
+
+    solo_rate: Unsigned = 0
+    """The best rate of a blob that was the node's only download from a registry, or 0."""
+
+
+class Sample(WireStruct, frozen=True):
+    """What a registry gives a running pull."""
+
+    blob_rate: Unsigned
+    """0 if the blobs were too small to be timed."""
+
+    latency_ms: Unsigned
+    age_ms: Unsigned = 0
 
 
 Measurements = Annotated[tuple[Measurement, ...], Meta(max_length=MAX_MEASUREMENTS)]
@@ -141,17 +154,29 @@ class PullReport(WireStruct, frozen=True, tag=43):
     """How many trials the pull has started."""
 
     has_won: bool = False
+    is_trying: bool = False
+    """Whether the latest trial has no verdict yet."""
+
+    spent: Unsigned = 0
+    lost: Unsigned = 0
+    """With `spent`, the bytes of the pull's lost trials, and of all of them."""
+
+    sample: Sample | None = None
 
 
 class Turn(WireStruct, frozen=True, tag=44):
     id: Unsigned
     measurements: Measurements
     is_granted: bool
-    triers: Names
-    """The members that were granted a trial for the repository."""
+    triers: Names = ()
+    """Reserved."""
 
-    spent: Unsigned
-    """The bytes that those trials have cost."""
+    spent: Unsigned = 0
+    lost: Unsigned = 0
+    """With `spent`, the sums over the repository's pulls."""
+
+    sample: Sample | None = None
+    """After a lost trial, the best sample of at least two nodes."""
 
 
 Message = Report | Deal | PullReport | Turn

@@ -26,10 +26,11 @@ from spegel_gossip.swarm.messages import (
 from spegel_gossip.swarm.owner import Owner
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, Supply, Upload, Want, Window
-from spegel_gossip.swarm.pulls import CHEAP_BYTES, Pulls
+from spegel_gossip.swarm.pulls import Pulls
 from spegel_gossip.swarm.schedule import SLACK
-from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, SLOTS, Slots
-from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Fallback, Fetch, Lease, Upstream
+from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, Slots
+from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Failure, Fallback, Fetch, Lease, Upstream
+from spegel_gossip.swarm.transitions import State
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -130,9 +131,9 @@ class SwarmNode:
             can_serve=can_serve,
             is_manifest=is_manifest,
             wants_pieces=pull.is_impatient,
-            failed=dict.fromkeys(avoid, True),
+            failed=dict.fromkeys(avoid, Failure.FINAL),
         )
-        pull.fetches[fetch], pull.sizes[digest] = None, size
+        pull.opened(fetch, now)
         self._committing.pop(digest, None)
         lease = self.slots.leases.get(digest)
         if lease is not None and lease.is_active and not lease.is_announced:
@@ -142,7 +143,7 @@ class SwarmNode:
             return fetch
         if lease is not None:  # containerd is back from the registry
             self.slots.leases.pop(digest).is_active = False
-        if pull.has_left:
+        if pull.state is State.LEFT:
             self._take_lease(fetch, now)
         else:
             self._ask(fetch, now)
@@ -157,10 +158,10 @@ class SwarmNode:
             and not lease.stopwatch
         ):
             lease.offset = fetch.offset  # the last bytes from peers may have come after the lease
-        del self.fetches[fetch.digest], fetch.pull.fetches[fetch]
+        del self.fetches[fetch.digest]
+        fetch.pull.closed(fetch)
         self.changed.pop(fetch, None)
         if fetch.offset >= fetch.size:
-            fetch.pull.completed += 1
             if not fetch.is_small:  # otherwise nobody can read it before it is advertised
                 self._committing[fetch.digest] = fetch
                 self._tell(fetch, Role.COMMITTING, now)
@@ -169,14 +170,15 @@ class SwarmNode:
             return
         self._drop_window(fetch)
         if fetch.ending is Ending.STEP_ASIDE:
-            self.slots.stepped_aside(fetch, now)
+            self.slots.stepped_aside(fetch, now, requests=len(self.fetches))
         if fetch.ending is not Ending.REGISTRY:
             self._tell(fetch, Role.GONE, now)
 
-    def source_failed(self, fetch: Fetch, source: str, now: float, *, is_final: bool) -> None:
-        """Stop using a source for this request, and ask for another. See `Fetch.failed`."""
+    def source_failed(self, fetch: Fetch, source: str, failure: Failure, now: float) -> None:
+        """Stop using a source for this request, and ask for another."""
         if source not in fetch.failed and fetch.ending is None:
-            fetch.failed[source] = is_final
+            fetch.failed[source] = failure
+            fetch.pull.source_failed(source, failure)
             self._set_sources(fetch, fetch.sources, fetch.holders)
             if source == fetch.owner.name:
                 fetch.owner.hurry()
@@ -187,12 +189,16 @@ class SwarmNode:
         fetch.is_searching = False
         if fetch.ending is None and fetch in fetch.pull.fetches:
             first = tuple(name_hash(name) for name in holders if name not in fetch.failed)[:1]
-            self._dealt(fetch, Deal(0, Verdict.READ if first else Verdict.LEASE, first, first, first), now)
+            self._dealt(fetch, Deal(0, Verdict.READ if first else Verdict.LEASE, first, holders=first), now)
 
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
         """Record bytes from a peer as they arrive. Those of a stream go straight on to containerd."""
-        fetch.pull.received += count
+        fetch.pull.received(count)
         fetch.offset += count * is_streamed
+
+    def blocked(self, fetch: Fetch, *, is_blocked: bool) -> None:
+        """Record that a response has begun or ceased to wait for containerd."""
+        fetch.is_blocked = is_blocked
 
     def delivered(self, fetch: Fetch, offset: int) -> None:
         """Record that containerd has been sent the blob up to `offset`."""
@@ -258,7 +264,8 @@ class SwarmNode:
         if (lease := self.slots.leases.get(digest)) is not None and lease.is_active:
             if is_done:
                 self.ingest_changed(digest, lease.fetch.size, now)
-            self.pulls.lease_ended(lease, now, is_done=is_done)
+            else:
+                self.pulls.lease_failed(lease, now)
             lease.is_active = False
             self._tell(lease.fetch, role, now, lease)
         if is_done:
@@ -347,7 +354,9 @@ class SwarmNode:
             slot=fetch.slot,
         )
         # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
-        is_for_all = lease is not None and role is not Role.HOLDING and self._reports
+        # A second lease for a small layer costs less than these reports. Manifests count against quotas.
+        is_costly = fetch.is_manifest or not fetch.is_small
+        is_for_all = lease is not None and is_costly and role is not Role.HOLDING and self._reports
         others = self._directory.live_owners(fetch.key) if is_for_all else ()
         for owner in filter(None, dict.fromkeys([fetch.owner.name, *others])):
             self._send(owner, report, now)
@@ -363,13 +372,8 @@ class SwarmNode:
             self._ask(fetch, now)
             return
         fetch.owner.answered(now)
-        is_last_resort = fetch.pull.fallback is Fallback.LAST_RESORT
-        if deal.verdict is Verdict.LEASE and is_last_resort and fetch.forgive():
-            self.pulls.check(fetch)  # the next report returns the lease
-            return
         if deal.verdict is Verdict.LEASE:
-            self.verdicts["lease"] += 1
-            self._take_lease(fetch, now)
+            self._offered_lease(fetch, now)
             return
         if not fetch.has_deal:
             self.verdicts[
@@ -377,8 +381,8 @@ class SwarmNode:
             ] += 1
         fetch.has_deal, fetch.is_queued = True, deal.is_queued
         sources = self._names(deal.sources)
-        untried = () if is_last_resort else (name for name in sources if name not in fetch.failed)
-        unusable = {name: False for name in untried if not self._can_reach(name)}
+        untried = (name for name in sources if name not in fetch.failed and name not in fetch.forgiven)
+        unusable = {name: Failure.BROKEN for name in untried if not self._can_reach(name)}
         fetch.failed |= unusable
         holders = sorted(self._names(deal.holders), key=lambda name: self._was_silent(name, now))
         self._set_sources(fetch, sources, holders)
@@ -386,6 +390,18 @@ class SwarmNode:
             self._ask(fetch, now)
         else:
             self._review(fetch, now)
+
+    def _offered_lease(self, fetch: Fetch, now: float) -> None:
+        """Take a lease, unless a failed source is worth another try. The next report then returns it."""
+        pull = fetch.pull
+        if not fetch.forgive(lambda name: pull.waits_for(name, now)):
+            self.verdicts["lease"] += 1
+            self._take_lease(fetch, now)
+        elif pull.fallback is Fallback.LAST_RESORT:
+            self.pulls.check_last_resort(fetch)
+        else:
+            fetch.report_id = 0  # deals that are under way repeat the offer
+            self._ask(fetch, now)
 
     def _set_sources(self, fetch: Fetch, sources: Iterable[str], holders: Iterable[str]) -> None:
         """Stream from a sole source that has a complete copy, and otherwise read pieces."""
@@ -407,24 +423,24 @@ class SwarmNode:
         if fetch.ending is not None or not fetch.remaining:
             return
         self._move_window(fetch)
-        pull, slots, is_full = fetch.pull, self.slots, len(self.fetches) >= SLOTS
+        pull, slots, is_full = fetch.pull, self.slots, self.pulls.is_full
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         blocks_trial = (
             pull.trial is not None
-            and (pull.trial[0].is_urgent(pull.schedule) or sum(pull.sizes.values()) <= CHEAP_BYTES)
+            and pull.is_urgent
             and not can_step_aside
             and is_full
-            and slots.blocks(fetch, pull.trial[1])
+            and slots.blocks(fetch, pull.trial.lease)
         )
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
         # containerd opens an ingest before it queues the request, so a new one shows that another pull waits.
         blocks_pull = (
             pull.fallback is Fallback.LAST_RESORT
-            and len(pull.fetches) >= SLOTS
-            and pull.schedule.behind >= SLACK
+            and len(pull.fetches) >= pull.slots
+            and pull.schedule.stalled_for >= SLACK
             and self._opened_at > fetch.started_at + QUEUE_TIMEOUT
         )
-        if pull.has_left or blocks_trial or blocks_pull or must_fetch_itself:
+        if pull.state is State.LEFT or blocks_trial or blocks_pull or must_fetch_itself:
             self._take_lease(fetch, now)
         elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now, is_full=is_full):
             self._finish(fetch, Ending.STEP_ASIDE)
@@ -432,7 +448,7 @@ class SwarmNode:
             fetch.wants_pieces = True
             if fetch.is_small and len(fetch.sources) > 1:
                 self._silent_until[fetch.sources[0]] = now + SILENT_PAUSE
-                self.source_failed(fetch, fetch.sources[0], now, is_final=False)
+                self.source_failed(fetch, fetch.sources[0], Failure.SILENT, now)
             else:
                 self._ask(fetch, now)
         elif now >= fetch.owner.due_at:
@@ -456,7 +472,7 @@ class SwarmNode:
 
     def _report_lease(self, lease: Lease, now: float) -> None:
         """Report a lease. One that stays queued has no progress to tell, and is reported half as often."""
-        if not lease.has_bytes and self.slots.count_ahead(lease) >= SLOTS:
+        if not lease.has_bytes and self.slots.lacks_slot(lease):
             lease.started_at = now
         was_queued, lease.is_queued = lease.is_queued, self.slots.is_queued(lease)
         if not (was_queued and lease.is_queued and now < lease.reported_at + 2 * REPORT_INTERVAL):

@@ -244,7 +244,7 @@ class Owner:
         names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
         holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is Role.HOLDING)
         sources = tuple(map(name_hash, names))
-        return Deal(reader.report.id, Verdict.READ, sources, holders, holders)
+        return Deal(reader.report.id, Verdict.READ, sources, holders=holders)
 
     def _own_copy(self, rollout: Rollout, reader: Participant, zone: str) -> list[str]:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""

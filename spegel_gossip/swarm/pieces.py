@@ -103,8 +103,7 @@ class Offer(NamedTuple):
 FRAME: Final = struct.Struct("!iiIIQ")
 """Two numbers and a set: the number of leading pieces, then a first piece and a mask from there.
 
-A run is its first piece, with the number of further pieces in the top byte. 0.4.0 knows only single pieces,
-but it neither asks for a longer run nor suggests one, and so never sees one.
+A run is its first piece, with the number of further pieces in the top byte.
 """
 
 

@@ -1,23 +1,14 @@
-"""Decides when a pull is late, and whether its trial at the registry has won.
+"""Decides how long a pull can afford to wait for its peers.
 
-A schedule is a token bucket of seconds. It compares quantities, and never asks why a pull is slow.
-
-| event                        | effect                                                                  |
-|------------------------------|-------------------------------------------------------------------------|
-| a request waits for a second | the pull falls a second behind                                          |
-| a byte or a blob arrives     | it catches up by `FACTOR` times what the registry would have needed     |
-| it is its whole slack behind | it is *late*                                                            |
-| it will take over `BOUND`    | it is *in doubt*, unless the cluster has measured the registry          |
-| a trial's bytes arrive       | the trial *wins* at `FACTOR` times the peers' rate since the delay began |
-
-A pull cannot get ahead of its schedule, so a stall makes it late however well it began. Its slack is
-`SLACK`, the registry's latency, and as much time for the bytes in transit as the bound allows.
+A pull has a deadline: `FACTOR` times what the registry would need for all of its blobs, plus `SLACK`. It is
+*late* when the registry could only just deliver the rest by then, and it is still falling behind. The
+schedule compares quantities, and never asks why a pull is slow.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from spegel_gossip.swarm.pieces import MIN_PIECE
@@ -27,87 +18,97 @@ BOUND: Final = 3.0
 """A pull takes at most `FACTOR` times its time with no mirror, plus this many seconds."""
 
 SLACK: Final = BOUND / 2
-"""Seconds by which a pull may fall behind. The other half of the bound pays for the switch."""
+"""Seconds that even the smallest pull may wait. The other half of the bound pays for the switch."""
+
+RESERVE: Final = 0.25
+"""The share that is added to the registry's time for the rest, because a herd is slower than one download."""
+
+MIN_PROGRESS: Final = MIN_PIECE // 2
+"""The bytes that end a stall."""
 
 
-class Pace(NamedTuple):
-    """What a pull is measured against."""
+class Rates(NamedTuple):
+    """What a registry gives one node, in bytes per second."""
 
-    rate: float
-    """Bytes per second."""
+    total: float = math.inf
+    per_blob: float = math.inf
+    """Less than `total` if the registry limits each connection."""
 
-    per_blob: float
-    """Seconds that each blob takes besides its bytes."""
+    latency: float = 0.0
 
-    slack: float
-    in_transit: int = 0
+    def for_requests(self, count: int) -> float:
+        return min(self.total, count * self.per_blob)
+
+    def seconds_for(self, sizes: Collection[int], slots: int) -> float:
+        return max(sum(sizes) / self.for_requests(slots), max(sizes, default=0) / self.per_blob)
+
+
+class Work(NamedTuple):
+    """The blobs that a pull has requested so far."""
+
+    sizes: Collection[int]
+    remaining: Collection[int]
+    """What the peers have yet to send of each."""
+
+    in_transit: int
     """Bytes by which healthy peers can trail the registry."""
 
-    size: int = 0
-
-    @classmethod
-    def of_any_progress(cls, patience: float) -> Pace:
-        """Return the pace that only a pull without a piece or a blob for `patience` seconds misses."""
-        return cls(MIN_PIECE / patience, patience, patience)
-
-
-class Progress(NamedTuple):
-    seconds: float = 0.0
-    """The time for which requests have waited."""
-
-    received: int = 0
-
-    def since(self, earlier: Progress) -> Progress:
-        return Progress(self.seconds - earlier.seconds, self.received - earlier.received)
+    round_trips: int
+    slots: int
 
 
 class Schedule:
-    def __init__(self, behind: float = 0.0) -> None:
-        self.behind, self._slack = behind, math.inf
-        self.progress = Progress(behind)
-        self.delay_began = Progress()
-        """The progress when the pull was last on time."""
+    def __init__(self, waited: float = 0.0) -> None:
+        self.waited = waited
+        """The seconds that count against the deadline."""
 
-    def advance(self, pace: Pace, *, seconds: float, received: int, blobs: int) -> None:
-        earned = FACTOR * (received / pace.rate + blobs * pace.per_blob)
-        # A pull that leaves after the registry's time for all bytes, and for those received, keeps the bound.
-        spare = (pace.size + self.progress.received) / pace.rate - (self.progress.seconds - self.behind)
-        self._slack = pace.slack + max(0.0, min(spare, FACTOR * pace.in_transit / pace.rate))
-        self.behind = min(self._slack, max(0.0, self.behind + seconds - earned))
-        self.progress = Progress(self.progress.seconds + seconds, self.progress.received + received)
-        if not self.behind:
-            self.delay_began = self.progress
+        self.behind = waited
+        """The seconds lost lately: a token bucket that holds up to `SLACK`, and that bytes drain."""
+
+        self.stalled_for = 0.0
+        self._since_stall = self._received = self._completed = 0
+
+    def record(self, *, received: int = 0, completed: int = 0) -> None:
+        """Record bytes and whole blobs, from any source."""
+        self._received, self._completed = self._received + received, self._completed + completed
+
+    def advance(self, seconds: float, rates: Rates, *, requests: int, in_transit: int) -> None:
+        """Charge the `seconds` for which the pull has waited for its peers since the last call.
+
+        Bytes that arrived without such a wait are charged what they would have taken with no mirror.
+        """
+        rate = rates.for_requests(requests)
+        worth = self._received / rate + self._completed * rates.latency / requests
+        self.waited += seconds or worth
+        self._since_stall += self._received
+        self.stalled_for += seconds
+        if self._completed or self._since_stall >= MIN_PROGRESS:
+            self._since_stall, self.stalled_for = 0, 0.0
+        self._received = self._completed = 0
+        # Bytes arrive in bursts, so the bucket keeps the credit for one.
+        behind = max(self.behind + seconds - FACTOR * worth, -FACTOR * in_transit / rate - rates.latency)
+        self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for)
+
+    def forgive(self) -> None:
+        """Forget the recent pace, because the pull has a new source. The deadline stays."""
+        self.behind = 0.0
 
     @property
     def is_slipping(self) -> bool:
-        """Whether half of the slack is gone."""
-        return self.behind >= self._slack / 2
+        return max(self.behind, self.stalled_for) >= SLACK / 2
 
-    @property
-    def is_late(self) -> bool:
-        return self.behind >= self._slack
+    def spare(self, work: Work, rates: Rates) -> float:
+        """Return the seconds for which the pull can still wait without a byte."""
+        with_no_mirror = rates.seconds_for(work.sizes, work.slots) + work.round_trips * rates.latency
+        rest = rates.seconds_for(work.remaining, work.slots)
+        unsent = 1 - work.in_transit / max(1, sum(work.remaining))
+        return FACTOR * with_no_mirror + SLACK - self.waited - rest * (1 + RESERVE * unsent)
 
-    def exceeds_bound(self, remaining: int) -> bool:
-        """Return whether the pull would be too slow if the registry needed no time at all."""
-        seconds, received = self.progress
-        return seconds >= SLACK and seconds * (received + remaining) >= BOUND * received
+    def is_late(self, work: Work, rates: Rates) -> bool:
+        return self.behind >= SLACK and self.spare(work, rates) <= 0
 
-
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """One blob of a late pull that goes to the registry, to find out whether the others should."""
-
-    began: Progress
-    compared_from: Progress
-    in_transit: int
-    """The bytes that the peers may have been just about to deliver."""
-
-    def is_urgent(self, schedule: Schedule) -> bool:
-        """Return whether the pull cannot afford to wait until this trial gets a download slot."""
-        return schedule.is_late or schedule.progress.received == self.began.received
-
-    def wins(self, trial: Progress, schedule: Schedule) -> bool:
-        """Return whether the trial's own progress beats that of the rest of the pull."""
-        seconds, received = schedule.progress.since(self.compared_from)
-        from_peers = max(0, received - trial.received) + self.in_transit
-        return trial.received > 0 and trial.received * seconds >= FACTOR * from_peers * trial.seconds
+    def may_be_late(self, work: Work, latency: float) -> bool:
+        """Return whether the pull would miss the bound if the registry's rate had no limit."""
+        size = sum(work.sizes)
+        will_exceed_bound = self.waited * size >= BOUND * (size - sum(work.remaining))
+        return will_exceed_bound and self.spare(work, Rates(latency=latency)) <= 0

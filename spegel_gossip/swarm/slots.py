@@ -1,6 +1,6 @@
 """Tracks this node's leases, and keeps other requests from blocking them in containerd's queue.
 
-containerd runs three downloads at once, each in a *slot*. After the mirror's 404, the request to the
+containerd runs a few downloads at once, each in a *slot*. After the mirror's 404, the request to the
 registry joins the end of the queue. Two nodes would deadlock if each filled its slots with requests that
 wait for the other's leases. A response that ends early frees its slot, and containerd requests the rest
 later.
@@ -9,13 +9,15 @@ later.
 from __future__ import annotations
 
 import math
+from itertools import islice
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.state import MAX_BLOBS, Fetch, Lease
 from spegel_gossip.util.bounded import BoundedTable
 
-SLOTS: Final = 3
+DEFAULT_SLOTS: Final = 3
+"""containerd's default. A pull that runs more downloads at once shows that there are more slots."""
 
 QUEUE_TIMEOUT: Final = 0.3
 """Seconds without a byte after which a lease counts as waiting for a slot."""
@@ -44,7 +46,7 @@ class Slots:
         If requests fill all slots (`is_full`), one that has nothing to read does not wait to be sure, and
         neither does one whose pull has begun a trial.
         """
-        has_trial = fetch.pull.trial is not None and fetch.pull.trial[1].is_waiting
+        has_trial = fetch.pull.trial is not None and fetch.pull.trial.lease.is_waiting
         is_idle = not (fetch.has_bytes or fetch.holders)
         before = now if is_full and (is_idle or has_trial) else now - QUEUE_TIMEOUT
         return _waits_for_queue(fetch, now) or any(
@@ -62,17 +64,20 @@ class Slots:
 
     def is_queued(self, lease: Lease) -> bool:
         """Return whether a lease has no byte while containerd is busy with this node's other leases."""
-        is_busy = any(other.is_unfinished and other.has_bytes for other in self.leases.values())
-        return not lease.has_bytes and (is_busy or self.count_ahead(lease) >= SLOTS)
+        running = (other.is_unfinished and other.has_bytes for other in self.leases.values())
+        return not lease.has_bytes and (self.lacks_slot(lease) or any(running))
 
-    def count_ahead(self, lease: Lease) -> int:
-        return sum(
-            other.is_unfinished and other.queued_at < lease.queued_at for other in self.leases.values()
-        )
+    def lacks_slot(self, lease: Lease) -> bool:
+        """Return whether earlier leases fill all slots."""
+        ahead = (one for one in self.leases.values() if one.queued_at < lease.queued_at and one.is_unfinished)
+        return any(islice(ahead, lease.fetch.pull.slots - 1, None))
 
-    def stepped_aside(self, fetch: Fetch, now: float) -> None:
-        for lease in self.leases.values():
-            if self.blocks(fetch, lease):
+    def stepped_aside(self, fetch: Fetch, now: float, *, requests: int) -> None:
+        """Record an early end. `requests` is the number of those that are still open."""
+        leases = [lease for lease in self.leases.values() if lease.is_unfinished]
+        had_queue = requests + len(leases) >= fetch.pull.slots
+        for lease in leases:
+            if had_queue and self.blocks(fetch, lease):
                 lease.started_at = now
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         self._ended[fetch.digest] = now, 0 if fetch.has_bytes else empty + 1

@@ -1,20 +1,22 @@
-"""What a node knows about its own downloads: each request, each lease, and the pull that they belong to."""
+"""What a node knows about its own downloads: each request, and each lease."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.history import Rates, Stopwatch
-from spegel_gossip.swarm.messages import Turn
+from spegel_gossip.swarm.history import Stopwatch
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
-from spegel_gossip.swarm.schedule import Schedule, Trial
-from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.swarm.schedule import Rates
+
+if TYPE_CHECKING:
+    from spegel_gossip.swarm.pull import Pull
 
 MAX_BLOBS: Final = 1_024
 """Maximum number of blobs for which a node remembers a lease or an early end, or a pull its size."""
@@ -28,6 +30,19 @@ class Ending(Enum):
 
     STEP_ASIDE = auto()
     """containerd must use the download slot for another blob, and then ask again."""
+
+
+class Failure(Enum):
+    """How a source has failed."""
+
+    SILENT = auto()
+    """It timed out, so it may only have paused."""
+
+    BROKEN = auto()
+    """It refused or closed the connection, or was known to be unreachable."""
+
+    FINAL = auto()
+    """It would fail again."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -58,8 +73,12 @@ class Fetch:
     holders: tuple[str, ...] = ()
     is_queued: bool = False
     wants_pieces: bool = False
-    failed: dict[str, bool] = field(default_factory=dict)
-    """The sources that have failed, and whether each would fail again."""
+    failed: dict[str, Failure] = field(default_factory=dict)
+    forgiven: set[str] = field(default_factory=set)
+    """The sources that are tried even if they seem unreachable, because no other was left."""
+
+    is_blocked: bool = False
+    """Whether the response waits for containerd to read it."""
 
     window: Window | None = None
     """The pieces in memory, once the request reads pieces. Until then it streams from one of `holders`."""
@@ -86,10 +105,13 @@ class Fetch:
         links = 0 if self.window is None else len(self.sources)
         return min(self.remaining, links * piece_size(self.size) + STEP_BYTES * (not self.holders))
 
-    def forgive(self) -> bool:
-        """Give the sources that may have recovered another chance, and return whether there are any."""
-        before, self.failed = self.failed, {name: True for name, is_final in self.failed.items() if is_final}
-        return len(self.failed) < len(before)
+    def forgive(self, is_awaited: Callable[[str], bool]) -> bool:
+        """Give the awaited sources that may recover another chance, and return whether there are any."""
+        names = [name for name, how in self.failed.items() if how is not Failure.FINAL and is_awaited(name)]
+        for name in names:
+            del self.failed[name]
+        self.forgiven.update(names)
+        return bool(names)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -116,6 +138,24 @@ class Lease:
     reported_at: float = -math.inf
     written_at: float = -math.inf
     stopwatch: Stopwatch | None = None
+
+    def written(self, offset: int, now: float, *, total: int) -> Rates | None:
+        """Record a write of containerd, and return the rates of the lap that it ends. See `Stopwatch`."""
+        self.offset, self.written_at = offset, now
+        if self.stopwatch is None:
+            self.stopwatch = Stopwatch(now, waited=now - self.started_at, offset=offset, total=total)
+        return self.stopwatch.lap(now, offset=offset, total=total, is_done=offset >= self.fetch.size)
+
+    @property
+    def rates(self) -> Rates | None:
+        return None if self.stopwatch is None else self.stopwatch.rates
+
+    @property
+    def rate(self) -> float:
+        """Bytes per second so far, including the wait for the first."""
+        if self.stopwatch is None:
+            return 0.0
+        return (self.offset - self.fetch.offset) / max(self.written_at - self.started_at, 1e-3)
 
     @property
     def has_bytes(self) -> bool:
@@ -147,54 +187,3 @@ class Upstream(NamedTuple):
     registry: str = ""
     repository: str = ""
     fallback: Fallback = Fallback.WHEN_STALLED
-
-
-@dataclass(slots=True, eq=False)
-class Pull:
-    upstream: Upstream
-    id: int
-    owner: OwnerChoice
-    started_at: float
-    active_at: float
-    fallback: Fallback
-    schedule: Schedule
-    fetches: dict[Fetch, None] = field(default_factory=dict)
-    """The open requests."""
-
-    sizes: BoundedTable[Digest, int] = field(default_factory=lambda: BoundedTable(MAX_BLOBS))
-    rates: BoundedTable[Digest, Rates] = field(default_factory=lambda: BoundedTable(MAX_BLOBS))
-    has_blobs: bool = False
-    """Whether the pull is past its manifests."""
-
-    has_queued: bool = False
-    """Whether it has waited for nothing but queued leases, so that any of its bytes may be in transit."""
-
-    received: int = 0
-    completed: int = 0
-    """With `received`, the blobs and bytes that have arrived since the last tick."""
-
-    silent_for: float = 0.0
-    lag: float = 0.0
-    """Positive if ticks have taken over twice their interval, so that the mirror is short of CPU."""
-
-    is_impatient: bool = False
-    """Whether the pull has been slow, and so no longer relies on one source for a blob."""
-
-    turn: Turn | None = None
-    """The owner's latest response."""
-
-    asked_at: float = -math.inf
-    wanted: Fetch | None = None
-    """The request that the pull would like to try at the registry."""
-
-    is_checking: bool = False
-    """Whether the registry is being probed, or was probed in vain for a last resort."""
-
-    trials: int = 0
-    trial: tuple[Trial, Lease] | None = None
-    has_left: bool = False
-    """Whether all of the pull's requests go to the registry."""
-
-    @property
-    def in_transit(self) -> int:
-        return sum(fetch.in_transit for fetch in self.fetches)

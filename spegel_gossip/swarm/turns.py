@@ -1,59 +1,80 @@
 """A registry's ring owner rations the trials of each repository, so that a late herd does not stampede.
 
-One pull tries at a time. Without a win, the next turn comes after a pause that doubles. A win frees two turns
-for the pulls that reading from the winner does not help, as in TCP's slow start.
+One pull tries at a time, until its verdict. Each win allows one more at a time, as in TCP's slow start. The
+state comes from the pulls' reports and expires without them, so any owner can take over.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from typing import Final
 
 from spegel_gossip.routing.directory.messages import MAX_U64
-from spegel_gossip.swarm.messages import MAX_NAMES, REPORT_INTERVAL, PullReport
-from spegel_gossip.swarm.schedule import SLACK
+from spegel_gossip.swarm.messages import (
+    REPORT_INTERVAL,
+    SILENCE_TIMEOUT,
+    Measurements,
+    PullReport,
+    Sample,
+    Turn,
+)
 from spegel_gossip.util.bounded import BoundedTable
 
 CATCH_UP_INTERVAL: Final = 2 * REPORT_INTERVAL
-"""Seconds that the other pulls get to catch up through the first winner."""
+"""Seconds that the other pulls get to hear of a verdict, and to catch up through the trial's node."""
 
-MAX_PAUSE: Final = 8 * SLACK
+MAX_PULLS: Final = 128
+"""Maximum number of pulls with a turn or a lease that are remembered per repository."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    report: PullReport
+    reported_at: float
+    turns: int = 0
+    """The number of the latest trial that was granted."""
+
+    @property
+    def has_turn(self) -> bool:
+        return self.report.is_trying or (self.report.trial_size > 0 and self.turns > self.report.trials)
 
 
 class Turns:
-    """The trials of one repository, for as long as any pull of it reports."""
-
     def __init__(self) -> None:
-        self.reported_at = -math.inf
-        self.spent = 0
-        """The bytes that the trials have cost."""
+        self._pulls: BoundedTable[tuple[str, int], _Entry] = BoundedTable(MAX_PULLS)
+        self._next_at = self._began_at = -math.inf
 
-        self._granted: BoundedTable[tuple[int, int], int] = BoundedTable(MAX_NAMES)
-        """The number of turns, by member and pull. A winner has none left."""
+    def receive(self, member: str, report: PullReport, known: Measurements, now: float) -> Turn:
+        """Record a pull's report, and return the response."""
+        for key in [key for key, one in self._pulls.items() if now >= one.reported_at + SILENCE_TIMEOUT]:
+            del self._pulls[key]
+        entries = self._pulls.values()
+        entry = self._pulls.get((member, report.id)) or _Entry(report, now)
+        had_turn, wins = entry.has_turn, sum(one.report.has_won for one in entries)
+        entry.report, entry.reported_at = report, now
+        if not entry.has_turn:
+            if had_turn and report.trials >= entry.turns and not wins:
+                self._next_at = now + CATCH_UP_INTERVAL
+            entry.turns = report.trials
+            if report.trial_size and now >= self._next_at and sum(one.has_turn for one in entries) <= wins:
+                self._began_at = self._began_at if any(one.turns for one in entries) else now
+                entry.turns += 1
+        if entry.turns or report.sample:
+            self._pulls[member, report.id] = entry
+        lost = min(sum(one.report.lost for one in entries), MAX_U64)
+        spent = min(sum(one.report.spent for one in entries), MAX_U64)
+        sample = self._best_sample(has_lost=lost > 0) if spent else None
+        return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, sample)
 
-        self._free, self._wins = 0, 0
-        self._next_at, self._pause = -math.inf, SLACK
-
-    @property
-    def triers(self) -> tuple[int, ...]:
-        return tuple(member for member, _ in self._granted)
-
-    def receive(self, member: int, report: PullReport, now: float) -> bool:
-        """Record a pull's report, and return whether the pull may start a trial."""
-        self.reported_at, pull = now, (member, report.id)
-        if report.has_won and self._granted.get(pull):
-            self._granted[pull], self._free, self._wins = 0, self._free + 2, self._wins + 1
-            self._next_at, self._pause = now + CATCH_UP_INTERVAL * (self._wins == 1), SLACK
-        if not report.trial_size:
-            return False
-        if self._granted.get(pull, 0) > report.trials:
-            return True  # the response was lost
-        if now >= self._next_at + self._pause:  # nobody was waiting, so this is a new delay
-            self._free, self._wins, self._pause = 0, 0, SLACK
-        if now < self._next_at:
-            return False
-        self._granted[pull], self._free = report.trials + 1, max(0, self._free - 1)
-        self.spent = min(self.spent + report.trial_size, MAX_U64)
-        if not self._free:
-            self._next_at, self._pause = now + self._pause, min(2 * self._pause, MAX_PAUSE)
-        return True
+    def _best_sample(self, *, has_lost: bool) -> Sample | None:
+        """Return the best that the registry has given since the trials began, if two nodes can tell."""
+        samples = {
+            member: sample
+            for (member, _), one in self._pulls.items()
+            if (sample := one.report.sample) and one.reported_at - sample.age_ms / 1000 >= self._began_at
+        }.values()
+        if len(samples) < 2:
+            return None
+        rates = [one.blob_rate for one in samples if one.blob_rate and has_lost]
+        return Sample(max(rates) if len(rates) > 1 else 0, min(one.latency_ms for one in samples))

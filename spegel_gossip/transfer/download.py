@@ -85,6 +85,9 @@ class PeerDownload:
                 self._stream = Stream(self._wanted.digest, source, opened, self._sources, self._peers)
                 return self._stream
 
+    def blocked(self, *, is_blocked: bool) -> None:
+        self._sources.blocked(is_blocked=is_blocked)
+
     async def aclose(self, *, delivered: int) -> None:
         if not self._is_closed:
             self._is_closed = True

@@ -99,6 +99,12 @@ REQUESTS_WAITING = Gauge(
     "Blob download requests that are waiting for this node to assign them a source.",
 )
 
+PULL_TRANSITIONS = Counter(
+    "spegel_gossip_transfer_pull_transitions",
+    "Steps that pulls took from their peers towards the registry, or back, by reason.",
+    ["reason"],
+)
+
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
     "Blob responses ended early so that containerd could start a more urgent download from the registry.",

@@ -12,6 +12,7 @@ from spegel_gossip.interfaces.routing import BlobRouter, Peer
 from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.transitions import Decision
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.requests import HolderFailedError, Reason
@@ -62,6 +63,20 @@ class Peers:
         metrics.RECEIVED_BYTES.inc(count)
         metrics.ZONE_BYTES.labels(peer.zone if peer.zone in self._zones else "other", self._zone).inc(count)
 
+    def decided(self, decision: Decision) -> None:
+        """Record a pull's transition. A verdict also reaches the log and `doctor`."""
+        metrics.PULL_TRANSITIONS.labels(decision.reason.value).inc()
+        if decision.is_verdict:
+            self._downloads.tried_registry(decision.digest, str(decision))
+            log.info(
+                "a pull tried the registry instead of its peers",
+                repository=decision.repository,
+                digest=str(decision.digest),
+                cause=decision.cause.value,
+                reason=decision.reason.value,
+                detail=str(decision),
+            )
+
     def failed(self, digest: Digest, name: str, failure: HolderFailedError) -> bool:
         """Record why a peer stopped sending a blob, and return whether to try it again.
 
@@ -69,7 +84,7 @@ class Peers:
         """
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
-        if reason.is_timeout and silence < self.config.first_byte_timeout and not failure.is_port_closed:
+        if failure.is_silence and silence < self.config.first_byte_timeout:
             reason = Reason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info

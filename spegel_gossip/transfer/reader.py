@@ -11,7 +11,7 @@ from spegel_gossip.interfaces.routing import AllHoldersFailedError, FetchLeasedE
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.pieces import Offer
-from spegel_gossip.swarm.state import Ending, Fetch
+from spegel_gossip.swarm.state import Ending, Failure, Fetch
 from spegel_gossip.transfer.links import PeerLink
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL, Peers
 from spegel_gossip.transfer.requests import HolderFailedError, Reason
@@ -83,15 +83,17 @@ class Reader:
     def received(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=True)
 
+    def blocked(self, *, is_blocked: bool) -> None:
+        self._engine.blocked(self._fetch, is_blocked=is_blocked)
+
     def failed(self, peer: Peer, failure: HolderFailedError) -> None:
         may_retry, now = self._peers.failed(self._digest, peer.name, failure), trio.current_time()
         if failure.reason is Reason.REROUTED:
             return
         self._attempts[peer.name] = f"{peer.name}: {failure}"
-        if may_retry:
-            self._retry_at[peer.name] = now + BUSY_RETRY_INTERVAL
-        else:
-            self._engine.source_failed(self._fetch, peer.name, now, is_final=failure.reason.is_final)
+        self._retry_at[peer.name] = now + BUSY_RETRY_INTERVAL
+        if not may_retry:
+            self._engine.source_failed(self._fetch, peer.name, _kind_of(failure), now)
             self._driver.flush()
 
     def close(self, offset: int) -> None:
@@ -154,3 +156,9 @@ class Reader:
     def send_wants(self) -> None:
         for link, want in self._engine.wants(self._fetch, trio.current_time()):
             self._links[link.source].send(want)
+
+
+def _kind_of(failure: HolderFailedError) -> Failure:
+    if failure.reason.is_final:
+        return Failure.FINAL
+    return Failure.SILENT if failure.is_silence else Failure.BROKEN

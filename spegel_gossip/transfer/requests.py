@@ -93,6 +93,10 @@ class HolderFailedError(SpegelGossipError):
         self.reason, self.is_port_closed = reason, is_port_closed
         super().__init__(detail)
 
+    @property
+    def is_silence(self) -> bool:
+        return self.reason.is_timeout and not self.is_port_closed
+
 
 @dataclass(frozen=True, slots=True)
 class BlobRange:

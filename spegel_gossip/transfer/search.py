@@ -44,6 +44,9 @@ class HolderSearch:
     def received(self, count: int) -> None:  # noqa: ARG002
         self._give_up_at = math.inf
 
+    def blocked(self, *, is_blocked: bool) -> None:
+        pass
+
     def failed(self, peer: Peer, failure: HolderFailedError) -> None:
         self._attempts[peer.name] = f"{peer.name}: {failure}"
         if self._peers.failed(self._digest, peer.name, failure):

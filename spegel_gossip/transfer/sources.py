@@ -33,6 +33,9 @@ class Sources(Protocol):
     def received(self, count: int) -> None:
         """Record bytes of the stream."""
 
+    def blocked(self, *, is_blocked: bool) -> None:
+        """See `BlobStream.blocked`."""
+
     def failed(self, peer: Peer, failure: HolderFailedError) -> None:
         """Record why a holder did not send the rest."""
 

@@ -27,7 +27,8 @@ from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm import messages
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.state import Fetch, Pull, Upstream
+from spegel_gossip.swarm.pull import Pull
+from spegel_gossip.swarm.state import Fetch, Upstream
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Reader
@@ -71,6 +72,7 @@ class Swarm:
         self._wakeup = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
         self._exported_at = -math.inf
+        engine.pulls.on_decision = peers.decided
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

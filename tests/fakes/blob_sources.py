@@ -171,6 +171,9 @@ class ScriptedStream:
         self.nursery.start_soon(_feed, sending, given[script.head :], script.ending)
         return segment
 
+    def blocked(self, *, is_blocked: bool) -> None:
+        pass
+
     async def aclose(self, *, delivered: int) -> None:
         """Record the number of delivered bytes on the first call."""
         await trio.lowlevel.checkpoint()

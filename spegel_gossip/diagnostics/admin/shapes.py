@@ -617,6 +617,9 @@ class PullShape(TypedDict):
     senders: list[str]
     """The peers that sent data for this pull."""
 
+    trials: NotRequired[list[str]]
+    """Why the pull tried the registry instead of its peers, with the outcome and the rates compared."""
+
     failed_peers: NotRequired[dict[str, str]]
     """Why a transfer from a peer ended early, by the peer's name."""
 

@@ -244,7 +244,8 @@ def _describe(image: str, pull: PullShape) -> str:
     failed = "".join(
         f"; {peer} failed: {why}" for peer, why in islice(pull.get("failed_peers", {}).items(), 2)
     )
-    return f"{state}: {received or 'no data received'}{failed}"
+    tried = "".join(f"; it tried the registry because {why}" for why in pull.get("trials", [])[-1:])
+    return f"{state}: {received or 'no data received'}{failed}{tried}"
 
 
 def _format_size(size: int) -> str:

@@ -145,6 +145,9 @@ class BodyWriter:
         is divided among them.
         """
         self._permit = permit
+        self.on_blocked: Callable[..., None] = lambda **_: None
+        """Called before and after each wait for the client, like `BlobStream.blocked`."""
+
         self.moved = 0
         self._permitted = 0
         self._throttle = throttle
@@ -204,10 +207,13 @@ class BodyWriter:
         stalling = nullcontext() if self._permit is None else self._permit.stalling()
         # The timeout restarts here, so that a slow source does not count against the client.
         with stalling, trio.move_on_after(self._progress_timeout):
+            self.on_blocked(is_blocked=True)
             try:
                 await trio.lowlevel.wait_writable(self._sock)
             except (trio.ClosedResourceError, OSError, ValueError) as exc:
                 raise ClientGoneError("the client's socket was closed") from exc
+            finally:
+                self.on_blocked(is_blocked=False)
             return
         raise ClientStalledError(f"the client read nothing for {self._progress_timeout:g} s")
 

@@ -250,7 +250,7 @@ class Pump:
             offset += len(data)
 
     async def _send_stream(self, writer: BodyWriter, stream: BlobStream, offset: int, count: int) -> None:
-        sent_before = writer.moved
+        sent_before, writer.on_blocked = writer.moved, stream.blocked
         while (moved := writer.moved - sent_before) < count:
             try:
                 segment = await stream.next_segment(offset + moved)

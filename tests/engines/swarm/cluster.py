@@ -1,5 +1,6 @@
 """A simulated cluster that pulls images. The swarm engine is real; links, containerd and the ring are not."""
 
+import math
 import random
 from collections import Counter, defaultdict
 
@@ -61,7 +62,7 @@ class SimSwarm:
         self.net = Net(latency=latency, chunk=chunk)
         self.clock = self.net.clock
         self.registry = Host(registry_rate, registry_rate)
-        self.registry_latency = 0.02
+        self.registry_latency, self.per_connection = 0.02, math.inf
         self.has_mirrors, self.serves_blobs, self.is_young = has_mirrors, True, False
         self.fallback = Fallback.WHEN_LATE
         self.loss = 0.0
@@ -71,6 +72,7 @@ class SimSwarm:
         self.holders = defaultdict(dict)
         self.from_registry = Counter()
         self.between_peers = 0
+        self.decisions = []
         self.pulling = Counter()
         self._owners = {}
         self.nodes = {name: SimNode(self, name, host) for name, host in zip(self.members, hosts, strict=True)}
@@ -110,10 +112,10 @@ class SimSwarm:
             self.pulling[node] += 1
             self.clock.after(delay, node.containerd.pull, image)
 
-    def measure_registry(self):
+    def measure_registry(self, layers=(4 << 20,) * 4):
         """Let two nodes pull an image of their own, one after the other."""
         for node in list(self.nodes.values())[-2:]:
-            self.pull([node], Image.of(f"earlier on {node.name}", [4 << 20] * 4))
+            self.pull([node], Image.of(f"earlier on {node.name}", layers))
             self.run()
             node.started_at = None
         self.run_for(15)

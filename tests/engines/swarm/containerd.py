@@ -1,6 +1,7 @@
 """A simulated containerd: three download slots in one queue, 1 MiB writes, and retries of short responses."""
 
 import math
+import random
 from collections import deque
 from dataclasses import dataclass
 
@@ -9,6 +10,7 @@ from spegel_gossip.oci.digest import Digest
 
 SLOTS = 3
 STEP = 1 << 20
+SOCKET_BUFFER = 4 << 20
 MAX_EMPTY = 3
 REQUEST_TIME = 0.002
 COMMIT_TIME = 0.01
@@ -50,9 +52,37 @@ class Ingest:
     grown_at: float = math.inf
 
 
+class Disk:
+    """Takes bytes at a limited rate, behind a socket's buffer."""
+
+    def __init__(self, clock):
+        self.rate, self._clock, self._free_at = math.inf, clock, 0.0
+        self._until_pause = math.inf
+
+    def pause(self, seconds):
+        self._free_at = max(self._free_at, self._clock.now) + seconds
+
+    def pause_at_random(self, seed, *, every, longest):
+        """Pause about once in `every` bytes, so that a node has the same pauses with and without mirrors."""
+        self._rng, self._every, self._longest = random.Random(seed), every, longest
+        self._until_pause = self._rng.expovariate(1 / every)
+
+    def write(self, count):
+        self.pause(count / self.rate)
+        self._until_pause -= count
+        if self._until_pause <= 0:
+            self.pause(self._rng.uniform(0.5, self._longest))
+            self._until_pause = self._rng.expovariate(1 / self._every)
+
+    def busy_for(self):
+        wait = self._free_at - SOCKET_BUFFER / self.rate - self._clock.now
+        return wait if wait > 1e-6 else 0
+
+
 class SimContainerd:
     def __init__(self, swarm, node):
         self._swarm, self._node, self._clock = swarm, node, swarm.clock
+        self.disk = Disk(swarm.clock)
         self.stored = set()
         self.ingests = {}
         self.images = []
@@ -120,6 +150,7 @@ class SimContainerd:
 
     def write(self, ingest, count):
         ingest.offset += count
+        self.disk.write(count)
         self.longest_pause = max(self.longest_pause, self._clock.now - ingest.grown_at)
         ingest.empty, ingest.grown_at = 0, self._clock.now
         is_whole = ingest.offset == ingest.blob.size
@@ -162,7 +193,13 @@ class SimContainerd:
             self.write(ingest, count)
 
         ingest.flow = Flow(
-            swarm.net, swarm.registry, self._node.host, ingest.blob.size - ingest.offset, on_chunk
+            swarm.net,
+            swarm.registry,
+            self._node.host,
+            ingest.blob.size - ingest.offset,
+            on_chunk,
+            rate=swarm.per_connection,
+            disk=self.disk,
         )
 
     def _fail(self):

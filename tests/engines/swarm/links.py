@@ -47,7 +47,9 @@ class Host:
 class Flow:
     """Moves bytes between hosts, and calls `on_chunk(count, is_last)` as they arrive, until it is closed."""
 
-    def __init__(self, net, source, target, length, on_chunk):
+    def __init__(self, net, source, target, length, on_chunk, *, rate=math.inf, disk=None):
+        """`rate` limits this flow alone. It also waits while the `disk` that it writes to is busy."""
+        self._rate, self._disk, self._free_at = rate, disk, 0.0
         self.is_open = True
         self._net, self._source, self._target = net, source, target
         self._left, self._on_chunk = length, on_chunk
@@ -58,6 +60,7 @@ class Flow:
         if self.is_open and not (source.is_cut or self._target.is_cut):
             # A slow link gets smaller chunks, as it interleaves its flows packet by packet.
             size = min(self._left, self._net.chunk, math.ceil(min(source.up, self._target.down) / 20))
+            self._free_at = clock.now + size / self._rate
             source.up_free_at = max(source.up_free_at, clock.now) + size / source.up
             clock.after(source.up_free_at - clock.now, self._queue, size)
 
@@ -76,7 +79,11 @@ class Flow:
         if self.is_open:
             self._left -= size
             self._on_chunk(size, not self._left)
-            if self._left:
+            clock = self._net.clock
+            wait = max(self._free_at - clock.now, self._disk.busy_for() if self._disk else 0)
+            if self._left and wait > 0:
+                clock.after(wait, self._send)
+            elif self._left:
                 self._send()
 
 

@@ -8,7 +8,10 @@ from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, TICK_INTERVAL
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.pieces import Link, Upload
-from spegel_gossip.swarm.state import Ending, Upstream
+from spegel_gossip.swarm.state import Ending, Failure, Upstream
+from spegel_gossip.transfer.config import TransferConfig
+
+CONFIG = TransferConfig()
 
 
 @dataclass(eq=False)
@@ -23,6 +26,13 @@ class Connection:
     upload: Upload = field(default_factory=Upload)
     flow: Flow | None = None
     is_open: bool = True
+    has_bytes: bool = False
+
+    @property
+    def timeout(self):
+        if self.link is not None:
+            return SILENCE_TIMEOUT
+        return CONFIG.stall_timeout if self.has_bytes else CONFIG.first_byte_timeout
 
 
 @dataclass(eq=False)
@@ -30,6 +40,7 @@ class Response:
     ingest: object
     fetch: object
     connections: dict = field(default_factory=dict)
+    waits_for_disk: bool = False
 
 
 class SimMirror:
@@ -38,8 +49,7 @@ class SimMirror:
         self.node, self.name, self.host = node, node.name, node.host
         self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng)
         self.is_running = swarm.has_mirrors
-        self.tick_interval = TICK_INTERVAL
-        """Longer if the mirror is short of CPU."""
+        self.engine.pulls.on_decision = swarm.decisions.append
         self.responses = {}
         self.uploads = {}
         """The connections that read from this node, by digest."""
@@ -110,11 +120,17 @@ class SimMirror:
 
     def _tick(self):
         now = self._clock.now
+        is_disk_busy = bool(self.node.containerd.disk.busy_for())
+        for response in self.responses.values():
+            streams = [one for one in response.connections.values() if one.has_bytes and is_disk_busy]
+            self.engine.blocked(response.fetch, is_blocked=response.waits_for_disk or bool(streams))
+            for stream in streams:
+                stream.heard_at = now
         self.engine.tick(now)
         for response in list(self.responses.values()):
             for connection in list(response.connections.values()):
-                if now >= connection.heard_at + SILENCE_TIMEOUT:
-                    self._failed(connection)
+                if now >= connection.heard_at + connection.timeout:
+                    self._failed(connection, Failure.SILENT)
             self._pump(response)
         self._is_ticking = False
         self._flush()
@@ -137,7 +153,7 @@ class SimMirror:
                 self._clock.after(2 * swarm.registry_latency, self._checked, engine.pulls.checks.pop()[0])
         if self.is_running and not self._is_ticking and (self.uploads or not engine.is_idle):
             self._is_ticking = True
-            self._clock.after(self.tick_interval, self._tick)
+            self._clock.after(TICK_INTERVAL, self._tick)
 
     def _checked(self, pull):
         self.engine.pulls.checked(pull, self._clock.now, is_serving=self._swarm.serves_blobs)
@@ -176,7 +192,7 @@ class SimMirror:
 
     def on_stream(self, connection, count, is_last):
         response = connection.response
-        connection.heard_at = self._clock.now
+        connection.heard_at, connection.has_bytes = self._clock.now, True
         self.engine.received(response.fetch, count, is_streamed=True)
         self.node.containerd.write(response.ingest, count)
         if is_last:
@@ -193,12 +209,18 @@ class SimMirror:
             window.receive(link, offer, now)
             self._pump(response)
 
-    def _pump(self, response):
+    def _pump(self, response, *, has_waited=False):
         fetch = response.fetch
         if fetch.window is None or self.responses.get(fetch.digest) is not response:
             return
         size = fetch.window.layout.piece_size
         while fetch.offset < fetch.size and fetch.offset // size in fetch.window.pieces:
+            if not has_waited and (response.waits_for_disk or (wait := self.node.containerd.disk.busy_for())):
+                if not response.waits_for_disk:
+                    self._clock.after(wait, partial(self._pump, response, has_waited=True))
+                response.waits_for_disk = True
+                break
+            response.waits_for_disk = has_waited = False
             stop = min(fetch.size, (fetch.offset // size + 1) * size)
             self.node.containerd.write(response.ingest, stop - fetch.offset)
             self.engine.delivered(fetch, stop)
@@ -210,12 +232,14 @@ class SimMirror:
             connection = response.connections[link.source]
             self._net.send(self.host, connection.source.host, connection.source.on_want, connection, want)
 
-    def _failed(self, connection):
+    def _failed(self, connection, failure=Failure.BROKEN):
         if connection.is_open:
             self._close(connection)
             fetch, source = connection.response.fetch, connection.source
             is_miss = source.is_running and not source.node.containerd.has_bytes_of(fetch.digest)
-            self.engine.source_failed(fetch, source.name, self._clock.now, is_final=is_miss)
+            self.engine.source_failed(
+                fetch, source.name, Failure.FINAL if is_miss else failure, self._clock.now
+            )
             self._flush()
 
     def _close(self, connection):
@@ -249,7 +273,9 @@ class SimMirror:
         reader = connection.reader
         if connection.link is None:
             left, on_chunk = blob.size - response.fetch.offset, partial(reader.on_stream, connection)
-            connection.flow = Flow(self._net, self.host, reader.host, left, on_chunk)
+            connection.flow = Flow(
+                self._net, self.host, reader.host, left, on_chunk, disk=reader.node.containerd.disk
+            )
         else:
             stored = blob.size if ingest is None else ingest.written
             self.engine.supply(blob.digest, size=blob.size, stored=stored).uploads.add(connection.upload)

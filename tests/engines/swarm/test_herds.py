@@ -7,7 +7,7 @@ from engines.swarm.drawn_clusters import draw, simulate
 from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
 from engines.swarm.links import MBIT
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET
-from spegel_gossip.swarm.pulls import CHEAP_BYTES, LAST_RESORT_PATIENCE, PATIENCE
+from spegel_gossip.swarm.pull import CHEAP_BYTES, LAST_RESORT_PATIENCE, PATIENCE
 from spegel_gossip.swarm.state import Fallback
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from engines.swarm.containerd import Image
 from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
-from spegel_gossip.swarm import history, mesh, owner, pieces, pulls, schedule, slots, turns
+from spegel_gossip.swarm import history, mesh, owner, pieces, pull, schedule, slots, turns
 from spegel_gossip.swarm.state import Fallback
 
 
@@ -81,13 +81,6 @@ def copies_from_a_registry_that_has_slowed():
     return swarm.copies(image)
 
 
-def seconds_for_starved_readers():
-    swarm = cluster(12, first=(4_000, 4), rate=4_000, registry=40_000).measure_registry()
-    for node in swarm.nodes.values():
-        node.host.up, node.mirror.tick_interval = swarm[0].host.up, 0.5
-    return seconds_of_others(warm(swarm))
-
-
 def pieces_for_a_lone_reader():
     swarm = cluster(3)
     for holder in (swarm[1], swarm[2]):
@@ -113,12 +106,12 @@ def never_step_aside(patch):
 
 
 def never_be_late(patch):
-    patch.setattr(schedule.Schedule, "is_late", False)
-    patch.setattr(schedule.Schedule, "exceeds_bound", lambda *_: False)
+    patch.setattr(schedule.Schedule, "is_late", lambda *_: False)
+    patch.setattr(schedule.Schedule, "may_be_late", lambda *_: False)
 
 
 def trust_the_history(patch):
-    patch.setattr(turns.Turns, "triers", ())
+    patch.setattr(turns.Turns, "_best_sample", lambda *_, **__: None)
 
 
 RULES = {
@@ -154,14 +147,13 @@ RULES = {
         lambda patch: patch.setattr(history.History, "is_measured", lambda *_: True),
         3,
     ),
-    "patience": (seconds_after_a_lease_stalls, lambda patch: patch.setattr(pulls, "PATIENCE", 1e3), 3),
+    "patience": (seconds_after_a_lease_stalls, lambda patch: patch.setattr(pull, "PATIENCE", 1e3), 3),
     "turns": (
         copies_from_a_registry_that_has_slowed,
-        lambda patch: patch.setattr(turns.Turns, "receive", lambda *_: True),
+        lambda patch: patch.setattr(turns._Entry, "has_turn", False),
         2,
     ),
     "a trial outranks the history": (copies_from_a_registry_that_has_slowed, trust_the_history, 1.3),
-    "starved": (seconds_for_starved_readers, lambda patch: patch.setattr(pulls, "TICK_INTERVAL", 1e3), 1.5),
 }
 
 

@@ -12,6 +12,7 @@ from spegel_gossip.swarm.messages import (
     PullReport,
     Report,
     Role,
+    Sample,
     Turn,
     Verdict,
     decode_untrusted,
@@ -20,6 +21,7 @@ from spegel_gossip.swarm.messages import (
 GOLDEN = json.loads((Path(__file__).parents[2] / "golden" / "swarm.json").read_text())
 KEY = bytes([1, *range(32)])
 MEASURED = (Measurement(2, 3, 4_000, 5_000, 6, 7_000),)
+SOLO = (Measurement(2, 3, 4_000, 5_000, 6, 7_000, 8_000),)
 MESSAGES = {
     "0.4.0": {
         "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), True, False, True),
@@ -32,12 +34,20 @@ MESSAGES = {
         "pull report": PullReport(1, "registry.test", "app", MEASURED, 8, 9, True),
         "turn": Turn(1, MEASURED, True, (2,), 8),
     },
+    "0.6.0": {
+        "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), False, False, True, True, 2),
+        "deal": Deal(1, Verdict.READ, (2, 3, 4), (), (2,), True),
+        "pull report": PullReport(
+            1, "registry.test", "app", SOLO, 8, 9, True, False, 10, 11, Sample(1, 2, 3)
+        ),
+        "turn": Turn(1, SOLO, True, (), 8, 9, Sample(1, 2)),
+    },
 }
 
 
-@pytest.mark.parametrize("name", MESSAGES["0.5.0"])
+@pytest.mark.parametrize("name", MESSAGES["0.6.0"])
 def test_a_message_keeps_its_bytes(name):
-    assert encode(MESSAGES["0.5.0"][name]).hex() == GOLDEN["0.5.0"][name]
+    assert encode(MESSAGES["0.6.0"][name]).hex() == GOLDEN["0.6.0"][name]
 
 
 @pytest.mark.parametrize(

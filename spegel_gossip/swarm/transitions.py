@@ -1,0 +1,97 @@
+"""The states of a pull, and the reasons for which it changes them.
+
+docs/architecture.md#the-states-of-a-pull shows `TRANSITIONS`, and a test keeps the two equal.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+from spegel_gossip.oci.digest import Digest
+
+
+class State(StrEnum):
+    READING = auto()
+    """The pull reads from its peers. It goes on doing so in every state but `LEFT`."""
+
+    ASKING = auto()
+    """It asks the registry's ring owner for a turn."""
+
+    PROBING = auto()
+    """It probes the registry, because containerd cannot return to the mirror after a 404."""
+
+    TRYING = auto()
+    """One of its blobs, the trial, is at the registry."""
+
+    LEFT = auto()
+    """All of its requests go to the registry."""
+
+
+class Reason(StrEnum):
+    """The values are metric labels."""
+
+    LATE = auto()
+    STALLED = auto()
+    UNMEASURED = auto()
+    RECOVERED = auto()
+    TURN_GRANTED = auto()
+    TRIAL_STARTED = auto()
+    REGISTRY_FAILED = auto()
+    TRIAL_LOST = auto()
+    TRIAL_WON = auto()
+    LAST_RESORT = auto()
+    STOPPING = auto()
+    LARGE_BLOB = auto()
+
+
+class Transition(NamedTuple):
+    sources: tuple[State, ...]
+    target: State
+    meaning: str
+
+
+_READING, _ASKING, _PROBING, _TRYING, _LEFT = State
+_WITH_PEERS: Final = _READING, _ASKING, _PROBING, _TRYING
+
+TRANSITIONS: Final = {
+    Reason.LATE: Transition((_READING,), _ASKING, "the pull could not afford to wait for its peers"),
+    Reason.STALLED: Transition((_READING,), _ASKING, "the peers stopped sending"),
+    Reason.UNMEASURED: Transition((_READING,), _ASKING, "the registry's rate was unknown"),
+    Reason.RECOVERED: Transition((_ASKING, _PROBING), _READING, "the pull no longer needed a trial"),
+    Reason.TURN_GRANTED: Transition((_ASKING,), _PROBING, "the registry's ring owner granted a turn"),
+    Reason.TRIAL_STARTED: Transition((_PROBING,), _TRYING, "one blob went to the registry"),
+    Reason.REGISTRY_FAILED: Transition((_PROBING, _TRYING), _READING, "the registry failed to send a blob"),
+    Reason.TRIAL_LOST: Transition((_TRYING,), _READING, "the registry was less than twice as fast"),
+    Reason.TRIAL_WON: Transition((_TRYING,), _LEFT, "the registry was at least twice as fast"),
+    Reason.LAST_RESORT: Transition(_WITH_PEERS, _LEFT, "only a registry that may fail was left"),
+    Reason.STOPPING: Transition(_WITH_PEERS, _LEFT, "the mirror was shutting down"),
+    Reason.LARGE_BLOB: Transition((_LEFT,), _READING, "a large blob gave the pull time to wait again"),
+}
+
+
+class Decision(NamedTuple):
+    """A transition that a pull has made. Rates are bytes per second for one blob, or None if unknown."""
+
+    reason: Reason
+    cause: Reason
+    """Why the pull was dissatisfied with its peers."""
+
+    repository: str
+    digest: Digest
+    """The trial's blob, or else the pull's latest."""
+
+    peer_rate: float
+    expected_rate: float | None
+    trial_rate: float | None
+
+    @property
+    def is_verdict(self) -> bool:
+        """Whether the transition settles if the pull leaves its peers."""
+        return State.TRYING in TRANSITIONS[self.reason].sources
+
+    def __str__(self) -> str:
+        rates = {"peers": self.peer_rate, "registry": self.trial_rate, "expected": self.expected_rate}
+        compared = ", ".join(f"{name} {rate / 1e6:.1f}" for name, rate in rates.items() if rate is not None)
+        cause, outcome = TRANSITIONS[self.cause].meaning, TRANSITIONS[self.reason].meaning
+        return f"{cause}, and {outcome} (MB/s per blob: {compared})"

@@ -1,0 +1,73 @@
+import math
+
+import pytest
+
+from spegel_gossip.swarm.history import CAP_TTL, HISTORY_TTL, History, Stopwatch
+from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, Measurement
+from spegel_gossip.swarm.schedule import Rates
+
+MIB = 1 << 20
+
+
+def history_of(*measurements):
+    history = History(own=0)
+    history.merge("registry", measurements, 0.0)
+    return history
+
+
+def measured(node, rate, *, age=0):
+    return Measurement(node, age * 1000, rate, rate, 0, rate, rate)
+
+
+def totals(history, *times):
+    return [history.expected("registry", now).total for now in times]
+
+
+def test_a_late_start_does_not_lower_a_rate():
+    stopwatch = Stopwatch(10.0, waited=1.6, offset=MIB, total=MIB)
+    rates = stopwatch.lap(10.2, offset=3 * MIB, total=3 * MIB, is_done=True)
+    assert rates == pytest.approx((10 * MIB, 10 * MIB, 1.5))
+
+
+def test_the_best_rate_counts_until_it_expires():
+    history = history_of(measured(1, 100, age=60), measured(2, 10))
+    assert totals(history, 0, HISTORY_TTL - 1, HISTORY_TTL) == [100, 10, math.inf]
+
+
+@pytest.mark.parametrize(("now", "rate"), [(60, 100), (HISTORY_TTL * 0.6, 10)])
+def test_a_slow_spell_replaces_only_an_old_rate(now, rate):
+    history = history_of(measured(0, 100))
+    history.measured("registry", Rates(10, 10), now)
+    assert totals(history, now) == [rate]
+
+
+def test_only_a_lone_download_shows_a_limit_on_each_connection():
+    history = history_of()
+    history.measured("registry", Rates(90, 30), 0.0)
+    assert history.expected("registry", 0.0) == Rates(90, 90)
+    history.measured("registry", Rates(30, 30), 0.0)
+    assert history.expected("registry", 0.0) == Rates(90, 30)
+
+
+@pytest.mark.parametrize(("nodes", "is_measured"), [([0], True), ([1], False), ([1, 2], True)])
+def test_one_other_node_has_not_measured_a_registry(nodes, is_measured):
+    assert history_of(*(measured(node, 10) for node in nodes)).is_measured("registry", 0.0) == is_measured
+
+
+def test_a_cap_expires():
+    history = history_of(measured(1, 100))
+    history.received(10)
+    history.cap(0.0)
+    assert totals(history, 0, CAP_TTL) == [10, 100]
+
+
+def test_an_echo_does_not_make_a_measurement_younger():
+    history = history_of(measured(1, 100))
+    for now in range(1, 100):
+        history.merge("registry", history.of("registry", now), now + 0.1)
+    assert history.of("registry", 100.0)[0].age_ms == 100_000
+
+
+def test_a_node_keeps_its_own_measurement_and_the_best_ones():
+    history = history_of(*(measured(node, 1 + node) for node in range(20)))
+    assert {one.node for one in history.of("registry", 0.0)} == {0, *range(21 - MAX_MEASUREMENTS, 20)}
