@@ -77,6 +77,7 @@ class SwarmNode:
             directory.name,
             self._ids,
             choose_owner=self._choose_owner,
+            was_silent=self._was_silent,
             send=self._send,
             take_lease=self._start_trial,
         )

@@ -38,10 +38,11 @@ class Pulls:
         ids: Iterator[int],
         *,
         choose_owner: Callable[[PackedKey, float], OwnerChoice],
+        was_silent: Callable[[str, float], bool],
         send: Callable[[str, PullReport, float], None],
         take_lease: Callable[[Fetch, float], Lease],
     ) -> None:
-        self._name, self._ids = name, ids
+        self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
         self.history = History(name_hash(name))
         self.active: dict[Pull, _Entry] = {}
@@ -156,7 +157,7 @@ class Pulls:
 
     def _report(self, pull: Pull, entry: _Entry, now: float) -> None:
         """Report to the owner. If no owner responds, this node rations itself."""
-        if entry.owner.is_silent:
+        while entry.owner.is_silent or self._was_silent(entry.owner.name, now):
             entry.owner.advance()
         entry.owner.sent(now)
         entry.has_news, report = False, pull.report(entry.id, now)

@@ -9,7 +9,7 @@ TICK = 0.1
 
 
 def run(size, pace, *, waits=TICK):
-    """Return the seconds and the remaining bytes when a pull ends or is late. `pace` is a share of `RATES`."""
+    """Return the seconds and the bytes left when a pull ends or is late. `pace` is a share of `RATES`."""
     schedule, seconds, remaining = Schedule(), 0.0, size
     while remaining and not schedule.is_late(Work([size], [remaining], 0, 1, 3), RATES):
         count = min(remaining, int(pace(seconds) * RATES.total * TICK))
