@@ -165,7 +165,7 @@ class Pull:
             return
         if not is_serving:
             self._move(Reason.REGISTRY_FAILED, now)
-        elif fetch := self._choose_trial(self._cause):
+        elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
             in_transit = self._work().in_transit
             self.trial = Trial(take_lease(fetch, now), in_transit, had_holder=bool(fetch.holders))
             self._trials, self._spent = self._trials + 1, self._spent + fetch.remaining
