@@ -176,7 +176,7 @@ class Turn(WireStruct, frozen=True, tag=44):
     """With `spent`, the sums over the repository's pulls."""
 
     sample: Sample | None = None
-    """After a lost trial, the best sample of at least two nodes."""
+    """After a trial, the best sample of at least two nodes."""
 
 
 Message = Report | Deal | PullReport | Turn

@@ -278,8 +278,10 @@ class Pull:
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
         """Return why the pull should not just go on waiting for its peers."""
         schedule, is_measured = self.schedule, self._history.is_measured(self.upstream.registry, now)
+        work, rates = self._work(), self._expected(now)
+        slowest_write = FACTOR * work.in_transit / rates.total
         patience = {
-            Fallback.WHEN_LATE: MAX_PATIENCE if is_measured else PATIENCE,
+            Fallback.WHEN_LATE: max(MAX_PATIENCE, slowest_write) if is_measured else PATIENCE,
             Fallback.WHEN_STALLED: PATIENCE,
             Fallback.LAST_RESORT: LAST_RESORT_PATIENCE,
         }
@@ -287,7 +289,6 @@ class Pull:
             return Reason.STALLED
         if fallback is not Fallback.WHEN_LATE:
             return None
-        work, rates = self._work(), self._expected(now)
         if rates.total < math.inf and schedule.is_late(work, rates):
             return Reason.LATE
         latency = rates.latency if self._turn.sample or self._lost else 0.0

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.history import History
-from spegel_gossip.swarm.messages import REPORT_INTERVAL, PullReport, Turn
+from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pull import LAST_RESORT_PATIENCE, PATIENCE, Conditions, Pull
+from spegel_gossip.swarm.schedule import FACTOR, SLACK
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swarm.transitions import Decision, Reason, State
@@ -58,6 +59,8 @@ class Pulls:
         self._turns: BoundedTable[tuple[str, str], Turns] = BoundedTable(MAX_BLOBS)
         self._ingested = 0
         self._ticked_at = -math.inf
+        self._lag = 0.0
+        """Positive if ticks have taken over twice their interval, so that the mirror is short of CPU."""
 
     @property
     def is_full(self) -> bool:
@@ -70,7 +73,7 @@ class Pulls:
         pull = self._latest.get(upstream)
         if pull is None or (is_manifest and pull.has_blobs):
             if not self.active:
-                self._ticked_at = now
+                self._ticked_at, self._lag = now, 0.0
             # It may have waited for a download slot for as long as the node's other pulls are behind.
             others = (other for other, entry in self.active.items() if entry.active_at >= self._ticked_at)
             waited = max([0.0, *(other.schedule.behind for other in others)])
@@ -85,9 +88,7 @@ class Pulls:
             del self._latest[pull.upstream]
 
     def _decided(self, pull: Pull, decision: Decision) -> None:
-        if decision.reason is Reason.TURN_GRANTED:
-            self.checks.append((pull, decision.digest))
-        elif decision.reason is Reason.REGISTRY_FAILED:
+        if decision.reason is Reason.REGISTRY_FAILED:
             self._failing_until[pull.upstream[:2]] = self._ticked_at + LAST_RESORT_PATIENCE
         if entry := self.active.get(pull):
             entry.has_news = True
@@ -126,17 +127,24 @@ class Pulls:
         return turns.receive(sender, report, self.history.of(report.registry, now), now)
 
     def answered(self, turn: Turn, sender: str, now: float) -> None:
-        for pull, entry in self.active.items():
-            if entry.id == turn.id:
-                self.history.merge(pull.upstream.registry, turn.measurements, now)
-                if sender == (entry.owner.name or self._name):
-                    is_asking = pull.state is State.ASKING
-                    entry.owner.answered(now, interval=REPORT_INTERVAL / 2 if is_asking else REPORT_INTERVAL)
-                    pull.answered(turn, now)
+        if (pull := next((pull for pull, entry in self.active.items() if entry.id == turn.id), None)) is None:
+            return
+        self.history.merge(pull.upstream.registry, turn.measurements, now)
+        owner, was_asking = self.active[pull].owner, pull.state is State.ASKING
+        if sender != (owner.name or self._name):
+            return
+        owner.answered(now, interval=REPORT_INTERVAL / 2 if was_asking else REPORT_INTERVAL)
+        pull.answered(turn, now)
+        if was_asking and turn.is_granted and pull.wanted:
+            if self._lag > 0:  # a probe would take a starved mirror longer than the whole slack
+                self.checked(pull, now, is_serving=True)
+            else:
+                self.checks.append((pull, pull.wanted.digest))
 
     def tick(self, now: float, leases: list[Lease]) -> None:
         """Advance each pull. `leases` are this node's unfinished ones."""
         seconds, self._ticked_at = now - self._ticked_at, now
+        self._lag = min(SLACK, max(-SLACK, self._lag + seconds - FACTOR * TICK_INTERVAL))
         leased = {pull: [lease for lease in leases if lease.fetch.pull is pull] for pull in self.active}
         downloads = {pull: min(pull.slots, len(pull.fetches) + len(leased[pull])) for pull in self.active}
         total, is_full = sum(downloads.values()), self.is_full

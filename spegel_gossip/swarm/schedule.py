@@ -111,4 +111,4 @@ class Schedule:
         """Return whether the pull would miss the bound if the registry's rate had no limit."""
         size = sum(work.sizes)
         will_exceed_bound = self.waited * size >= BOUND * (size - sum(work.remaining))
-        return will_exceed_bound and self.spare(work, Rates(latency=latency)) <= 0
+        return (will_exceed_bound or self.behind >= SLACK) and self.spare(work, Rates(latency=latency)) <= 0

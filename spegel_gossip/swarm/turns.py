@@ -68,7 +68,10 @@ class Turns:
         return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, sample)
 
     def _best_sample(self, *, has_lost: bool) -> Sample | None:
-        """Return the best that the registry has given since the trials began, if two nodes can tell."""
+        """Return the best that the registry has given since the trials began, if two nodes can tell.
+
+        Blobs that share a link have low rates, so rates count only once a trial has been lost.
+        """
         samples = {
             member: sample
             for (member, _), one in self._pulls.items()

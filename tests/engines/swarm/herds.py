@@ -1,7 +1,7 @@
 """Simulated herds: many nodes that pull one image at once."""
 
 from engines.swarm.cluster import SimSwarm
-from engines.swarm.containerd import Image
+from engines.swarm.containerd import SLOTS, Image
 from engines.swarm.links import MBIT, Host
 
 MB = 1_000_000
@@ -9,12 +9,15 @@ IMAGE = Image.of("app", [25 * MB] * 4)
 LAYER = Image.of("layer", [100 * MB])
 
 
-def cluster(count=6, *, rate=400, registry=1_000, first=None, zones=("",), **options):
+def cluster(count=6, *, rate=400, registry=1_000, first=None, zones=("",), slots=SLOTS, **options):
     """Return nodes with links of `rate` Mbit/s. `first` is the first node's download and upload rates."""
     hosts = [Host(rate * MBIT, rate * MBIT, zones[number % len(zones)]) for number in range(count)]
     if first is not None:
         hosts[0].down, hosts[0].up = (speed * MBIT for speed in first)
-    return SimSwarm(hosts, registry_rate=registry * MBIT, **options)
+    swarm = SimSwarm(hosts, registry_rate=registry * MBIT, **options)
+    for node in swarm.nodes.values():
+        node.containerd.slots = node.containerd.free_slots = slots
+    return swarm
 
 
 def cold(swarm, image=IMAGE, *, head_start=0.0):
@@ -38,9 +41,9 @@ def seconds_of_others(swarm):
 
 
 def in_opposite_orders(swarm, images):
-    """Queue the images behind three downloads that end together, so that each node gets half the leases."""
+    """Queue the images behind downloads that end together, so that each node gets half the leases."""
     for number, node in enumerate(swarm.nodes.values()):
-        swarm.pull([node], Image.of(f"busy {number}", [10 * MB] * 3))
+        swarm.pull([node], Image.of(f"busy {number}", [10 * MB] * node.containerd.slots))
     swarm.run_for(0.1)
     for number, node in enumerate(swarm.nodes.values()):
         for place, image in enumerate(images[:: -1 if number % 2 else 1]):

@@ -34,12 +34,17 @@ class Rollout:
         The first node holds the image or starts first. `fault` gets the cluster `at` seconds later.
         """
         swarm = cluster(
-            self.nodes, rate=self.link, registry=20_000, seed=self.seed, has_mirrors=has_mirrors, chunk=STEP
+            self.nodes,
+            rate=self.link,
+            registry=20_000,
+            seed=self.seed,
+            has_mirrors=has_mirrors,
+            chunk=STEP,
+            slots=self.slots,
         )
         swarm.registry_latency, swarm.per_connection = 0.1, self.per_connection * MBIT
         for node in swarm.nodes.values():
             node.containerd.disk.rate = self.disk * MBIT
-            node.containerd.slots = node.containerd.free_slots = self.slots
         swarm.measure_registry([int(share * 5 * swarm.per_connection) for share in (0.2, 0.2, 0.6)])
         for node in swarm.nodes.values() if self.pause_every else ():
             node.containerd.disk.pause_at_random(node.name, every=self.pause_every, longest=3)

@@ -138,10 +138,9 @@ def test_a_cluster_that_has_just_formed_gets_one_copy():
     assert swarm.copies(IMAGE) == 1
 
 
-@pytest.mark.parametrize(("scale", "copies"), [(0.25, 3), (1, 2.5), (4, 2)])
+@pytest.mark.parametrize("scale", [0.25, 1, 4])
 @pytest.mark.parametrize("first", [(40, 40), (400, 20), (40, 400), (100, 100)])
-def test_a_slow_node_with_the_leases_costs_a_second_copy_and_little_time(first, scale, copies):
-    """On slower links a second reader may leave too, if it cannot catch up through the winner."""
+def test_a_slow_node_with_the_leases_costs_a_second_copy_and_little_time(first, scale):
     image = Image.of("app", [int(10 * MB * scale)] * 4)
     rates = {"rate": 160 * scale, "registry": 400 * scale, "first": [0.4 * scale * rate for rate in first]}
     ours, theirs = (
@@ -150,7 +149,7 @@ def test_a_slow_node_with_the_leases_costs_a_second_copy_and_little_time(first, 
     )
 
     assert seconds_of_others(ours) <= 2 * seconds_of_others(theirs) + 3
-    assert ours.copies(image) <= copies
+    assert ours.copies(image) <= 2
 
 
 @pytest.mark.parametrize("reason", ["the setting", "blobs fail"])
@@ -328,9 +327,10 @@ def test_lost_datagrams_fail_no_pull(seed):
 
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("layers", [[], [2 * MB] * 2], ids=["manifests", "layers"])
-def test_images_in_opposite_orders_do_not_deadlock(count, layers):
+@pytest.mark.parametrize("slots", [3, 8])
+def test_images_in_opposite_orders_do_not_deadlock(count, layers, slots):
     images = [Image.of(f"app {number}", layers) for number in range(20)]
-    ours, theirs = (cluster(count, has_mirrors=has) for has in (True, False))
+    ours, theirs = (cluster(count, has_mirrors=has, slots=slots) for has in (True, False))
 
     assert in_opposite_orders(ours, images).run() <= 1.25 * in_opposite_orders(theirs, images).run() + 2
     assert ours.failures == 0

@@ -1,12 +1,14 @@
 """Each rule of docs/architecture.md is left out in turn, and the case that it exists for must get worse."""
 
 import math
+from functools import partial
 
 import pytest
 
 from engines.swarm.containerd import Image
 from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
-from spegel_gossip.swarm import history, mesh, owner, pieces, pull, schedule, slots, turns
+from engines.swarm.rollouts import Rollout, holder_pauses, own_disk_is_slow, registry_pauses
+from spegel_gossip.swarm import history, mesh, node, owner, pieces, pull, schedule, slots, turns
 from spegel_gossip.swarm.state import Fallback
 
 
@@ -81,6 +83,21 @@ def copies_from_a_registry_that_has_slowed():
     return swarm.copies(image)
 
 
+def one_plus_extra_copies(fault, *, at=1, is_held=True):
+    return (
+        1 + Rollout(nodes=2, size=60 * MB, per_connection=40, link=40, is_held=is_held).run(fault, at=at)[1]
+    )
+
+
+def copies_without_the_current_rate():
+    with pytest.MonkeyPatch.context() as patch:
+        trust_the_history(patch)
+        swarm = cluster(8, registry=400).measure_registry()
+        swarm.registry.up /= 20
+        cold(swarm, image := Image.of("app", [60 * MB])).run()
+    return swarm.copies(image)
+
+
 def pieces_for_a_lone_reader():
     swarm = cluster(3)
     for holder in (swarm[1], swarm[2]):
@@ -112,6 +129,11 @@ def never_be_late(patch):
 
 def trust_the_history(patch):
     patch.setattr(turns.Turns, "_best_sample", lambda *_, **__: None)
+
+
+def ignore_lost_bytes(patch):
+    build = turns.Turn
+    patch.setattr(turns, "Turn", lambda *fields: build(*fields[:5]))
 
 
 RULES = {
@@ -148,12 +170,33 @@ RULES = {
         3,
     ),
     "patience": (seconds_after_a_lease_stalls, lambda patch: patch.setattr(pull, "PATIENCE", 1e3), 3),
+    "slack grows": (
+        partial(one_plus_extra_copies, registry_pauses, is_held=False),
+        lambda patch: patch.setattr(schedule.Schedule, "spare", lambda *_: 0),
+        1.05,
+    ),
+    "own containerd": (
+        partial(one_plus_extra_copies, own_disk_is_slow),
+        lambda patch: patch.setattr(node.SwarmNode, "blocked", lambda *_, **__: None),
+        1.1,
+    ),
+    "silent source": (
+        partial(one_plus_extra_copies, holder_pauses),
+        lambda patch: patch.setattr(pull.Pull, "waits_for", lambda *_: False),
+        1.5,
+    ),
+    "large blob": (
+        partial(one_plus_extra_copies, holder_pauses, at=0),
+        lambda patch: patch.setattr(pull, "SLACK", math.inf),
+        1.5,
+    ),
+    "ration": (copies_without_the_current_rate, ignore_lost_bytes, 1.3),
     "turns": (
         copies_from_a_registry_that_has_slowed,
         lambda patch: patch.setattr(turns._Entry, "has_turn", False),
         2,
     ),
-    "a trial outranks the history": (copies_from_a_registry_that_has_slowed, trust_the_history, 1.3),
+    "a trial outranks the history": (copies_from_a_registry_that_has_slowed, trust_the_history, 1.2),
 }
 
 

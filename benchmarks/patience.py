@@ -1,0 +1,163 @@
+"""Long pulls on real containerds, with a disturbance that tempts them to leave their peers.
+
+Each part reports the registry's copies and the slowest pull, for this checkout and the one at $BEFORE. The
+parts are `holder_pauses`, `containerd_pauses`, `containerd_is_slow`, `registry_pauses`, `registry_slows`,
+`registry_recovers`, `late_responses`, `unmeasured` and `huge`, which needs 15 GB of disk.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+from itertools import count
+
+from benchmarks import contestants
+from benchmarks.harness import Bench, run
+from e2e import herds
+from e2e.herds import Herd, HerdResult, Links
+from lab import images
+from lab.cluster import Lab
+from lab.containerd import NEWEST
+from lab.front import Front
+from lab.node import Node
+
+MB = 1_000_000
+LAYERS = [10 * MB, 74 * MB, 2 * MB]
+LINK = 60
+"""Mbit/s for each node and the registry. One download then takes 12 s."""
+
+_numbers = count()
+
+
+def _new_herd(lab: Lab, layers: Sequence[int]) -> Herd:
+    image = images.image(number := next(_numbers), layers)
+    return Herd(lab, image, lab.registry.push(image, f"patience/app{number}"))
+
+
+def _measure_registry(lab: Lab, rate: float = LINK) -> None:
+    herds.limit(lab, Links(rate, LINK))
+    for node in lab.nodes[:2]:
+        node.containerd.pull(_new_herd(lab, [int(rate * MB / 4)]).reference)
+
+
+def _held(lab: Lab, layers: Sequence[int] = LAYERS) -> Herd:
+    """Give node A the blobs directly, so that it measures nothing."""
+    herd, (holder, reader) = _new_herd(lab, layers), lab.nodes[:2]
+    for blob in herd.image.blobs:
+        holder.containerd.ingest(blob)
+        reader.wait_holders(blob.digest, holder.name)
+    return herd
+
+
+@contextmanager
+def _pulling(herd: Herd, nodes: Sequence[Node]) -> Iterator[None]:
+    """Run the block once a fifth of the image has arrived, and then wait for the pulls."""
+    with herd:
+        herd.begin(*nodes)
+        herd.wait_for(min(herd.size // 5, 100 * MB))
+        yield
+        herd.wait_ended(timeout=600)
+
+
+def _pull(herd: Herd, nodes: Sequence[Node], disturb: Callable[[], None] = lambda: None) -> HerdResult:
+    with _pulling(herd, nodes):
+        disturb()
+    return herd.result()
+
+
+def _pause(pid: int, seconds: float) -> None:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        time.sleep(seconds)
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def holder_pauses(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    return _pull(_held(lab), lab.nodes[1:2], partial(_pause, lab.nodes[0].process.pid, 3))
+
+
+def containerd_pauses(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    return _pull(_held(lab), lab.nodes[1:2], partial(_pause, lab.nodes[1].containerd._process.pid, 3))
+
+
+def containerd_is_slow(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    with _pulling(herd := _held(lab), lab.nodes[1:2]), lab.nodes[1].containerd.starved(0.002):
+        herd.let_pass(20)
+    return herd.result()
+
+
+def registry_pauses(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    return _pull(_new_herd(lab, LAYERS), lab.nodes, partial(_pause, lab.registry._process.pid, 5))
+
+
+def registry_slows(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    herds.limit(lab, Links(LINK / 3))
+    return _pull(_new_herd(lab, LAYERS), lab.nodes)
+
+
+def registry_recovers(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    _measure_registry(lab, LINK / 4)
+    herds.limit(lab, Links(LINK))
+    lab.nodes[0].namespace.limit_bandwidth(LINK, upload=LINK / 4)
+    return _pull(_held(lab), lab.nodes[1:2])
+
+
+def late_responses(lab: Lab) -> HerdResult:
+    """Each request takes 3 s longer, as behind a dead cache in hosts.toml."""
+    with closing(Front(lab.registry)) as front, front.intercepting(lambda _request: time.sleep(3)):
+        return _pull(_new_herd(lab, [3 * MB]), lab.nodes)
+
+
+def unmeasured(lab: Lab) -> HerdResult:
+    herds.limit(lab, Links(LINK, LINK))
+    return _pull(_held(lab, [sum(LAYERS)]), lab.nodes[1:2])
+
+
+def huge(lab: Lab) -> HerdResult:
+    """One layer whose offsets do not fit in 32 bits."""
+    return _pull(_held(lab, [4_500 * MB]), lab.nodes[1:2])
+
+
+SITUATIONS = {
+    holder_pauses: (2, 0),
+    containerd_pauses: (2, 0),
+    containerd_is_slow: (2, 0),
+    registry_pauses: (4, 1),
+    registry_slows: (4, 1.5),
+    registry_recovers: (2, 1),
+    late_responses: (6, 2),
+    unmeasured: (2, 0),
+    huge: (2, 0),
+}
+"""The number of nodes, and the most copies that the registry should send."""
+
+
+def measure_situation(bench: Bench, situation: Callable[[Lab], HerdResult]) -> None:
+    nodes, copies = SITUATIONS[situation]
+    for contestant in filter(partial(contestants.is_available, bench), ("before", "ours")):
+        with Lab(nodes=nodes, containerd=NEWEST) as lab, contestants.started(lab, contestant):
+            if (result := situation(lab)).failed:
+                raise RuntimeError(f"pulls failed with {contestant}: {result.failed}")
+        bench.figure(f"copies, {contestant}", result.egress)
+        bench.figure(f"seconds, {contestant}", result.seconds)
+    bench.at_most("copies", round(result.egress, 2), copies)
+
+
+def measure(bench: Bench) -> None:
+    for situation in SITUATIONS:
+        bench.run_part(situation.__name__, measure_situation, situation)
+
+
+if __name__ == "__main__":
+    run("patience", __doc__ or "", measure)
