@@ -397,7 +397,7 @@ class NodeConfig:
     )
     bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
-        "Continue a pull at the registry when the peers deliver less than half of the registry's rate. "
+        "Continue a pull at the registry when the peers would make it take over twice as long. "
         "Turn this off if the link to the registry is metered.",
         default=True,
         has_negative=True,

@@ -73,8 +73,11 @@ class History:
     def measured(self, registry: str, rates: Rates, now: float) -> None:
         self.received(rates.total)
         total, per_blob, latency_ms = map(math.ceil, (rates.total, rates.per_blob, rates.latency * 1000))
-        solo_rate = per_blob if per_blob == total else 0
-        self.merge(registry, [Measurement(self._own, 0, total, per_blob, latency_ms, total, solo_rate)], now)
+        is_solo = round(total / per_blob) == 1
+        solo, shared = (per_blob, 0) if is_solo else (0, total)
+        self.merge(
+            registry, [Measurement(self._own, 0, total, per_blob, latency_ms, total, solo, shared)], now
+        )
 
     def merge(self, registry: str, measurements: Iterable[Measurement], now: float) -> None:
         before = self._tables.get(registry, {})
@@ -107,6 +110,11 @@ class History:
         known = self.of(registry, now)
         return len(known) > 1 or any(one.node == self._own for one in known)
 
+    def is_total_known(self, registry: str, now: float) -> bool:
+        """Return whether several downloads have been timed at once. A lone one may have hit its own limit."""
+        known = self.of(registry, now)
+        return bool(known) and FACTOR * (best := reduce(_best_of, known)).shared_rate >= best.rate
+
     def expected(self, registry: str, now: float) -> Rates:
         """Return what this node can expect of a registry. Unknown rates are infinite."""
         if not (known := self.of(registry, now)):
@@ -124,5 +132,6 @@ def _best_of(one: Measurement, other: Measurement) -> Measurement:
         rate=max(one.rate, other.rate),
         blob_rate=max(one.blob_rate, other.blob_rate),
         solo_rate=max(one.solo_rate, other.solo_rate),
+        shared_rate=max(one.shared_rate, other.shared_rate),
         latency_ms=min(one.latency_ms, other.latency_ms),
     )

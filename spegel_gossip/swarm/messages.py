@@ -125,6 +125,9 @@ class Measurement(WireStruct, frozen=True):
     solo_rate: Unsigned = 0
     """The best rate of a blob that was the node's only download from a registry, or 0."""
 
+    shared_rate: Unsigned = 0
+    """The best total rate of several downloads at once, or 0."""
+
 
 class Sample(WireStruct, frozen=True):
     """What a registry gives a running pull."""

@@ -144,7 +144,8 @@ class SwarmNode:
             return fetch
         if lease is not None:  # containerd is back from the registry
             self.slots.leases.pop(digest).is_active = False
-        if pull.state is State.LEFT:
+        # A starved mirror cannot afford to serve the requests that are queued ahead of its trial.
+        if pull.state is State.LEFT or (self.pulls.is_starved and pull.trial and pull.trial.lease.is_waiting):
             self._take_lease(fetch, now)
         else:
             self._ask(fetch, now)

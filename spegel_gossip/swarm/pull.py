@@ -49,6 +49,7 @@ class Conditions(NamedTuple):
 
     is_registry_failing: bool
     is_stopping: bool
+    is_starved: bool
 
 
 class Trial(NamedTuple):
@@ -240,7 +241,7 @@ class Pull:
         self._peers.add(seconds=seconds * len(reading))
         waits_for_peers = reading and not any(fetch.is_blocked for fetch in self.fetches)
         self.schedule.advance(
-            seconds if waits_for_peers else 0.0,
+            seconds if waits_for_peers or (reading and node.is_starved) else 0.0,
             self._expected(now),
             requests=max(1, min(self.slots, len(reading) + len(node.leases))),
             in_transit=work.in_transit,
@@ -272,8 +273,15 @@ class Pull:
             per_blob, latency = sample.blob_rate or per_blob, sample.latency_ms / 1000
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 
+    def _best_case(self, now: float) -> Rates:
+        """Return the rates that set the deadline, where a guess must err on the fast side."""
+        rates = self._expected(now)
+        if self._history.is_total_known(self.upstream.registry, now):
+            return rates
+        return rates._replace(total=rates.total * self.slots)
+
     def _spare(self, now: float) -> float:
-        return self.schedule.spare(self._work(), self._expected(now))
+        return self.schedule.spare(self._work(), self._best_case(now))
 
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
         """Return why the pull should not just go on waiting for its peers."""
@@ -289,7 +297,7 @@ class Pull:
             return Reason.STALLED
         if fallback is not Fallback.WHEN_LATE:
             return None
-        if rates.total < math.inf and schedule.is_late(work, rates):
+        if rates.total < math.inf and schedule.is_late(work, self._best_case(now)):
             return Reason.LATE
         latency = rates.latency if self._turn.sample or self._lost else 0.0
         return Reason.UNMEASURED if not is_measured and schedule.may_be_late(work, latency) else None

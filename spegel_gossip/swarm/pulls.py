@@ -60,7 +60,11 @@ class Pulls:
         self._ingested = 0
         self._ticked_at = -math.inf
         self._lag = 0.0
-        """Positive if ticks have taken over twice their interval, so that the mirror is short of CPU."""
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether ticks have taken over twice their interval, so that the mirror is short of CPU."""
+        return self._lag > 0
 
     @property
     def is_full(self) -> bool:
@@ -136,7 +140,7 @@ class Pulls:
         owner.answered(now, interval=REPORT_INTERVAL / 2 if was_asking else REPORT_INTERVAL)
         pull.answered(turn, now)
         if was_asking and turn.is_granted and pull.wanted:
-            if self._lag > 0:  # a probe would take a starved mirror longer than the whole slack
+            if self.is_starved:  # a probe would take a starved mirror longer than the whole slack
                 self.checked(pull, now, is_serving=True)
             else:
                 self.checks.append((pull, pull.wanted.digest))
@@ -155,7 +159,9 @@ class Pulls:
                 is_failing = now < self._failing_until.get(pull.upstream[:2], -math.inf)
                 share = downloads[pull] / max(1, total)
                 pull.tick(
-                    now, seconds, Conditions(leased[pull], share, is_full, is_failing, self.is_stopping)
+                    now,
+                    seconds,
+                    Conditions(leased[pull], share, is_full, is_failing, self.is_stopping, self.is_starved),
                 )
             if now >= entry.active_at + PATIENCE:
                 del self.active[pull]

@@ -23,6 +23,9 @@ SLACK: Final = BOUND / 2
 RESERVE: Final = 0.25
 """The share that is added to the registry's time for the rest, because a herd is slower than one download."""
 
+CATCH_UP_INTERVAL: Final = 1.0
+"""Seconds that the other pulls get to catch up through a trial's node."""
+
 MIN_PROGRESS: Final = MIN_PIECE // 2
 """The bytes that end a stall."""
 
@@ -90,8 +93,8 @@ class Schedule:
         self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for)
 
     def forgive(self) -> None:
-        """Forget the recent pace, because the pull has a new source. The deadline stays."""
-        self.behind = 0.0
+        """Give a new source time to deliver. The deadline stays."""
+        self.behind = min(self.behind, SLACK - CATCH_UP_INTERVAL)
 
     @property
     def is_slipping(self) -> bool:

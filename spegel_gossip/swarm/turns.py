@@ -12,17 +12,14 @@ from typing import Final
 
 from spegel_gossip.routing.directory.messages import MAX_U64
 from spegel_gossip.swarm.messages import (
-    REPORT_INTERVAL,
     SILENCE_TIMEOUT,
     Measurements,
     PullReport,
     Sample,
     Turn,
 )
+from spegel_gossip.swarm.schedule import CATCH_UP_INTERVAL
 from spegel_gossip.util.bounded import BoundedTable
-
-CATCH_UP_INTERVAL: Final = 2 * REPORT_INTERVAL
-"""Seconds that the other pulls get to hear of a verdict, and to catch up through the trial's node."""
 
 MAX_PULLS: Final = 128
 """Maximum number of pulls with a turn or a lease that are remembered per repository."""

@@ -183,7 +183,7 @@ RULES = {
     "silent source": (
         partial(one_plus_extra_copies, holder_pauses),
         lambda patch: patch.setattr(pull.Pull, "waits_for", lambda *_: False),
-        1.5,
+        1.1,
     ),
     "large blob": (
         partial(one_plus_extra_copies, holder_pauses, at=0),

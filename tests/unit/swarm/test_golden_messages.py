@@ -21,7 +21,7 @@ from spegel_gossip.swarm.messages import (
 GOLDEN = json.loads((Path(__file__).parents[2] / "golden" / "swarm.json").read_text())
 KEY = bytes([1, *range(32)])
 MEASURED = (Measurement(2, 3, 4_000, 5_000, 6, 7_000),)
-SOLO = (Measurement(2, 3, 4_000, 5_000, 6, 7_000, 8_000),)
+SOLO = (Measurement(2, 3, 4_000, 5_000, 6, 7_000, 8_000, 9_000),)
 MESSAGES = {
     "0.4.0": {
         "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), True, False, True),

@@ -54,6 +54,13 @@ def test_one_other_node_has_not_measured_a_registry(nodes, is_measured):
     assert history_of(*(measured(node, 10) for node in nodes)).is_measured("registry", 0.0) == is_measured
 
 
+def test_a_lone_download_does_not_show_the_total_rate():
+    history = history_of(measured(1, 30))
+    assert not history.is_total_known("registry", 0.0)
+    history.measured("registry", Rates(30, 10), 0.0)
+    assert history.is_total_known("registry", 0.0)
+
+
 def test_a_cap_expires():
     history = history_of(measured(1, 100))
     history.received(10)
