@@ -8,7 +8,8 @@ import pytest
 from engines.swarm.containerd import Image
 from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
 from engines.swarm.rollouts import Rollout, holder_pauses, own_disk_is_slow, registry_pauses
-from spegel_gossip.swarm import history, mesh, node, owner, pieces, pull, schedule, slots, turns
+from spegel_gossip.swarm import history, mesh, owner, pieces, pull, schedule, slots, turns
+from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.state import Fallback
 
 
@@ -177,7 +178,7 @@ RULES = {
     ),
     "own containerd": (
         partial(one_plus_extra_copies, own_disk_is_slow),
-        lambda patch: patch.setattr(node.SwarmNode, "blocked", lambda *_, **__: None),
+        lambda patch: patch.setattr(SwarmNode, "blocked", lambda *_, **__: None),
         1.1,
     ),
     "silent source": (
