@@ -273,15 +273,9 @@ class Pull:
             per_blob, latency = sample.blob_rate or per_blob, sample.latency_ms / 1000
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 
-    def _best_case(self, now: float) -> Rates:
-        """Return the rates that set the deadline, where a guess must err on the fast side."""
-        rates = self._expected(now)
-        if self._history.is_total_known(self.upstream.registry, now):
-            return rates
-        return rates._replace(total=rates.total * self.slots)
-
     def _spare(self, now: float) -> float:
-        return self.schedule.spare(self._work(), self._best_case(now))
+        is_total_known = self._history.is_total_known(self.upstream.registry, now)
+        return self.schedule.spare(self._work(), self._expected(now), is_total_known=is_total_known)
 
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
         """Return why the pull should not just go on waiting for its peers."""
@@ -297,7 +291,7 @@ class Pull:
             return Reason.STALLED
         if fallback is not Fallback.WHEN_LATE:
             return None
-        if rates.total < math.inf and schedule.is_late(work, self._best_case(now)):
+        if rates.total < math.inf and schedule.is_late(self._spare(now)):
             return Reason.LATE
         latency = rates.latency if self._turn.sample or self._lost else 0.0
         return Reason.UNMEASURED if not is_measured and schedule.may_be_late(work, latency) else None

@@ -4,6 +4,7 @@ import pytest
 
 from e2e import herds
 from lab import images
+from lab.registry import HOST
 
 NODES = 2
 SIZE = 24_000_000
@@ -26,6 +27,10 @@ def test_the_pull_continues_at_the_registry(lab):
     herds.start(lab, "--bypass-slow-peers")
     assert 0 < copies_from_registry(lab, 980) < 1
     assert sum(one["counts"]["bypassed"] for one in lab.leases()) == 1
+    reader = lab.nodes[1]
+    assert reader.metrics()["spegel_gossip_transfer_pull_transitions_total"] >= 4
+    (trial,) = reader.admin("/explain", image=f"{HOST}/slow/holder980:latest")["pull"]["trials"]
+    assert "MB/s per blob" in trial
 
 
 @pytest.mark.matrix

@@ -173,7 +173,7 @@ RULES = {
     "patience": (seconds_after_a_lease_stalls, lambda patch: patch.setattr(pull, "PATIENCE", 1e3), 3),
     "slack grows": (
         partial(one_plus_extra_copies, registry_pauses, is_held=False),
-        lambda patch: patch.setattr(schedule.Schedule, "spare", lambda *_: 0),
+        lambda patch: patch.setattr(schedule.Schedule, "spare", lambda *_, **__: 0),
         1.05,
     ),
     "own containerd": (

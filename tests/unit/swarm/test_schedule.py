@@ -11,7 +11,7 @@ TICK = 0.1
 def run(size, pace, *, waits=TICK):
     """Return the seconds and the bytes left when a pull ends or is late. `pace` is a share of `RATES`."""
     schedule, seconds, remaining = Schedule(), 0.0, size
-    while remaining and not schedule.is_late(Work([size], [remaining], 0, 1, 3), RATES):
+    while remaining and not schedule.is_late(schedule.spare(Work([size], [remaining], 0, 1, 3), RATES)):
         count = min(remaining, int(pace(seconds) * RATES.total * TICK))
         schedule.record(received=count)
         schedule.advance(waits, RATES, requests=1, in_transit=0)
