@@ -1,8 +1,10 @@
 """Whole clusters of real nodes on a virtual clock, judged against the same cluster without mirrors.
 
 scenario        what happens in a run, as plain values
-draw, shrink    make a scenario from a seed; reduce one that fails
-oracle          compares each pull with its time and result without mirrors
+draw, shrink    make a scenario from a seed (with rollouts, mishaps and dice); reduce one that fails
+late_pulls, long_pulls   fixed scenarios
+oracle          gives the verdict on a scenario (with timing, copies and faults)
+mutations       deliberate bugs, which the fixed seeds must catch
 cluster         runs a scenario
 clock           virtual time, CPU limits and worker threads
 network, messages   links, TCP and UDP; the models' HTTP

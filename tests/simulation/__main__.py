@@ -15,8 +15,10 @@ from pathlib import Path
 
 from simulation import scenario as values
 from simulation.draw import draw
-from simulation.oracle import EXCEPTED, RULES, judge
+from simulation.faults import slow_nodes
+from simulation.oracle import judge
 from simulation.shrink import shrink
+from simulation.verdict import EXCEPTIONS, RULES
 
 
 def main():
@@ -63,7 +65,7 @@ def _show(scenario, options, name="scenario"):
     print(f"registry copies: {verdict.copies:.2f}")
     for image in verdict.scenario.images:
         print(f"{verdict.copies_of(image):21.2f}  {image.name}")
-    for finding in verdict.findings:
+    for finding in (*verdict.findings, *verdict.exceptions):
         print(f"{finding.kind}: {finding.text}")
     print()
     return bool(verdict.findings)
@@ -91,14 +93,14 @@ def _try(seed):
     sent = verdict.control.registry_bytes, verdict.mirrored.registry_bytes
     pulls, cpu_seconds = len(verdict.mirrored.pulls), time.process_time() - began_at
     copies = verdict.copies if verdict.mirrored.needed_bytes >= values.MB else None
-    return _Outcome(seed, verdict.findings, pulls, _cluster(verdict.scenario), copies, sent, cpu_seconds)
+    findings = verdict.findings + verdict.exceptions
+    return _Outcome(seed, findings, pulls, _cluster(verdict.scenario), copies, sent, cpu_seconds)
 
 
 def _cluster(scenario):
     if not all(isinstance(one, values.Pull | values.Push | values.Import) for one in scenario.events):
         return "faults"
-    links = {(node.down, node.up, node.route, node.cpu, node.latency) for node in scenario.nodes}
-    return "alike nodes" if len(links) == 1 else "uneven nodes"
+    return "uneven nodes" if slow_nodes(scenario) else "alike nodes"
 
 
 def _survey(seeds, options):
@@ -111,7 +113,7 @@ def _survey(seeds, options):
             if time.monotonic() > ends_at:
                 break
     _summarize(outcomes)
-    return any(finding.rule != EXCEPTED for outcome in outcomes for finding in outcome.findings)
+    return any(finding.rule in RULES for outcome in outcomes for finding in outcome.findings)
 
 
 def _summarize(outcomes):
@@ -124,7 +126,7 @@ def _summarize(outcomes):
         for finding in outcome.findings:
             counts[finding.rule, finding.circumstance] += 1
             seeds[finding.rule, finding.circumstance].add(outcome.seed)
-    for rule in (*RULES, EXCEPTED):
+    for rule in (*RULES, *EXCEPTIONS):
         kinds = [(kind, count) for kind, count in counts.most_common() if kind[0] == rule]
         print(f"{sum(count for _, count in kinds):5}  {rule}")
         for kind, count in kinds:

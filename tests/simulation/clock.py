@@ -40,7 +40,6 @@ class Clock(trio.abc.Clock, trio.abc.Instrument):
         self._order = itertools.count()
         self._epoll = select.epoll()
         self._watchers = {}
-        self._is_idle = False
 
     def run(self, main, seed):
         scheduler._r.seed(seed)
@@ -64,7 +63,9 @@ class Clock(trio.abc.Clock, trio.abc.Instrument):
         sock.close()
 
     def start_clock(self):
-        self._runnable = scheduler.GLOBAL_RUN_CONTEXT.runner.runq
+        runner = scheduler.GLOBAL_RUN_CONTEXT.runner
+        self._runnable, self._trio_epoll = runner.runq, runner.io_manager._epoll.fileno()
+        self._epoll.register(self._trio_epoll, select.EPOLLIN)
 
     def current_time(self):
         return self.now
@@ -75,22 +76,26 @@ class Clock(trio.abc.Clock, trio.abc.Instrument):
 
     def deadline_to_sleep_time(self, deadline):
         """trio calls this when no task can run, and then polls its descriptors."""
-        if self._is_idle:
+        while not (self._poll() or self._runnable or self.now >= deadline):
             due_at = min(deadline, self._timers[0][0]) if self._timers else deadline
             assert due_at < math.inf, "all tasks wait for each other"
             self.now = max(self.now, due_at)
             while self._timers and self._timers[0][0] <= self.now:
                 _, _, function, arguments = heapq.heappop(self._timers)
                 function(*arguments)
+        return 0
+
+    def _poll(self):
+        """Serve the watched sockets, and return whether one of trio's own descriptors is ready."""
         while ready := self._epoll.poll(0, 64):
+            if len(ready) == 1 and ready[0][0] == self._trio_epoll:
+                return True
             for descriptor, _ in ready:
                 if on_change := self._watchers.get(descriptor):
                     on_change()
-        self._is_idle = not self._runnable
-        return 0
+        return False
 
     def task_scheduled(self, task):
-        self._is_idle = False
         self.now += _TICK
         process = task.context.get(PROCESS)
         if process is not None and process.is_restricted and not process.admit(task):

@@ -22,7 +22,7 @@ from simulation.containerd_api import Channel
 from simulation.content import Containerd
 from simulation.messages import serve
 from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, Udp
-from simulation.pulls import Puller, PullError
+from simulation.pulls import Log, Puller, PullError
 from simulation.registry import RegistryModel
 from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.config import SETTINGS, NodeConfig
@@ -50,6 +50,7 @@ class Attempt:
     digest: str | None = None
     error: str = "still running"
     is_resolved_by_mirror: bool = False
+    log: Log = field(default_factory=Log)
 
 
 @dataclass
@@ -58,8 +59,8 @@ class Run:
     """The attempts for each `Pull`, by its position in the scenario's events."""
     holders: dict = field(default_factory=dict)
     """For each `Pull`: the digest that each node held completely under its name when it began."""
-    measured: set = field(default_factory=set)
-    """The positions of the pulls that began after some node had measured their registry."""
+    measured: dict = field(default_factory=dict)
+    """For each `Pull`: the nodes that had measured its registry when it began."""
     timeline: list = field(default_factory=list)
     """Tuples of a time, a node, a text and whether it is a detail."""
     crashes: list = field(default_factory=list)
@@ -70,10 +71,11 @@ class Run:
     """The bytes of each `Layer` that the containerds got from registries and caches."""
 
 
-def run(scenario, catalog, *, has_mirrors):
+def run(scenario, catalog, *, has_mirrors, patience=None):
+    """`patience` replaces `PATIENCE` for the pulls at some positions."""
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108
     with tempfile.TemporaryDirectory(prefix="simulation-", dir=memory) as directory:
-        cluster = Cluster(scenario, catalog, Path(directory) if has_mirrors else None)
+        cluster = Cluster(scenario, catalog, Path(directory) if has_mirrors else None, patience or {})
         logging = structlog.get_config()
         structlog.configure(processors=[cluster.log], wrapper_class=structlog.make_filtering_bound_logger(0))
         gc.disable()  # A collection runs finalizers at a moment that depends on earlier runs.
@@ -87,14 +89,14 @@ def run(scenario, catalog, *, has_mirrors):
 
 
 class Cluster:
-    def __init__(self, scenario, catalog, directory):
+    def __init__(self, scenario, catalog, directory, patience):
         """Without a `directory` there are no mirrors."""
         self.scenario, self.catalog, self.directory = scenario, catalog, directory
         self.clock, self.result = Clock(), Run()
         self.network = Network(self.clock)
         self.began_at = scenario.age if directory else 0
         self.nodes, self._registries, self.caches = [], {}, {}
-        self._is_over = False
+        self._patience, self._is_over = patience, False
 
     def now(self):
         return self.clock.now - self.began_at
@@ -181,9 +183,11 @@ class Cluster:
             case plan.Pull():
                 held = {one.number: one.containerd.complete_image(event.name) for one in self.nodes}
                 self.result.holders[position] = {key: digest for key, digest in held.items() if digest}
-                if any(event.name.partition("/")[0] in one.puller.measured for one in self.nodes):
-                    self.result.measured.add(position)
-                await node.run_pod(event, self.result.pulls.setdefault(position, []))
+                self.result.measured[position] = {
+                    one.number for one in self.nodes if event.registry in one.puller.measured
+                }
+                patience = self._patience.get(position, PATIENCE)
+                await node.run_pod(event, self.result.pulls.setdefault(position, []), patience)
             case plan.Push():
                 self._registries[event.image.registry].push(event.image)
             case plan.Import():
@@ -212,7 +216,7 @@ class Cluster:
                 self.trace(number, f"end of {event!r}")
 
     def _change_rate(self, change):
-        usual = next(one for one in self.scenario.registries if one.host == change.registry)
+        usual = self.scenario.registry(change.registry)
         host = self.network.names[change.registry]
         host.up.rate = change.factor * usual.rate * MBIT
         host.per_connection = usual.per_connection and change.factor * usual.per_connection
@@ -297,9 +301,9 @@ class SimulatedNode:
         listener.setblocking(False)
         self._cluster.clock.watch(listener, accept_all)
 
-    async def run_pod(self, pull, attempts):
+    async def run_pod(self, pull, attempts, patience):
         HOST.set(self.host)
-        with trio.move_on_after(min(pull.cancel_after, PATIENCE)):
+        with trio.move_on_after(min(pull.cancel_after, patience)):
             for retry in range(1 + pull.retries):
                 await trio.sleep(retry and BACKOFF * 2 ** (retry - 1))
                 attempts.append(attempt := Attempt(self._cluster.now()))
@@ -321,7 +325,9 @@ class SimulatedNode:
                 self._pulls.append(scope)
                 try:
                     attempt.digest, error = (
-                        await self.puller.pull(pull.name, has_login=pull.has_login, on_resolved=on_resolved),
+                        await self.puller.pull(
+                            pull.name, has_login=pull.has_login, on_resolved=on_resolved, log=attempt.log
+                        ),
                         "",
                     )
                 except PullError as failure:

@@ -5,6 +5,7 @@ The links are slow, so that few bytes make a long pull.
 
 from dataclasses import replace
 
+from simulation.rollouts import SAMPLES, measuring_pulls
 from simulation.scenario import (
     MB,
     Cache,
@@ -22,14 +23,11 @@ from simulation.scenario import (
 APP = Image("registry.test/app:v1", layers("app", 4 * MB, 36 * MB, 1000))
 HELD = replace(APP, held_by=(0,))
 SMALL = Image("registry.test/small:v1", layers("small", 3 * MB, 1000))
-SAMPLES = tuple(Image(f"registry.test/sample{at}:v1", layers(f"sample{at}-", 4 * MB)) for at in range(2))
 LINK = Node(down=25)
 
 
 def measured(nodes, image, *events, **registry):
-    """Nodes 0 and 1 first measure the registry, each with an image of its own."""
-    samples = (Pull(2 * node, node, one.name) for node, one in enumerate(SAMPLES))
-    return Scenario(tuple(nodes), (*SAMPLES, image), (*samples, *events), (Registry(**registry),))
+    return Scenario(tuple(nodes), (*SAMPLES, image), (*measuring_pulls(), *events), (Registry(**registry),))
 
 
 def herd(image, nodes, at=5):

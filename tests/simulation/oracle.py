@@ -1,14 +1,14 @@
 """Judges each pull of a scenario against the same pull without mirrors.
 
-A pull may take longer with mirrors, and so meet a fault that it escapes without them. That excuses it only if
-the fault began before the pull was late.
+The rules for time are in `timing`, and those for the registries' bytes in `copies`.
 """
 
 import math
-from dataclasses import dataclass
 
-from simulation.cluster import Run, run
+from simulation.cluster import PATIENCE, run
 from simulation.content import release_of
+from simulation.copies import judge_copies
+from simulation.faults import name_of, overlap, registry_faults, runtime_faults
 from simulation.registry import Catalog
 from simulation.scenario import (
     Corrupt,
@@ -17,21 +17,21 @@ from simulation.scenario import (
     NodeFault,
     Partition,
     Push,
-    RegistryFault,
     Remove,
-    Scenario,
 )
-
-RULES = WRONG, FAILED, LATE, NO_COVER, CRASHED = "wrong image", "failed", "late", "no outage cover", "crashed"
-
-EXCEPTED = "late by a known exception"
-"""Over the bound, but no further than docs/architecture.md admits. These pulls fail no search."""
-
-SLACK = 3
-"""A pull may take twice its time without mirrors, plus this many seconds."""
-
-REQUEST_CPU_SECONDS = 0.01
-"""What a mirror that is short of CPU may spend on each request, if only to respond with 404."""
+from simulation.timing import INSTANT, LATER_FAULT, Timing, bound
+from simulation.verdict import (
+    CRASHED,
+    EXCEPTED,
+    FAILED,
+    LATE,
+    NO_COVER,
+    RULES,
+    WRONG,
+    Finding,
+    Verdict,
+    success_at,
+)
 
 SPREAD_SECONDS = 2
 """The time that news has to reach all nodes."""
@@ -42,76 +42,34 @@ TIMEOUT_MEMORY = 8.5
 PROBE_HESITATION = 1.5
 """If each response takes this many seconds, a probe cannot find out whether a registry has an image."""
 
-TRIAL_BYTES = 16 << 20
-"""What a cluster may spend on finding out how fast a registry is."""
-
 CHECK_MEMORY = 10
 """Seconds for which a mirror relies on a good check of a registry."""
 
 SHORT_PAUSE = 3
-_INSTANT = 0.001
-_OWN_RUNTIME = {"node dies", "containerd dies", "containerd hangs"}
-
-
-@dataclass(frozen=True)
-class Finding:
-    rule: str
-    circumstance: str
-    text: str
-    position: int | None = None
-    """The pull's position in the scenario's events."""
-
-    @property
-    def kind(self):
-        return f"{self.rule}: {self.circumstance}"
-
-
-@dataclass
-class Verdict:
-    scenario: Scenario
-    control: Run
-    mirrored: Run
-    findings: list
-
-    def seconds(self, position):
-        """Return the time of a pull without mirrors and with them, which is infinite if it fails."""
-        start = self.scenario.events[position].at
-        return tuple(_success_at(one.pulls[position]) - start for one in (self.control, self.mirrored))
-
-    @property
-    def copies(self):
-        """How often the registries sent each blob that was pulled, on average."""
-        return self.mirrored.registry_bytes / max(self.mirrored.needed_bytes, 1)
-
-    def copies_of(self, image):
-        """Return how often the registries sent the layers of an image."""
-        parts = set(image.layers)
-        return sum(self.mirrored.fetched[one] for one in parts) / sum(one.size for one in parts)
 
 
 def judge(scenario):
     catalog = Catalog()
-    control, mirrored = (run(scenario, catalog, has_mirrors=one) for one in (False, True))
-    verdict = Verdict(scenario, control, mirrored, [])
-    verdict.findings += findings_of(verdict, catalog)
+    control = run(scenario, catalog, has_mirrors=False)
+    patience = {
+        position: PATIENCE + bound(scenario.events[position], attempts)
+        for position, attempts in control.pulls.items()
+        if attempts[-1].digest
+    }
+    verdict = Verdict(scenario, control, run(scenario, catalog, has_mirrors=True, patience=patience))
+    for finding in findings_of(verdict, catalog):
+        (verdict.findings if finding.rule in RULES else verdict.exceptions).append(finding)
     return verdict
 
 
-def findings_of(verdict, catalog):
+def findings_of(verdict, catalog, judge=judge):
     crashes = {
         text.strip().splitlines()[-1][:80]: f"n{node}: {text}" for node, text in verdict.mirrored.crashes
     }
     yield from (Finding(CRASHED, *crash) for crash in crashes.items())
     for position in sorted(verdict.mirrored.pulls):
-        yield from _Judge(verdict, catalog, position).findings()
-
-
-def _success_at(attempts):
-    return attempts[-1].ended_at if attempts[-1].digest else math.inf
-
-
-def _overlap(event, start, end):
-    return max(0, min(end, event.at + event.duration) - max(start, event.at))
+        yield from _Judge(verdict, catalog, position).findings(judge)
+    yield from judge_copies(verdict)
 
 
 class _Judge:
@@ -121,41 +79,40 @@ class _Judge:
         self._control, self._attempts = verdict.control.pulls[position], verdict.mirrored.pulls[position]
         self._settings = dict(self._scenario.settings)
         self._policy = self._settings.get("resolve-policy", "").rpartition("=")[2]
-        self._registry = pull.name.partition("/")[0]
-        pushes = [*(Push(-math.inf, image) for image in self._scenario.images), *self._events(Push)]
+        self._registry = pull.registry
+        pushes = [*(Push(-math.inf, image) for image in self._scenario.images), *self._scenario.all(Push)]
         pushes = sorted((one for one in pushes if one.image.name == pull.name), key=lambda one: one.at)
         self._versions = [(one.at, catalog.build(one.image).root["digest"]) for one in pushes]
         self._imports = [
             (one.at, catalog.build(one.image).root["digest"])
-            for one in self._events(Import)
+            for one in self._scenario.all(Import)
             if one.image.name == pull.name
         ]
         self._is_private = any(one.image.is_private for one in pushes)
         self._is_allowed = pull.has_login or not self._is_private
-        self._layers = max((one.image.layers for one in pushes), key=len, default=())
-        self._is_measured = position in verdict.mirrored.measured
-        self._registry_faults = [
-            one
-            for one in self._events(RegistryFault)
-            if one.registry == self._registry and one.node in {None, pull.node}
-        ]
-        self._runtime_faults = [
-            one for one in self._events(NodeFault) if one.node == pull.node and one.kind in _OWN_RUNTIME
-        ]
+        self._registry_faults = registry_faults(self._scenario, pull)
+        self._timing = Timing(verdict, position)
 
-    def findings(self):
-        checks = {WRONG: self._wrong, FAILED: self._failed, LATE: self._late, NO_COVER: self._uncovered}
-        pull = self._pull
+    def findings(self, judge):
+        """Yield the first rule that the pull breaks. A pull over the bound always yields something."""
+        checks = {WRONG: self._wrong, FAILED: self._failed, NO_COVER: self._uncovered}
         for rule, check in checks.items():
-            if (rule == WRONG or pull.cancel_after == math.inf) and (text := check()):
-                text = f"n{pull.node} pulls {pull.name} at {pull.at:g} s: {text}"
-                exception = rule == LATE and self._exception()
-                kind = (EXCEPTED, exception) if exception else (rule, self._circumstance(rule))
-                yield Finding(*kind, text, self._position)
+            if (rule == WRONG or self._pull.cancel_after == math.inf) and (text := check()):
+                yield self._finding(rule, self._circumstance(rule), text)
                 return
+        if self._timing.is_over_bound:
+            without, actual = self._verdict.seconds(self._position)
+            text = f"it takes {actual:.1f} s, against {without:.1f} s without mirrors"
+            if exception := self._excuse_for_retry() or self._timing.exception(judge):
+                yield self._finding(EXCEPTED, exception, text)
+            else:
+                yield self._finding(LATE, self._circumstance(LATE), text)
 
-    def _events(self, *kinds):
-        return [event for event in self._scenario.events if isinstance(event, kinds)]
+    def _finding(self, rule, circumstance, text):
+        pull = self._pull
+        return Finding(
+            rule, circumstance, f"n{pull.node} pulls {pull.name} at {pull.at:g} s: {text}", self._position
+        )
 
     # Rule 1: the image that the registry gives, apart from the exceptions in docs/security.md.
 
@@ -168,7 +125,7 @@ class _Judge:
             return None
         if self._policy == "registry":
             return "the cluster resolved the name against the policy"
-        is_in_doubt = any(_overlap(one, self._pull.at, attempt.ended_at) for one in self._registry_faults)
+        is_in_doubt = any(overlap(one, self._pull.at, attempt.ended_at) for one in self._registry_faults)
         is_in_doubt |= any(
             one.host == self._registry and one.hesitation >= PROBE_HESITATION
             for one in self._scenario.registries
@@ -198,14 +155,15 @@ class _Judge:
 
     def _may_resolve(self, attempt):
         start, end = attempt.started_at, attempt.ended_at
-        declared = [one for one in self._events(DeclareOutage) if one.registry == self._registry]
-        if self._policy == "cluster" or any(_overlap(one, start - SPREAD_SECONDS, end) for one in declared):
+        declared = [one for one in self._scenario.all(DeclareOutage) if one.registry == self._registry]
+        if self._policy == "cluster" or any(overlap(one, start - SPREAD_SECONDS, end) for one in declared):
             return True
         for fault in self._registry_faults:
             if fault.kind == 429 or fault.requests in {"anonymous", "blobs"}:
-                if _overlap(fault, start, end) and self._follows_failure(attempt):
+                is_covered = not (fault.kind == 429 and self._is_private)
+                if is_covered and overlap(fault, start, end) and self._follows_failure(attempt):
                     return True
-            elif fault.kind != "late" and _overlap(
+            elif fault.kind != "late" and overlap(
                 fault, start - TIMEOUT_MEMORY * (fault.kind == "unreachable"), end
             ):
                 return True
@@ -238,12 +196,12 @@ class _Judge:
 
     def _older_import(self, attempt):
         imported_at = max(at for at, digest in self._imports if digest == attempt.digest)
-        for one in self._events(Import):
+        for one in self._scenario.all(Import):
             if (
                 one.image.name == self._pull.name
                 and imported_at + SPREAD_SECONDS < one.at < attempt.started_at - SPREAD_SECONDS
                 and self._are_connected(one.node, one.at, attempt.ended_at)
-                and not self._events(Remove)
+                and not self._scenario.all(Remove)
             ):
                 return f"it gets an older import than the one on n{one.node}"
         return None
@@ -252,28 +210,36 @@ class _Judge:
         """Return whether this node and another are in working order from ten seconds before `start`."""
         nodes = {other, self._pull.node}
         return not any(
-            _overlap(fault, start - 10, end)
-            for fault in self._events(NodeFault, Partition)
+            overlap(fault, start - 10, end)
+            for fault in self._scenario.all(NodeFault, Partition)
             if isinstance(fault, Partition)
             or (fault.node in nodes and not (fault.kind == "mirror hangs" and fault.duration <= pause))
         )
 
-    # Rules 2 and 3: no more attempts, and at most twice the time plus 3 s.
+    # Rule 2: no more attempts.
 
     def _failed(self):
-        control, attempts = self._control, self._attempts
-        failures = [one for one in attempts if one.digest is None and one.ended_at < math.inf]
-        if _success_at(control) == math.inf or len(failures) < len(control) or self._meets_later_fault():
+        failures = self._extra_failures()
+        if success_at(self._control) == math.inf or not failures or self._excuse_for_retry():
             return None
-        extra = (one for one in failures[len(control) - 1 :] if not self._lacks_runtime(one))
-        if all(map(self._is_first_to_find_corruption, extra)):
+        return f"attempt {len(self._control)} fails ({failures[0].error}), but not without mirrors"
+
+    def _extra_failures(self):
+        failures = [one for one in self._attempts if one.digest is None and one.ended_at < math.inf]
+        return failures[len(self._control) - 1 :]
+
+    def _excuse_for_retry(self):
+        if not (failures := self._extra_failures()):
             return None
-        return f"attempt {len(control)} fails ({failures[len(control) - 1].error}), but not without mirrors"
+        failures = [one for one in failures if not self._lacks_runtime(one)]
+        if not failures or self._timing.meets_later_fault():
+            return LATER_FAULT
+        return "corrupt copy" if all(map(self._is_first_to_find_corruption, failures)) else None
 
     def _lacks_runtime(self, attempt):
         return any(
-            fault.at <= attempt.started_at <= fault.at + fault.duration + _INSTANT
-            for fault in self._runtime_faults
+            fault.at <= attempt.started_at <= fault.at + fault.duration + INSTANT
+            for fault in runtime_faults(self._scenario, self._pull)
         )
 
     def _is_first_to_find_corruption(self, attempt):
@@ -283,114 +249,12 @@ class _Judge:
             for attempts in self._verdict.mirrored.pulls.values()
             for one in attempts
             if "commit digest" in one.error
-        )[: len(self._events(Corrupt))]
+        )[: len(self._scenario.all(Corrupt))]
         return "commit digest" in attempt.error and any(
             attempt.started_at <= at + SPREAD_SECONDS for at in found_at
         )
 
-    def _late(self):
-        without, actual = self._verdict.seconds(self._position)
-        if without == math.inf or self._may_stay_with_peers() or len(self._attempts) > len(self._control):
-            return None
-        if any(abs(one.at + one.duration - self._pull.at) < _INSTANT for one in self._runtime_faults):
-            return None  # chance decides whether containerd is back
-        if self._pull.at + actual <= self._deadline() or self._meets_later_fault():
-            return None
-        return f"it takes {actual:.1f} s, against {without:.1f} s without mirrors"
-
-    def _may_stay_with_peers(self):
-        is_trial_costly = not self._is_measured and any(layer.size > TRIAL_BYTES for layer in self._layers)
-        is_forbidden = self._settings.get("bypass-slow-peers") == "false"
-        return is_trial_costly or is_forbidden or self._attempts[-1].is_resolved_by_mirror
-
-    def _deadline(self):
-        pull, ended_at = self._pull, min(self._attempts[-1].ended_at, 1e6)
-        deadline = self._bound(self._position)
-        if (cpu := self._scenario.nodes[pull.node].cpu) is not None:
-            names = {self._scenario.events[position].name for position in self._concurrent_pulls()}
-            others = [image.layers for image in self._scenario.images if image.name in names - {pull.name}]
-            deadline += sum(len(one) + 3 for one in (self._layers, *others)) * REQUEST_CPU_SECONDS / cpu
-        for fault in self._events(NodeFault):
-            if fault.node == pull.node and fault.kind == "mirror hangs":
-                deadline += _overlap(fault, pull.at, ended_at)
-        return deadline + self._wait_for_other_pulls()
-
-    def _exception(self):
-        """Name the documented exception that covers a late pull, if any."""
-        ended_at, deadline = self._attempts[-1].ended_at, self._deadline()
-        bounds = [self._bound(position) for position in self._concurrent_pulls()]
-        if any(ended_at <= bound < math.inf for bound in bounds):
-            return "containerd's queue"
-        nodes = self._scenario.nodes
-        fastest = max(node.down for node in nodes)
-        slow = [one for one in nodes if one.cpu or one.route or min(one.down, one.up or one.down) < fastest]
-        return (
-            "two faults at once"
-            if len(slow + self._active_faults()) > 1 and ended_at <= deadline + SLACK
-            else None
-        )
-
-    def _concurrent_pulls(self):
-        """Return the positions of the other pulls that share this one's node and time."""
-        return [
-            position
-            for position, attempts in self._verdict.mirrored.pulls.items()
-            if position != self._position
-            and self._scenario.events[position].node == self._pull.node
-            and any(
-                one.started_at < self._attempts[-1].ended_at and one.ended_at > self._pull.at
-                for one in attempts
-            )
-        ]
-
-    def _active_faults(self):
-        start, end = self._pull.at - 1, min(self._attempts[0].ended_at, self._pull.at + 150)
-        return [one for one in self._events(NodeFault, Partition, RegistryFault) if _overlap(one, start, end)]
-
-    def _bound(self, position):
-        start, ended_at = (
-            self._scenario.events[position].at,
-            self._verdict.control.pulls[position][-1].ended_at,
-        )
-        return start + 2 * (ended_at - start) + SLACK
-
-    def _wait_for_other_pulls(self):
-        """Return for how long this pull shares its node with pulls that it does not meet without mirrors.
-
-        Only the time within the bounds counts, or else two late pulls would excuse each other.
-        """
-        start, end, shared = self._pull.at, self._attempts[-1].ended_at, 0
-        for position, attempts in self._verdict.mirrored.pulls.items():
-            other, control_end = (
-                self._scenario.events[position],
-                self._verdict.control.pulls[position][-1].ended_at,
-            )
-            is_apart = control_end <= start or _success_at(self._control) <= other.at < self._bound(
-                self._position
-            )
-            if other.node == self._pull.node and position != self._position and is_apart:
-                until = min(end, attempts[-1].ended_at, self._bound(position))
-                shared = max(shared, until - max(start, other.at))
-        return shared
-
-    def _meets_later_fault(self):
-        pairs = list(zip(self._control, self._attempts, strict=False))
-        spans = [(control.ended_at, one.ended_at) for control, one in pairs]
-        spans.append((self._control[-1].started_at, pairs[-1][1].ended_at))
-        changes = [fault.at for fault in (*self._runtime_faults, *self._registry_faults)]
-        # A delay takes precedence over an error, so its end can uncover one.
-        changes += [
-            delay.at + delay.duration
-            for delay in self._registry_faults
-            for error in self._registry_faults
-            if delay.kind == "late" != error.kind
-            and error.at <= delay.at + delay.duration < error.at + error.duration
-        ]
-        return any(
-            start < at <= min(end + _INSTANT, self._deadline()) for at in changes for start, end in spans
-        )
-
-    # Rule 4: a held image pulls in a plain outage.
+    # Rule 3: a held image pulls in a plain outage.
 
     def _uncovered(self):
         pull, end = self._pull, self._pull.at + 60
@@ -411,7 +275,7 @@ class _Judge:
     def _waits_for_timeouts(self, fault):
         """Return whether containerd rightly tries first, and its timeouts outlast the run."""
         node, events = self._pull.node, self._scenario.events
-        starts = [one.at + one.duration for one in self._events(NodeFault) if one.node == node]
+        starts = [one.at + one.duration for one in self._scenario.all(NodeFault) if one.node == node]
         pulls = [
             one[-1].ended_at
             for at, one in self._verdict.mirrored.pulls.items()
@@ -429,7 +293,7 @@ class _Judge:
         """Return whether a working node has the tag's only candidate, which a pull has confirmed."""
         current = self._digests_between(down_at, down_at)
         holders = self._verdict.mirrored.holders[self._position]
-        if self._events(Corrupt, Remove) or self._imports:
+        if self._scenario.all(Corrupt, Remove) or self._imports:
             return False
         return any(
             one.digest in current
@@ -442,10 +306,10 @@ class _Judge:
     def _circumstance(self, rule):
         """Name what is most unusual around the pull. Only shrinking shows whether it is the cause."""
         pull, nodes = self._pull, self._scenario.nodes
-        names = [_name(one, pull.node) for one in self._active_faults()]
+        names = [name_of(one, pull.node) for one in self._timing.active_faults()]
         if rule == WRONG:
             traits = {
-                "declared outage": self._events(DeclareOutage),
+                "declared outage": self._scenario.all(DeclareOutage),
                 "clocks differ": any(node.clock for node in nodes),
             }
             return next((name for name, applies in traits.items() if applies), [*names, "no fault"][0])
@@ -455,15 +319,10 @@ class _Judge:
             **dict.fromkeys(names, True),
             "peer short of CPU": any(node.cpu for node in nodes),
             "slow route to the registry": any(node.route for node in nodes),
+            "uneven disks": len({node.disk for node in nodes}) > 1,
             "uneven links": len({(node.down, node.up or node.down) for node in nodes}) > 1,
         }
         name = next((name for name, applies in traits.items() if applies), "no fault")
-        return name + ", registry not measured" * (rule == LATE and not self._is_measured)
-
-
-def _name(fault, node):
-    if isinstance(fault, Partition):
-        return "partition"
-    if isinstance(fault, RegistryFault):
-        return f"registry {fault.kind}" + " for a peer" * (fault.node not in {None, node})
-    return f"{'own' if fault.node == node else 'peer'} {fault.kind}"
+        return name + ", registry not measured" * (
+            rule == LATE and not self._verdict.mirrored.measured.get(self._position)
+        )

@@ -5,6 +5,7 @@ import json
 import math
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
+from dataclasses import dataclass, field
 
 import trio
 
@@ -31,6 +32,28 @@ class PullError(Exception):
         self.rank = rank
 
 
+@dataclass
+class Read:
+    """One request for the last `size` bytes of a blob."""
+
+    size: int
+    started_at: float
+    received_at: float
+    ended_at: float = math.inf
+
+
+@dataclass
+class Log:
+    """Where a pull has spent its time."""
+
+    requests: int = 0
+    """The number of requests to the mirror."""
+    reads: list = field(default_factory=list)
+    """Each `Read` from the mirror."""
+    queued: list = field(default_factory=list)
+    """The start and end of each wait for a slot or a blob, while the node had another pull."""
+
+
 class Puller:
     def __init__(self, containerd, network, mirror, trace, *, slots=Node.slots, disk=Node.disk):
         """`mirror` is the address that hosts.toml lists before each registry, if any."""
@@ -44,6 +67,7 @@ class Puller:
         """For each registry with another host in hosts.toml: its name, and its path below `/v2`."""
         self.measured = set()
         """The registries that have sent `SAMPLE_BYTES` in one response."""
+        self.running = 0
         self._synced_at = 0
         self._numbers = itertools.count()
         self._slots, self._shared_slots = slots, trio.Semaphore(slots)
@@ -55,18 +79,21 @@ class Puller:
             self._synced_at = max(self._synced_at, trio.current_time()) + seconds
             await trio.sleep_until(self._synced_at)
 
-    async def pull(self, name, *, has_login=False, on_resolved=lambda _host: None):
+    async def pull(self, name, *, has_login=False, on_resolved=lambda _host: None, log=None):
         """Return the digest that the name resolves to, or raise `PullError`."""
         containerd, lease = self.containerd, f"pull-{next(self._numbers)}"
         await containerd.wait_until_thawed()
         slots = self._shared_slots if containerd.release >= (2, 1) else trio.Semaphore(self._slots)
         containerd.leases[lease] = set()  # A cancelled pull keeps its lease, and so its ingests.
         failure = None
+        self.running += 1
         try:
-            with closing(_Pull(self, name, lease, slots, has_login)) as pull:
+            with closing(_Pull(self, name, lease, slots, has_login, log or Log())) as pull:
                 digest = await pull.run(on_resolved)
         except* (PullError, DigestMismatchError) as group:
             failure = group
+        finally:
+            self.running -= 1
         while isinstance(failure, ExceptionGroup):
             failure = failure.exceptions[0]
         self.network.clock.call_at(trio.current_time() + 0.1, containerd.delete_lease, lease)
@@ -76,8 +103,8 @@ class Puller:
 
 
 class _Pull:
-    def __init__(self, puller, name, lease, slots, has_login):
-        self._puller, self._containerd = puller, puller.containerd
+    def __init__(self, puller, name, lease, slots, has_login, log):
+        self._puller, self._containerd, self._log = puller, puller.containerd, log
         self._name, self._lease, self._has_login = name, lease, has_login
         self._registry, _, path = name.partition("/")
         self._repository, _, self._tag = path.partition(":")
@@ -159,7 +186,7 @@ class _Pull:
     async def _fetch(self, blob, kind):
         containerd, digest = self._containerd, blob["digest"]
         containerd.leases[self._lease].add(digest)
-        async with self._puller.locks[digest]:
+        async with self._queue_for(self._puller.locks[digest]):
             await containerd.wait_until_thawed()
             if digest not in containerd.blobs:
                 await self._puller.use_disk(seconds=DISK_SECONDS)
@@ -187,12 +214,14 @@ class _Pull:
         for host in self._hosts:
             try:
                 async with (
-                    self._request_slots or nullcontext(),
+                    self._queue_for(self._request_slots or nullcontext()),
+                    self._logged(host, buffer) as read,
                     self._request(host, "GET", path, buffer.offset) as (response, connection),
                 ):
                     offset = buffer.offset
                     skipped = offset * (response.status == 200)
                     while data := await connection.read():
+                        read.received_at = trio.current_time()
                         await self._containerd.wait_until_thawed()
                         if host != self._puller.mirror:
                             self._puller.fetched[buffer.ingest.digest] += len(data)
@@ -213,6 +242,24 @@ class _Pull:
         raise errors[0]
 
     @asynccontextmanager
+    async def _queue_for(self, resource):
+        started_at, is_shared = trio.current_time(), self._puller.running > 1
+        async with resource:
+            if is_shared or self._puller.running > 1:
+                self._log.queued.append((started_at, trio.current_time()))
+            yield
+
+    @asynccontextmanager
+    async def _logged(self, host, buffer):
+        read = Read(buffer.ingest.total - buffer.offset, trio.current_time(), trio.current_time())
+        if host == self._puller.mirror:
+            self._log.reads.append(read)
+        try:
+            yield read
+        finally:
+            read.ended_at = trio.current_time()
+
+    @asynccontextmanager
     async def _request(self, host, method, path, offset=0):
         """Yield a successful response and its connection, after the retries that containerd makes."""
         is_last, statuses = host == self._hosts[-1], []
@@ -221,6 +268,7 @@ class _Pull:
         target = f"/v2{self._paths.get(host[0], '')}/{self._repository}/{path}"
         target += "" if is_last else f"?ns={self._registry}"
         role = "registry" if is_last else "mirror" if host == self._puller.mirror else "cache"
+        self._log.requests += role == "mirror"
         what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
         what += f" from byte {offset}" * bool(offset) + f" at the {role}"
         while True:
@@ -252,6 +300,8 @@ class _Pull:
                 await self._log_in(host)
             elif status == 401:
                 raise PullError("pull access denied")
+            elif status == 307:  # to a message, or to the host that comes next anyway
+                raise PullError(f"failed to do request: {response.headers['location']}")
             elif len(statuses) >= attempts or not (
                 status in {408, 429} or (status in {500, 503, 504} and is_patient and not is_repeated)
             ):

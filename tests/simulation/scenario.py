@@ -111,6 +111,10 @@ class Image(_Value):
     def registry(self):
         return self.name.partition("/")[0]
 
+    @property
+    def size(self):
+        return sum(layer.size for layer in set(self.layers))
+
 
 @value
 class Pull(_Value):
@@ -122,6 +126,8 @@ class Pull(_Value):
     has_login: bool = False
     cancel_after: float = inf
     retries: int = 2
+
+    registry = Image.registry
 
 
 @value
@@ -250,3 +256,9 @@ class Scenario(_Value):
     """Seconds for which the mirrors run before time 0."""
     seed: int = 0
     """Seeds the nodes' randomness and the order in which tasks run."""
+
+    def all(self, *kinds):
+        return [event for event in self.events if isinstance(event, kinds)]
+
+    def registry(self, host):
+        return next(one for one in self.registries if one.host == host)

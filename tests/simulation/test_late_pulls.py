@@ -5,6 +5,7 @@ import pytest
 from simulation import late_pulls
 from simulation.oracle import judge
 from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, Scenario, layers
+from simulation.verdict import EXCEPTED
 
 SITUATIONS = {name: value for name, value in vars(late_pulls).items() if isinstance(value, Scenario)}
 
@@ -13,6 +14,7 @@ SITUATIONS = {name: value for name, value in vars(late_pulls).items() if isinsta
 def test_a_late_pull_goes_to_the_registry(name):
     verdict = judge(SITUATIONS[name])
     assert verdict.findings == []
+    assert {one.circumstance for one in verdict.exceptions if one.rule == EXCEPTED} <= {"own mirror starved"}
     assert verdict.copies <= 2.01
 
 

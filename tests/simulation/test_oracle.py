@@ -1,14 +1,27 @@
 """The oracle objects to each kind of bad pull. Shrinking keeps the failure and drops the rest."""
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
 from simulation.cluster import Attempt, Run
-from simulation.oracle import EXCEPTED, FAILED, LATE, NO_COVER, WRONG, Finding, Verdict, findings_of
+from simulation.oracle import findings_of
+from simulation.pulls import Log, Read
 from simulation.registry import Catalog
-from simulation.scenario import Image, Node, NodeFault, Pull, Push, RegistryFault, Scenario, layers
+from simulation.scenario import MB, Image, Node, NodeFault, Pull, Push, RegistryFault, Scenario, layers
 from simulation.shrink import shrink
+from simulation.verdict import (
+    COSTLY,
+    EXCEPTED,
+    EXCEPTED_COST,
+    FAILED,
+    LATE,
+    NO_COVER,
+    WRONG,
+    Finding,
+    Verdict,
+)
 
 OLD = Image("registry.test/app:v1", layers("old", 100))
 NEW = replace(OLD, layers=layers("new", 100))
@@ -18,8 +31,15 @@ OUTAGE = RegistryFault(9, "refuses")
 TWO_FAULTS = NodeFault(10, 0, "mirror hangs", 9), NodeFault(10, 0, "tcp blocked")
 
 
-def gets(digest, seconds=1, *, by_mirror=False):
-    return [Attempt(10, 10 + seconds, digest, "", is_resolved_by_mirror=by_mirror)]
+def gets(digest, seconds=1, *, by_mirror=False, reads=()):
+    return [Attempt(10, 10 + seconds, digest, "", is_resolved_by_mirror=by_mirror, log=Log(reads=reads))]
+
+
+def rules_for(scenario, control, mirrored, *, with_one_fault=()):
+    def judge(simpler):
+        return Verdict(simpler, Run(), Run(), with_one_fault)
+
+    return [one.rule for one in findings_of(Verdict(scenario, control, mirrored), CATALOG, judge)]
 
 
 FAILS = [Attempt(at, at + 1, None, "not found") for at in (10, 21, 42)]
@@ -31,7 +51,13 @@ FAILS = [Attempt(at, at + 1, None, "not found") for at in (10, 21, 42)]
         ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 4.9), []),
         ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 5.1), [LATE]),
         ((NodeFault(10, 0, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [LATE]),
-        ((NodeFault(10, 1, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), []),
+        ((NodeFault(10, 1, "mirror hangs", 9),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [EXCEPTED]),
+        ((NodeFault(10, 1, "mirror hangs", 2),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [LATE]),
+        ((NodeFault(12, 1, "disk hangs", 5),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [EXCEPTED]),
+        ((NodeFault(12, 1, "disk hangs", 2),), gets(NEW_DIGEST), gets(NEW_DIGEST, 9), [LATE]),
+        ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 30, reads=[Read(20 * MB, 10, 40, 40)]), [EXCEPTED]),
+        ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 30, reads=[Read(20 * MB, 10, 11, 40)]), [LATE]),
+        ((), gets(NEW_DIGEST), gets(NEW_DIGEST, 30, reads=[Read(10 * MB, 10, 40, 40)]), [LATE]),
         (TWO_FAULTS, gets(NEW_DIGEST), gets(NEW_DIGEST, 7.9), [EXCEPTED]),
         (TWO_FAULTS, gets(NEW_DIGEST), gets(NEW_DIGEST, 8.1), [LATE]),
         ((), gets(NEW_DIGEST), FAILS, [FAILED]),
@@ -47,10 +73,40 @@ def test_the_second_pull_of_a_moved_tag_is_judged(events, control, mirrored, rul
     first = [Attempt(1, 2, NEW_DIGEST, "")]
     runs = (Run({0: first, 1: second}, holders={0: {}, 1: {0: NEW_DIGEST}}) for second in (control, mirrored))
 
-    assert [finding.rule for finding in findings_of(Verdict(scenario, *runs, []), CATALOG)] == rules
+    assert rules_for(scenario, *runs) == rules
 
 
-@pytest.mark.parametrize(("ends_at", "rules"), [(6, []), (30, [LATE, LATE])])
+def test_a_second_fault_is_no_excuse_if_one_alone_makes_the_pull_late():
+    scenario = Scenario((Node(), Node()), (OLD,), (Pull(10, 1, OLD.name), *TWO_FAULTS))
+    runs = (Run({0: gets(OLD_DIGEST, seconds)}) for seconds in (1, 7))
+
+    assert rules_for(scenario, *runs, with_one_fault=[Finding(LATE, "", "", 0)]) == [LATE]
+
+
+@pytest.mark.parametrize(
+    ("events", "held_by", "measured", "copies", "rules"),
+    [
+        ((), (), {1}, 1.04, []),
+        ((), (), {1}, 1.06, [COSTLY]),
+        ((), (0,), {1}, 0.06, [COSTLY]),
+        ((), (), set(), 2, [EXCEPTED_COST]),
+        ((), (), set(), 20, [COSTLY]),
+        ((NodeFault(10, 0, "mirror hangs", 3),), (), {1}, 1.06, [COSTLY]),
+        ((NodeFault(10, 0, "mirror hangs", 9),), (), {1}, 2.04, []),
+        ((NodeFault(10, 0, "node dies"),), (), {1}, 2.06, [COSTLY]),
+        ((NodeFault(30, 0, "node dies"),), (), {1}, 1.06, [COSTLY]),
+    ],
+)
+def test_only_a_lasting_fault_may_cost_a_copy(events, held_by, measured, copies, rules):
+    image = replace(OLD, layers=layers("app", MB), held_by=held_by)
+    scenario = Scenario((Node(down=1),) * 2, (image,), (Pull(10, 1, image.name), *events))
+    fetched = Counter({image.layers[0]: copies * MB})
+    run = Run({0: gets(OLD_DIGEST, 8)}, measured={0: measured}, fetched=fetched)
+
+    assert rules_for(scenario, run, run) == rules
+
+
+@pytest.mark.parametrize(("ends_at", "rules"), [(6, [EXCEPTED, EXCEPTED]), (30, [LATE, LATE])])
 def test_pulls_on_one_node_excuse_each_other_only_within_their_bounds(ends_at, rules):
     scenario = Scenario((Node(),), (OLD,), (Pull(0, 0, OLD.name), Pull(2, 0, OLD.name)))
     control, mirrored = (
@@ -58,18 +114,25 @@ def test_pulls_on_one_node_excuse_each_other_only_within_their_bounds(ends_at, r
         for first, second in ((1, 2.1), (ends_at, ends_at))
     )
 
-    assert [one.rule for one in findings_of(Verdict(scenario, control, mirrored, []), CATALOG)] == rules
+    assert rules_for(scenario, control, mirrored) == rules
 
 
-@pytest.mark.parametrize(("ends_at", "rules"), [(20, [EXCEPTED]), (24, [LATE])])
-def test_a_small_pull_may_end_with_the_bound_of_a_large_one_beside_it(ends_at, rules):
+@pytest.mark.parametrize(
+    ("ends_at", "queued", "rules"), [(20, 18, [EXCEPTED]), (20, 2, [LATE]), (24, 22, [LATE])]
+)
+def test_a_small_pull_may_queue_until_the_bound_of_a_large_one_beside_it(ends_at, queued, rules):
     scenario = Scenario((Node(),), (OLD,), (Pull(0, 0, OLD.name), Pull(0, 0, OLD.name)))
     control, mirrored = (
-        Run({0: [Attempt(0, small, OLD_DIGEST, "")], 1: [Attempt(0, 10, OLD_DIGEST, "")]})
+        Run(
+            {
+                0: [Attempt(0, small, OLD_DIGEST, "", log=Log(queued=[(0, queued)]))],
+                1: [Attempt(0, 10, OLD_DIGEST, "")],
+            }
+        )
         for small in (1, ends_at)
     )
 
-    assert [one.rule for one in findings_of(Verdict(scenario, control, mirrored, []), CATALOG)] == rules
+    assert rules_for(scenario, control, mirrored) == rules
 
 
 def test_shrinking_leaves_only_what_the_failure_needs():

@@ -1,0 +1,92 @@
+"""Judges how often the registries send each image.
+
+A layer costs one copy, or none if a node holds it from the start. Each lasting fault may cost one more. A
+pause that the bound can absorb costs nothing.
+"""
+
+import math
+
+from simulation.faults import faults_between, name_of, slow_nodes
+from simulation.network import MBIT
+from simulation.scenario import MB, ChangeRate, Corrupt, Push, Remove
+from simulation.timing import TRIAL_BYTES
+from simulation.verdict import COSTLY, EXCEPTED_COST, Finding
+
+TOLERANCE = 0.05
+MIN_SIZE = MB
+RECOVERY_SECONDS = 10
+"""For how long nodes avoid a peer that has failed."""
+
+MAX_PAUSE = 10
+"""No pull waits longer than this for silent peers, whatever it could afford."""
+
+
+def judge_copies(verdict):
+    scenario = verdict.scenario
+    images = [*scenario.images, *(one.image for one in scenario.all(Push))]
+    for image in images:
+        names = {one.name for one in images if set(one.layers) & set(image.layers)}
+        pulls = {
+            at: scenario.events[at] for at in verdict.mirrored.pulls if scenario.events[at].name in names
+        }
+        if image.size >= MIN_SIZE and any(one.name == image.name for one in pulls.values()):
+            yield from _Rollout(verdict, image, pulls).findings()
+
+
+class _Rollout:
+    """The pulls that need any layer of one image."""
+
+    def __init__(self, verdict, image, pulls):
+        self._verdict, self._scenario, self._image, self._pulls = verdict, verdict.scenario, image, pulls
+        self._registry = self._scenario.registry(image.registry)
+        start = min(one.at for one in pulls.values())
+        self._end = max(verdict.mirrored.pulls[position][-1].ended_at for position in pulls)
+        self._faults = faults_between(self._scenario, start - RECOVERY_SECONDS, self._end)
+
+    def findings(self):
+        image, causes = self._image, self._lasting_faults()
+        copies, limit = self._verdict.copies_of(image), self._missing_share() + len(causes) + TOLERANCE
+        text = f"{image.name} costs {copies:.2f} copies, against a limit of {limit:.2f}"
+        if copies <= limit:
+            return
+        if self._is_in_doubt() and (copies - limit) * image.size <= TRIAL_BYTES:
+            yield Finding(EXCEPTED_COST, "finding out the registry's rate", text)
+        else:
+            pauses = [f"{name_of(one, None)} briefly" for one in self._faults]
+            yield Finding(COSTLY, [*causes, *pauses, "no fault"][0], text)
+
+    def _missing_share(self):
+        held = {
+            layer
+            for image in self._scenario.images
+            for layer in image.layers
+            if any(not self._scenario.nodes[number].discards_layers for number in image.held_by)
+        }
+        return sum(one.size for one in set(self._image.layers) - held) / self._image.size
+
+    def _lasting_faults(self):
+        scenario, cache = self._scenario, self._registry.cache
+        pauses = [one for one in self._faults if name_of(one, None).endswith("hangs")]
+        if sum(one.duration for one in pauses) > self._affordable_pause():
+            pauses = []
+        losses = {Corrupt: "corrupt copy", Remove: "removed copy", ChangeRate: "registry changes its rate"}
+        return [
+            *(name_of(one, None) for one in self._faults if one not in pauses),
+            *(losses[type(one)] for one in scenario.all(*losses) if one.at < self._end),
+            *("slow node" for _ in slow_nodes(scenario)),
+            *("cancelled pull" for one in self._pulls.values() if one.cancel_after < math.inf),
+            *(["dead cache"] if cache and cache.kind == "dead" else []),
+        ]
+
+    def _affordable_pause(self):
+        """Return half of the least time that the largest layer takes from the registry."""
+        fastest = max(min(one.down, one.disk) for one in self._scenario.nodes)
+        rate = min(fastest, self._registry.rate, self._registry.per_connection or math.inf) * MBIT
+        return min(MAX_PAUSE, max(one.size for one in self._image.layers) / rate / 2)
+
+    def _is_in_doubt(self):
+        """Return whether a pull began before its own node or two others had measured the registry."""
+        return any(
+            len(nodes := self._verdict.mirrored.measured.get(position, ())) < 2 and pull.node not in nodes
+            for position, pull in self._pulls.items()
+        )

@@ -1,0 +1,138 @@
+"""Draws the normal case: alike nodes pull one image of a real shape, from a registry that they have measured.
+
+A pull takes 10 to 100 s. Real bytes move, so the image is scaled down, and its bottleneck with it. At most
+one thing goes wrong.
+"""
+
+import math
+from dataclasses import replace
+
+from simulation.dice import Dice
+from simulation.network import MBIT
+from simulation.scenario import (
+    MB,
+    Cache,
+    ChangeRate,
+    Image,
+    Node,
+    NodeFault,
+    Pull,
+    Registry,
+    RegistryFault,
+    Scenario,
+    layers,
+)
+
+SHAPES = {
+    "nginx": (29.8 * MB, 33.3 * MB, 626, 955, 403, 1200, 1400),
+    "node": (28.2 * MB, 3300, 49.9 * MB, 1.7 * MB, 448),
+    "tomcat": (42.1 * MB, 392, 20.1 * MB, 53.1 * MB, 156, 2500, 138, 32, 14.5 * MB, 230_000),
+    "python": (49.4 * MB, 25.6 * MB, 67.8 * MB, 237.2 * MB, 6.1 * MB, 27.7 * MB, 249),
+    "pytorch": (28.6 * MB, 15.1 * MB, 3430 * MB, 32, 99),
+    "llama": (4900 * MB, 1500, 12_000, 96),
+}
+"""The compressed sizes of the layers of some public images."""
+
+SAMPLES = tuple(Image(f"registry.test/sample{at}:v1", layers(f"sample{at}-", 4 * MB)) for at in range(2))
+NODE_SECONDS = 100
+"""Longer pulls get fewer nodes, which bounds the CPU time of a seed."""
+
+
+def measuring_pulls():
+    """Return the pulls by which nodes 0 and 1 measure the registry, in 4 s at 20 Mbit/s or more."""
+    return [Pull(2 * node, node, one.name) for node, one in enumerate(SAMPLES)]
+
+
+class Rollout(Dice):
+    def __init__(self, seed):
+        super().__init__(seed)
+        self._seconds = self._pick(*[10] * 24, *[15] * 10, 20, 20, 30, 30, 50, 100)
+        self._rate = self._pick(20, 20, 25, 40) if self._seconds <= 15 else 20
+        count = max(2, min(self._pick(2, 3, 3, 3, 4, 4, 4, 5, 8), NODE_SECONDS // self._seconds))
+        node = Node(latency=self._pick(0.0001, 0.0001, 0.0005), **self._containerd())
+        registry = Registry(latency=self._pick(0.001, 0.01, 0.01, 0.04), has_logins=self._chance(0.5))
+        match self._pick("link", "disk", "connection", "connection", "registry"):
+            case "link":
+                node = replace(node, down=self._rate)
+            case "disk":
+                node = replace(node, disk=self._rate)
+            case "connection":
+                registry = replace(registry, per_connection=self._rate)
+            case "registry":
+                registry = replace(registry, rate=self._rate)
+        zones = self._pick([""], [""], "abc")
+        self._nodes, self._registry = [replace(node, zone=self._pick(*zones)) for _ in range(count)], registry
+
+    def scenario(self):
+        samples, at = (measuring_pulls(), 4.5) if self._chance(0.9) else ([], 0)
+        image, spread = self._image(), self._pick(0.1, 0.1, 2, 2, self._seconds / 2)
+        # Node 0 holds the image or is the first to pull it, so its faults matter most.
+        pulls = [
+            Pull(round(at + (node and 0.2 + self._rng.uniform(0, spread)), 2), node, image.name, retries=1)
+            for node in range(len(self._nodes))
+            if node not in image.held_by
+        ]
+        faults = self._pick(*[lambda _at: []] * 4, *[self._pause] * 3, *[self._lasting_fault] * 3)(at)
+        return Scenario(
+            tuple(self._nodes),
+            (*SAMPLES[: len(samples)], image),
+            tuple(sorted([*samples, *pulls, *faults], key=lambda event: event.at)),
+            (self._registry,),
+            age=2,
+            seed=self._seed,
+        )
+
+    def _image(self):
+        name, sizes = self._pick(*SHAPES.items())
+        decisive = max(sizes) if self._registry.per_connection else sum(sizes)
+        scale = min(1, self._seconds * self._rate * MBIT / decisive)
+        return Image(
+            f"registry.test/{name}:v1",
+            layers(name, *(size if size < MB else round(size * scale, -3) for size in sizes)),
+            held_by=(0,) * self._chance(0.35),
+            has_index=self._chance(0.7),
+        )
+
+    def _moment(self, at):
+        return round(at + self._rng.uniform(0, 0.8 * self._seconds), 2)
+
+    def _victim(self):
+        return self._pick(0, self._rng.randrange(len(self._nodes)))
+
+    def _pause(self, at):
+        match self._pick("mirror", "containerd", "disk", "disks", "registry"):
+            case "registry":
+                return [RegistryFault(self._moment(at), "hangs", self._pick(2, 3, 5))]
+            case "disks":
+                nodes = range(len(self._nodes))
+                return [
+                    NodeFault(self._moment(at), one, "disk hangs", self._pick(0.5, 1, 2)) for one in nodes
+                ]
+            case part:
+                return [NodeFault(self._moment(at), self._victim(), f"{part} hangs", self._pick(1, 2, 3))]
+
+    def _lasting_fault(self, at):
+        match self._pick(
+            "up", "up", "up", "route", "disk", "lost", "lost", "slower", "faster", "busy", "cache"
+        ):
+            case "lost":
+                kind = self._pick("node dies", "mirror dies", "mirror stops", "tcp blocked")
+                return [NodeFault(self._moment(at), self._victim(), kind, math.inf)]
+            case "slower":
+                return [ChangeRate(self._pick(at, self._moment(at)), self._slowed_to(1 / 3))]
+            case "faster":
+                return [ChangeRate(self._pick(at, self._moment(at)), 4)]
+            case "busy":
+                return [NodeFault(at, one, "cpu busy") for one in range(len(self._nodes))]
+            case "cache":
+                self._registry = replace(self._registry, cache=Cache(self._pick("dead", "empty", "public")))
+            case limit:
+                number = 0 if limit == "up" else self._victim()
+                self._nodes[number] = replace(
+                    self._nodes[number], **{limit: self._rate / self._pick(4, 5, 10)}
+                )
+        return []
+
+    def _slowed_to(self, share):
+        """Return the factor at which the registry gives a share of the bottleneck's rate."""
+        return round(share * self._rate / (self._registry.per_connection or self._registry.rate), 4)

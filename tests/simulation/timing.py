@@ -1,0 +1,180 @@
+"""Holds a pull to the bound: twice its time without mirrors, plus 3 s.
+
+Each exception in docs/architecture.md excuses only the seconds that its cause has taken.
+"""
+
+import math
+
+from simulation.faults import faults_between, overlap, registry_faults, runtime_faults, slow_nodes, without
+from simulation.scenario import NodeFault
+from simulation.verdict import LATE, success_at
+
+SLACK = 3
+REQUEST_CPU_SECONDS = 0.01
+"""What a mirror that is short of CPU may spend on each request, if only to respond with 404."""
+
+TRIAL_BYTES = 16 << 20
+"""What a cluster may spend on finding out how fast a registry is."""
+
+STALL_SECONDS, LAST_RESORT_SECONDS = 10, 30
+"""How long a pull that stays with slow peers waits for silent ones, and one that the cluster resolved."""
+
+INSTANT = 0.001
+LATER_FAULT = "a fault that it escapes without mirrors"
+
+
+def bound(pull, control):
+    """Return the time by which a pull must end, given its attempts without mirrors."""
+    return pull.at + 2 * (control[-1].ended_at - pull.at) + SLACK
+
+
+class Timing:
+    def __init__(self, verdict, position):
+        self._verdict, self._scenario, self._position = verdict, verdict.scenario, position
+        self._pull = pull = verdict.scenario.events[position]
+        self._control, self._attempts = verdict.control.pulls[position], verdict.mirrored.pulls[position]
+        self._ended_at = min(success_at(self._attempts), pull.at + pull.cancel_after)
+        self._log = self._attempts[-1].log
+
+    @property
+    def is_over_bound(self):
+        return success_at(self._control) < math.inf and self._ended_at > self._bound(self._position)
+
+    def exception(self, judge):
+        """Name the exception that covers a pull over the bound, if any. `judge` runs another scenario."""
+        if self.meets_later_fault() or self._races_with_runtime():
+            return LATER_FAULT
+        delays = self._own_delays() | self._delays_with_peers()
+        excess = self._ended_at - self._bound(self._position) - sum(delays.values())
+        if excess <= 0:
+            return max(delays, key=delays.get)
+        if excess <= self._queued_seconds():
+            return "containerd's queue"
+        if excess <= SLACK and self._needs_two_faults(judge):
+            return "two faults at once"
+        return None
+
+    def active_faults(self):
+        end = min(self._attempts[0].ended_at, self._pull.at + 150)
+        return faults_between(self._scenario, self._pull.at - 1, end)
+
+    def meets_later_fault(self):
+        """Return whether a fault began after the pull's end without mirrors, but before it was late."""
+        pairs = list(zip(self._control, self._attempts, strict=False))
+        spans = [(control.ended_at, one.ended_at) for control, one in pairs]
+        upstream = registry_faults(self._scenario, self._pull)
+        faults = *runtime_faults(self._scenario, self._pull), *upstream
+        # A fault of new requests also spares a pull that has already sent them all.
+        sent = [(self._control[-1].started_at, pairs[-1][1].ended_at)]
+        changes = [(one.at, one, spans + sent * (one in upstream and one.kind != "hangs")) for one in faults]
+        # A delay takes precedence over an error, so its end can uncover one.
+        changes += [
+            (delay.at + delay.duration, error, spans + sent)
+            for delay in upstream
+            for error in upstream
+            if delay.kind == "late" != error.kind
+            and error.at <= delay.at + delay.duration < error.at + error.duration
+        ]
+        deadline = self._bound(self._position) + sum(self._own_delays().values())
+        has_failed = pairs[-1][1].digest is None
+        return any(
+            start < at <= min(end + INSTANT, deadline)
+            for at, fault, times in changes
+            for start, end in times
+            if has_failed or self._ended_at <= deadline + fault.duration + getattr(fault, "delay", 0)
+        )
+
+    def _races_with_runtime(self):
+        """Return whether the pull starts just as containerd returns, so that chance decides."""
+        faults = runtime_faults(self._scenario, self._pull)
+        return any(
+            abs(one.at + one.duration - self._pull.at) < INSTANT for one in faults if "dies" in one.kind
+        )
+
+    def _own_delays(self):
+        pull, cpu = self._pull, self._scenario.nodes[self._pull.node].cpu
+        hangs = [
+            one
+            for one in self._scenario.all(NodeFault)
+            if (one.node, one.kind) == (pull.node, "mirror hangs")
+        ]
+        pulls = [self._verdict.mirrored.pulls[one] for one in (self._position, *self._concurrent_pulls())]
+        requests = sum(one.log.requests for attempts in pulls for one in attempts)
+        return {
+            "own mirror frozen": sum(overlap(one, pull.at, min(self._ended_at, 1e6)) for one in hangs),
+            "own mirror starved": requests * REQUEST_CPU_SECONDS / (cpu or math.inf),
+            "a pull that it escapes without mirrors": self._shared_seconds(),
+        }
+
+    def _delays_with_peers(self):
+        """Return for how long the pull has read from its peers while it could not leave them."""
+        reads = self._log.reads
+        if self._attempts[-1].is_resolved_by_mirror:
+            return {"the cluster resolved the name": _seconds_of(reads, LAST_RESORT_SECONDS)}
+        if dict(self._scenario.settings).get("bypass-slow-peers") == "false":
+            return {"--no-bypass-slow-peers": _seconds_of(reads, STALL_SECONDS)}
+        if self._verdict.mirrored.measured.get(self._position, set()) <= self._slow_peers():
+            costly = [one for one in reads if one.size > TRIAL_BYTES]
+            return {"no cheap trial": _seconds_of(costly, STALL_SECONDS)}
+        return {}
+
+    def _slow_peers(self):
+        """Return the peers whose own limits would show in their measurements of a registry."""
+        limits = [min(one.down, one.disk, one.route or math.inf) for one in self._scenario.nodes]
+        return {number for number, limit in enumerate(limits) if limit < limits[self._pull.node]}
+
+    def _queued_seconds(self):
+        """Return for how long the pull waited in containerd, if it ends within another pull's bound."""
+        is_covered = any(self._ended_at <= self._bound(one) < math.inf for one in self._concurrent_pulls())
+        return _length(self._log.queued) if is_covered else 0
+
+    def _needs_two_faults(self, judge):
+        """Return whether several things are wrong, and none of them alone makes the pull late."""
+        causes = {*slow_nodes(self._scenario), *self.active_faults()}
+        return len(causes) > 1 and not any(
+            (finding.rule, finding.position) == (LATE, self._position)
+            for cause in causes
+            for finding in judge(without(self._scenario, causes - {cause})).findings
+        )
+
+    def _bound(self, position):
+        return bound(self._scenario.events[position], self._verdict.control.pulls[position])
+
+    def _concurrent_pulls(self):
+        """Return the positions of the other pulls that share this one's node and time."""
+        return [
+            position
+            for position, attempts in self._verdict.mirrored.pulls.items()
+            if position != self._position
+            and self._scenario.events[position].node == self._pull.node
+            and any(one.started_at < self._ended_at and one.ended_at > self._pull.at for one in attempts)
+        ]
+
+    def _shared_seconds(self):
+        """Return for how long this pull shares its node with pulls that it does not meet without mirrors.
+
+        Only the time within the bounds counts, or else two late pulls would excuse each other.
+        """
+        start, shared = self._pull.at, 0
+        for position in self._concurrent_pulls():
+            other = self._scenario.events[position]
+            is_earlier = self._verdict.control.pulls[position][-1].ended_at <= start
+            is_later = success_at(self._control) <= other.at < self._bound(self._position)
+            if is_earlier or is_later:
+                ended_at = self._verdict.mirrored.pulls[position][-1].ended_at
+                until = min(self._ended_at, ended_at, self._bound(position), 1e6)
+                shared = max(shared, until - max(start, other.at))
+        return shared
+
+
+def _seconds_of(reads, patience):
+    return _length((one.started_at, min(one.ended_at, one.received_at + patience)) for one in reads)
+
+
+def _length(spans):
+    """Return the length of the union of some spans of time."""
+    total, reached = 0, -math.inf
+    for start, end in sorted(spans):
+        total += max(0, end - max(start, reached))
+        reached = max(reached, end)
+    return total
