@@ -16,6 +16,7 @@ from pathlib import Path
 from simulation import scenario as values
 from simulation.draw import draw
 from simulation.faults import slow_nodes
+from simulation.mutations import MUTATIONS
 from simulation.oracle import judge
 from simulation.shrink import shrink
 from simulation.verdict import EXCEPTIONS, RULES
@@ -28,7 +29,10 @@ def main():
     parser.add_argument("--minutes", type=float, default=math.inf, help="stop after this time")
     parser.add_argument("--shrink", action="store_true", help="reduce a failing scenario first")
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and log line")
+    parser.add_argument("--mutate", choices=MUTATIONS, help="put a deliberate bug into the product")
     options = parser.parse_args()
+    if options.mutate:
+        MUTATIONS[options.mutate]().start()
     if len(options.cases) == 1 and options.cases[0].isdigit():
         return _show(draw(int(options.cases[0])), options)
     if options.cases[0].endswith(".py"):

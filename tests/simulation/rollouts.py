@@ -47,7 +47,7 @@ class Rollout(Dice):
     def __init__(self, seed):
         super().__init__(seed)
         self._seconds = self._pick(*[10] * 24, *[15] * 10, 20, 20, 30, 30, 50, 100)
-        self._rate = self._pick(20, 20, 25, 40) if self._seconds <= 15 else 20
+        self._rate = self._pick(20, 20, 25, 25) if self._seconds <= 15 else 20
         count = max(2, min(self._pick(2, 3, 3, 3, 4, 4, 4, 5, 8), NODE_SECONDS // self._seconds))
         node = Node(latency=self._pick(0.0001, 0.0001, 0.0005), **self._containerd())
         registry = Registry(latency=self._pick(0.001, 0.01, 0.01, 0.04), has_logins=self._chance(0.5))
@@ -85,7 +85,7 @@ class Rollout(Dice):
     def _image(self):
         name, sizes = self._pick(*SHAPES.items())
         decisive = max(sizes) if self._registry.per_connection else sum(sizes)
-        scale = min(1, self._seconds * self._rate * MBIT / decisive)
+        scale = self._seconds * self._rate * MBIT / decisive
         return Image(
             f"registry.test/{name}:v1",
             layers(name, *(size if size < MB else round(size * scale, -3) for size in sizes)),

@@ -1,0 +1,31 @@
+"""A long pull stays with its peers for as long as the bound allows, and no longer."""
+
+import pytest
+
+from simulation import long_pulls
+from simulation.oracle import judge
+from simulation.verdict import EXCEPTED
+
+
+@pytest.mark.parametrize(
+    ("name", "copies"),
+    [
+        ("holder_pauses", 0),
+        ("own_containerd_pauses", 0),
+        ("own_disk_pauses", 0),
+        ("own_disk_is_slow", 0),
+        ("registry_pauses", 1),
+        ("registry_slows_down", 1.5),
+        ("registry_was_slow_once", 1),
+        ("busy_cold_herd", 1),
+        pytest.param("busy_readers", 0, marks=pytest.mark.slow),
+        ("dead_cache", 2),
+        ("unmeasured_and_nearly_done", 0),
+    ],
+)
+def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):
+    verdict = judge(scenario := getattr(long_pulls, name))
+
+    assert verdict.findings == []
+    assert [one for one in verdict.exceptions if one.rule == EXCEPTED] == []
+    assert verdict.copies_of(scenario.images[-1]) <= copies + 0.001
