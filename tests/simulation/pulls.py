@@ -46,8 +46,8 @@ class Read:
 class Log:
     """Where a pull has spent its time."""
 
-    requests: int = 0
-    """The number of requests to the mirror."""
+    paths: set = field(default_factory=set)
+    """The name and the blobs that were requested."""
     reads: list = field(default_factory=list)
     """Each `Read` from the mirror."""
     queued: list = field(default_factory=list)
@@ -268,7 +268,7 @@ class _Pull:
         target = f"/v2{self._paths.get(host[0], '')}/{self._repository}/{path}"
         target += "" if is_last else f"?ns={self._registry}"
         role = "registry" if is_last else "mirror" if host == self._puller.mirror else "cache"
-        self._log.requests += role == "mirror"
+        self._log.paths.add(path)
         what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
         what += f" from byte {offset}" * bool(offset) + f" at the {role}"
         while True:

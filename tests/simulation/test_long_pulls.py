@@ -29,3 +29,10 @@ def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):
     assert verdict.findings == []
     assert [one for one in verdict.exceptions if one.rule == EXCEPTED] == []
     assert verdict.copies_of(scenario.images[-1]) <= copies + 0.001
+
+
+def test_a_registry_that_was_always_slow_is_held_to_its_measured_rate():
+    verdict = judge(long_pulls.registry_has_recovered)
+
+    assert verdict.findings == []
+    assert [one.circumstance for one in verdict.exceptions] == ["the registry is faster than ever measured"]

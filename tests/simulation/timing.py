@@ -4,9 +4,10 @@ Each exception in docs/architecture.md excuses only the seconds that its cause h
 """
 
 import math
+from dataclasses import replace
 
 from simulation.faults import faults_between, overlap, registry_faults, runtime_faults, slow_nodes, without
-from simulation.scenario import NodeFault
+from simulation.scenario import ChangeRate, NodeFault, Pull
 from simulation.verdict import LATE, success_at
 
 SLACK = 3
@@ -50,6 +51,8 @@ class Timing:
             return max(delays, key=delays.get)
         if excess <= self._queued_seconds():
             return "containerd's queue"
+        if excess <= self._unmeasured_gain(judge):
+            return "the registry is faster than ever measured"
         if excess <= SLACK and self._needs_two_faults(judge):
             return "two faults at once"
         return None
@@ -99,7 +102,7 @@ class Timing:
             if (one.node, one.kind) == (pull.node, "mirror hangs")
         ]
         pulls = [self._verdict.mirrored.pulls[one] for one in (self._position, *self._concurrent_pulls())]
-        requests = sum(one.log.requests for attempts in pulls for one in attempts)
+        requests = sum(len(one.log.paths) for attempts in pulls for one in attempts)
         return {
             "own mirror frozen": sum(overlap(one, pull.at, min(self._ended_at, 1e6)) for one in hangs),
             "own mirror starved": requests * REQUEST_CPU_SECONDS / (cpu or math.inf),
@@ -127,6 +130,22 @@ class Timing:
         """Return for how long the pull waited in containerd, if it ends within another pull's bound."""
         is_covered = any(self._ended_at <= self._bound(one) < math.inf for one in self._concurrent_pulls())
         return _length(self._log.queued) if is_covered else 0
+
+    def _unmeasured_gain(self, judge):
+        """Return how much later the bound is at the best rate that any earlier pull has met."""
+        scenario, pull = self._scenario, self._pull
+        changes = [one for one in scenario.all(ChangeRate) if one.registry == pull.registry]
+        earlier = [one for one in scenario.all(Pull) if one.registry == pull.registry and one.at < pull.at]
+        factors = (
+            max([(-1, 1), *((one.at, one.factor) for one in changes if one.at <= other.at)])[1]
+            for other in earlier
+        )
+        best = max(factors, default=math.inf)
+        if not (gains := [one for one in changes if one.factor > best]):
+            return 0
+        events = tuple(replace(one, factor=best) if one in gains else one for one in scenario.events)
+        control = judge(replace(scenario, events=events)).control
+        return bound(pull, control.pulls[self._position]) - self._bound(self._position)
 
     def _needs_two_faults(self, judge):
         """Return whether several things are wrong, and none of them alone makes the pull late."""
