@@ -5,6 +5,7 @@ pause that the bound can absorb costs nothing.
 """
 
 import math
+from dataclasses import replace
 
 from simulation.faults import faults_between, name_of, slow_nodes
 from simulation.network import MBIT
@@ -18,10 +19,11 @@ RECOVERY_SECONDS = 10
 """For how long nodes avoid a peer that has failed."""
 
 MAX_PAUSE = 10
-"""No pull waits longer than this for silent peers, whatever it could afford."""
+"""A longer pause counts as a lasting fault, whatever the pull could afford."""
 
 
-def judge_copies(verdict):
+def judge_copies(verdict, judge):
+    """`judge` runs another scenario."""
     scenario = verdict.scenario
     images = [*scenario.images, *(one.image for one in scenario.all(Push))]
     for image in images:
@@ -30,7 +32,7 @@ def judge_copies(verdict):
             at: scenario.events[at] for at in verdict.mirrored.pulls if scenario.events[at].name in names
         }
         if image.size >= MIN_SIZE and any(one.name == image.name for one in pulls.values()):
-            yield from _Rollout(verdict, image, pulls).findings()
+            yield from _Rollout(verdict, image, pulls).findings(judge)
 
 
 class _Rollout:
@@ -43,7 +45,7 @@ class _Rollout:
         self._end = max(verdict.mirrored.pulls[position][-1].ended_at for position in pulls)
         self._faults = faults_between(self._scenario, start - RECOVERY_SECONDS, self._end)
 
-    def findings(self):
+    def findings(self, judge):
         image, causes = self._image, self._lasting_faults()
         copies, limit = self._verdict.copies_of(image), self._missing_share() + len(causes) + TOLERANCE
         text = f"{image.name} costs {copies:.2f} copies, against a limit of {limit:.2f}"
@@ -51,6 +53,8 @@ class _Rollout:
             return
         if self._is_in_doubt() and (copies - limit) * image.size <= TRIAL_BYTES:
             yield Finding(EXCEPTED_COST, "finding out the registry's rate", text)
+        elif copies <= limit + 1 and self._is_due_to_zones(judge, limit):
+            yield Finding(EXCEPTED_COST, "zones share one uplink", text)
         else:
             pauses = [f"{name_of(one, None)} briefly" for one in self._faults]
             yield Finding(COSTLY, [*causes, *pauses, "no fault"][0], text)
@@ -80,9 +84,22 @@ class _Rollout:
 
     def _affordable_pause(self):
         """Return half of the least time that the largest layer takes from the registry."""
+        return min(
+            MAX_PAUSE, max(one.size for one in self._image.layers) / (self._registry_rate() * MBIT) / 2
+        )
+
+    def _registry_rate(self):
         fastest = max(min(one.down, one.disk) for one in self._scenario.nodes)
-        rate = min(fastest, self._registry.rate, self._registry.per_connection or math.inf) * MBIT
-        return min(MAX_PAUSE, max(one.size for one in self._image.layers) / rate / 2)
+        return min(fastest, self._registry.rate, self._registry.per_connection or math.inf)
+
+    def _is_due_to_zones(self, judge, limit):
+        """Return whether a node's uplink is too slow to feed every zone, and a single zone keeps the limit."""
+        nodes = self._scenario.nodes
+        zones, uplink = len({one.zone for one in nodes}), min(one.up or one.down for one in nodes)
+        if zones == 1 or uplink / zones >= self._registry_rate():
+            return False
+        one_zone = replace(self._scenario, nodes=tuple(replace(one, zone="") for one in nodes))
+        return judge(one_zone).copies_of(self._image) <= limit
 
     def _is_in_doubt(self):
         """Return whether a pull began before its own node or two others had measured the registry."""

@@ -69,7 +69,7 @@ def findings_of(verdict, catalog, judge=judge):
     yield from (Finding(CRASHED, *crash) for crash in crashes.items())
     for position in sorted(verdict.mirrored.pulls):
         yield from _Judge(verdict, catalog, position).findings(judge)
-    yield from judge_copies(verdict)
+    yield from judge_copies(verdict, judge)
 
 
 class _Judge:

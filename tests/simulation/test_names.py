@@ -5,6 +5,7 @@ import pytest
 from simulation.oracle import judge
 from simulation.scenario import (
     MB,
+    Cache,
     DeclareOutage,
     Image,
     Import,
@@ -14,6 +15,7 @@ from simulation.scenario import (
     Push,
     Registry,
     RegistryFault,
+    RemoveCache,
     Scenario,
     StepClock,
     layers,
@@ -117,3 +119,20 @@ def test_a_slow_pull_of_the_old_image_does_not_roll_the_tag_back(second_pull):
     events = *slow_pull, Push(1, NEW), Pull(1.5, 1, NAME), *second_pull, *outage
 
     assert [one.text for one in judge(Scenario(THREE, (OLD,), events)).findings] == []
+
+
+def test_a_cache_that_serves_anyone_does_not_make_a_repository_public():
+    private = Image(NAME, OLD.layers, is_private=True)
+    with_cache = Pull(0, 0, NAME, has_login=True), RemoveCache(5)
+    events = *with_cache, RegistryFault(6, 429, requests="anonymous"), Pull(20, 1, NAME, retries=1)
+    verdict = judge(Scenario(THREE, (private,), events, (Registry(has_logins=True, cache=Cache("open")),)))
+
+    assert verdict.findings == []
+    assert [one.digest for one in verdict.mirrored.pulls[3]] == [None, None]
+
+
+def test_a_cache_with_its_own_path_is_not_delayed_by_a_blocked_registry():
+    events = RegistryFault(0, "unreachable"), Pull(1, 0, NAME), Pull(15, 1, NAME)
+    verdict = judge(Scenario(THREE, (OLD,), events, (Registry(cache=Cache("public", "/hub")),)))
+
+    assert verdict.findings + verdict.exceptions == []
