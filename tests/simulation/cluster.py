@@ -107,7 +107,8 @@ class Cluster:
 
     def log(self, _logger, level, event):
         node = next(node.number for node in self.nodes if node.host is HOST.get())
-        if event.pop("exc_info", None):
+        # A task that lacks a resource is restarted without a traceback in the log.
+        if event.pop("exc_info", None) or {"task", "resource"} <= event.keys():
             self.result.crashes.append((node, f"{event['event']}\n{traceback.format_exc()}"))
         text = " ".join([event.pop("event"), *(f"{key}={value}" for key, value in event.items())])
         text = text.replace(str(self.directory), "")  # The directory's name is random.

@@ -93,9 +93,9 @@ class _Rollout:
         return min(fastest, self._registry.rate, self._registry.per_connection or math.inf)
 
     def _is_due_to_zones(self, judge, limit):
-        """Return whether a node's uplink is too slow to feed every zone, and a single zone keeps the limit."""
+        """Return whether no node's uplink can feed every zone, and a single zone keeps the limit."""
         nodes = self._scenario.nodes
-        zones, uplink = len({one.zone for one in nodes}), min(one.up or one.down for one in nodes)
+        zones, uplink = len({one.zone for one in nodes}), max(one.up or one.down for one in nodes)
         if zones == 1 or uplink / zones >= self._registry_rate():
             return False
         one_zone = replace(self._scenario, nodes=tuple(replace(one, zone="") for one in nodes))
