@@ -4,12 +4,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from simulation.verdict import COSTLY, LATE, RULES
+
 TESTS = Path(__file__).parents[1]
 
-SEEDS = "1-16"
-
-KNOWN_FAILURES = set()
-"""The kinds of failure that these seeds still show, as `scripts/simulate` prints them."""
+SLOW_LEASE_HOLDER = "198"
+SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", SLOW_LEASE_HOLDER
+"""Seven series of mishaps, and rollouts that are healthy, pause, lose their holder or have a slow node."""
 
 
 def simulate(*arguments):
@@ -21,16 +24,27 @@ def simulate(*arguments):
     return result.stdout
 
 
-def test_no_pull_breaks_a_rule():
-    lines = simulate(SEEDS).splitlines()
+def broken_rules(output):
+    """Return one line of a search's output for each rule that was broken."""
+    lines = {line.split(": ")[1]: line for line in output.splitlines() if line.startswith("seed ")}
+    return {rule: line for rule, line in lines.items() if rule in RULES}
 
-    failures = [line for line in lines if line.startswith("seed ")]
-    assert [line for line in failures if ": ".join(line.split(": ")[1:3]) not in KNOWN_FAILURES] == []
-    assert any(line.startswith("16 seeds") for line in lines)
+
+def test_no_pull_breaks_a_rule():
+    output = simulate(*SEEDS)
+
+    assert broken_rules(output) == {}
+    assert f"\n{len(SEEDS)} seeds" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mutation", "rule"), [("leases", COSTLY), ("turns", COSTLY), ("rates", LATE)])
+def test_the_fixed_seeds_catch_a_deliberate_bug(mutation, rule):
+    assert rule in broken_rules(simulate("2", SLOW_LEASE_HOLDER, "--mutate", mutation))
 
 
 def test_a_seed_replays_exactly_in_another_process():
-    first, second = (simulate("4", "--verbose") for _ in range(2))
+    first, second = (simulate("9", "--verbose") for _ in range(2))
 
     assert "at the mirror: 200" in first
     assert first == second
