@@ -73,3 +73,8 @@ dead_cache = Scenario(
 )
 LAYER = Image("registry.test/layer:v1", layers("layer", 80 * MB), held_by=(0,))
 unmeasured_and_nearly_done = Scenario((Node(down=50),) * 2, (LAYER,), (Pull(0, 1, LAYER.name),))
+EVEN = Image("registry.test/even:v1", layers("even", *[15 * MB] * 3), held_by=(0,))
+only_one_connection_was_measured = measured([Node(up=12), Node()], EVEN, *herd(EVEN, [1]), per_connection=20)
+holder_is_cut_off = measured(
+    [Node()] * 2, EVEN, NodeFault(4.9, 0, "tcp blocked"), *herd(EVEN, [1]), per_connection=20
+)

@@ -20,6 +20,7 @@ from simulation.verdict import EXCEPTED
         ("busy_cold_herd", 1),
         pytest.param("busy_readers", 0, marks=pytest.mark.slow),
         ("dead_cache", 2),
+        ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
     ],
 )
