@@ -68,7 +68,7 @@ class Timing:
         upstream = registry_faults(self._scenario, self._pull)
         faults = *runtime_faults(self._scenario, self._pull), *upstream
         # A fault of new requests also spares a pull that has already sent them all.
-        sent = [(self._control[-1].started_at, pairs[-1][1].ended_at)]
+        sent = [(self._requested_at(), pairs[-1][1].ended_at)]
         changes = [(one.at, one, spans + sent * (one in upstream and one.kind != "hangs")) for one in faults]
         # A delay takes precedence over an error, so its end can uncover one.
         changes += [
@@ -85,6 +85,16 @@ class Timing:
             for at, fault, times in changes
             for start, end in times
             if has_failed or self._ended_at <= deadline + fault.duration + getattr(fault, "delay", 0)
+        )
+
+    def _requested_at(self):
+        """Return when the downloads began without mirrors, perhaps for another pod on the node."""
+        events, started_at = self._scenario.events, self._control[-1].started_at
+        return min(
+            attempts[-1].started_at
+            for at, attempts in self._verdict.control.pulls.items()
+            if (events[at].node, events[at].name) == (self._pull.node, self._pull.name)
+            and attempts[-1].ended_at >= started_at
         )
 
     def _races_with_runtime(self):
