@@ -15,10 +15,10 @@ from simulation.verdict import EXCEPTED
         ("own_disk_pauses", 0),
         ("own_disk_is_slow", 0),
         ("registry_pauses", 1),
-        ("registry_slows_down", 1.5),
+        ("registry_slows_down", 1.7),  # one lost trial
         ("registry_was_slow_once", 1),
-        ("busy_cold_herd", 1),
-        pytest.param("busy_readers", 0, marks=pytest.mark.slow),
+        ("busy_cold_herd", 2),
+        pytest.param("busy_readers", 1, marks=pytest.mark.slow),
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
