@@ -164,7 +164,7 @@ resources:
     cpu: 100m
     memory: 96Mi
   limits:
-    # Downloads keep up to 64 MiB of pieces in memory. The page cache counts towards this limit but is reclaimable.
+    # Downloads keep up to 32 MiB of pieces in memory. The page cache counts towards this limit but is reclaimable.
     memory: 256Mi
 revisionHistoryLimit: 10
 # -- How long a new pod must be ready before the rollout continues.

@@ -27,7 +27,7 @@ MAX_PIECE: Final = 512 << 10
 WINDOW: Final = 64
 """Maximum number of a blob's pieces that a reader keeps in memory: as many as a frame's mask has bits."""
 
-MEMORY_BUDGET: Final = 64 << 20
+MEMORY_BUDGET: Final = 32 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""
 
 RUN_SECONDS: Final = 0.05
