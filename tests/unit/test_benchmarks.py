@@ -55,3 +55,8 @@ def test_a_run_replaces_only_the_parts_that_it_completes(tmp_path):
 def test_parts_are_selected_by_prefix_or_pattern(only, expected):
     bench = make_bench(None, "commit", only=only)
     assert list(filter(bench.wants, ["cold-ours", "cold-spegel", "cold_1.6-ours"])) == expected
+
+
+def test_the_chart_shows_the_saved_results():
+    chart = importlib.import_module("benchmarks.chart")
+    assert chart.CHART.read_text() == chart.render(), "run python -m benchmarks.chart"
