@@ -85,6 +85,11 @@ class Bench:
             with self.part(name):
                 measure(self, *arguments)
 
+    def saved_figures(self, part: str) -> dict[str, Figure]:
+        """Return a part's figures from the result file, which may be those of an earlier run."""
+        parts = json.loads(self.path.read_text()) if self.path and self.path.exists() else {}
+        return parts.get(part, {}).get("figures", {})
+
     def report_failure(self, part: str) -> None:
         """Print the exception being handled, and mark the part as failed."""
         traceback.print_exc()

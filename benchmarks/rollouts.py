@@ -146,7 +146,8 @@ class Cluster:
 
 
 def report(bench: Bench, part: Part, size: int, results: Mapping[Part, Samples]) -> None:
-    samples, baseline = results[part], results.get(part._replace(contestant="no_mirror"))
+    samples, no_mirror = results[part], part._replace(contestant="no_mirror")
+    baseline = results.get(no_mirror) or bench.saved_figures(str(no_mirror))
     contestants.record_version(bench, part.contestant)
     for name, values in samples.items():
         bench.figure(name, values)
