@@ -8,7 +8,7 @@ from pathlib import Path
 from spegel_gossip.hosts.endpoints import registry_endpoints
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.registry.resolve.dial import OWN_ROOT, RuntimeView
-from spegel_gossip.registry.resolve.probe import Prober
+from spegel_gossip.registry.resolve.prober import Prober
 from spegel_gossip.stores.containerd.config_toml import NODE_ROOT, environment_of
 from spegel_gossip.swim.address import Address
 

@@ -1,6 +1,6 @@
 """Finds the real cause of a failed prefetch.
 
-containerd reports the error of the first host that it tried. That is the mirror, so `not found` can hide a
+containerd reports the error of the first host that it tried. That is the mirror, whose response can hide a
 missing login, a rate limit or an outage at the registry.
 """
 
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.causes import MESSAGE_SCHEME
 from spegel_gossip.registry.resolve.probe import Outcome, Probe, ProbeResult
 
 
@@ -25,24 +26,29 @@ class DiagnosingPuller:
             await self.puller.pull(image)
         except PullFailedError as exc:
             is_unresolved = exc.problem is PullProblem.FAILED and "failed to resolve" in exc.detail
-            if exc.problem is not PullProblem.UNKNOWN_IMAGE and not is_unresolved:
+            if not (is_unresolved or _is_ambiguous(exc)):
                 raise
             raise _refine(exc, await self.probe(image)) from None
 
 
+def _is_ambiguous(error: PullFailedError) -> bool:
+    """Return whether the error may come from this mirror, or from another one that responded with 404."""
+    return error.problem is PullProblem.UNKNOWN_IMAGE or f'"{MESSAGE_SCHEME}"' in error.detail
+
+
 def _refine(error: PullFailedError, result: ProbeResult) -> PullFailedError:
-    match result.outcome, error.problem:
+    match result.outcome, _is_ambiguous(error):
         case Outcome.FAILED | Outcome.UNREACHABLE, _:
             problem, cause = PullProblem.REGISTRY_DOWN, "the registry is down"
         case Outcome.THROTTLED, _:
             problem, cause = PullProblem.RATE_LIMITED, "the registry is rate limiting requests"
-        case Outcome.DENIED, PullProblem.UNKNOWN_IMAGE:
+        case Outcome.DENIED, True:
             problem = PullProblem.UNAUTHORISED
             cause = "the registry denied access; either it requires a login, or the image name is wrong"
-        case Outcome.FOUND, PullProblem.UNKNOWN_IMAGE:
+        case Outcome.FOUND, True:
             problem = PullProblem.FAILED
             cause = "the registry has the image; run `doctor IMAGE` on the node where the pull failed"
-        case Outcome.INCONCLUSIVE, PullProblem.UNKNOWN_IMAGE:
+        case Outcome.INCONCLUSIVE, True:
             problem, cause = PullProblem.FAILED, "the registry gave no usable response"
         case _:
             return error

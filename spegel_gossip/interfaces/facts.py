@@ -54,10 +54,13 @@ class FactKind(StrEnum):
     """
 
     LISTED = "listed"
-    """An image was imported on a node, and the upstream registry has a public image of the same name."""
+    """An image was imported on a node, and the host in the subject serves an image of the same name."""
 
     PUBLIC = "public"
-    """The upstream registry allowed anonymous access to this repository."""
+    """The upstream registry allowed anonymous access to this repository.
+
+    The subject names the host. Releases before 0.6.0 did not record it, so their facts are never looked up.
+    """
 
     PRIVATE = "private"
     """The upstream registry denied anonymous access to this repository."""

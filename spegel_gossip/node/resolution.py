@@ -18,7 +18,8 @@ from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
-from spegel_gossip.registry.resolve.probe import Outcome, Prober, ProbeResult
+from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.registry.resolve.prober import Prober
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
@@ -42,11 +43,13 @@ def make_resolver(
     pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
     clock: ClusterClock,
 ) -> Resolver:
+    prober = make_prober(config)
     return Resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=contain(make_prober(config).probe),
+        probe=contain(prober.probe),
+        endpoints_of=prober.endpoints_of,
         is_declared_down=is_declared_down,
         pull_sources=pull_sources,
         is_legacy=partial(is_legacy, gossip),

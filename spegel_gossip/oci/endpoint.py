@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, field
+from typing import Final
+
+_GO_VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,3 +27,50 @@ class RegistryEndpoint:
 
     client_files: tuple[tuple[str, str], ...] = ()
     """Client certificates, each with its key file, or with "" if the certificate's file has the key."""
+
+    is_cache: bool = False
+    """Whether this is a cache or another mirror, rather than the registry itself."""
+
+    headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    """The headers that hosts.toml adds to each request. Any of them may be a credential."""
+
+    rewrites: tuple[tuple[str, str], ...] = ()
+    """k3s's rules for renaming repositories, each a Go regular expression and its replacement."""
+
+    @property
+    def shows_public_access(self) -> bool:
+        """Whether anyone can get from the registry what a probe gets from this server."""
+        return not (self.is_cache or self.headers or self.client_files or self.rewrites)
+
+    @property
+    def has_settings(self) -> bool:
+        """Whether a client needs more than the URL."""
+        return any((self.ca_files, self.skip_verify, self.client_files, self.headers, self.rewrites))
+
+    def repository_for(self, repository: str) -> str | None:
+        """Return the name under which containerd requests a repository here, or None if that is uncertain.
+
+        containerd applies one of the matching rules at random.
+        """
+        try:
+            names = {_rewrite(repository, *rule) for rule in self.rewrites} - {repository}
+        except re.error:
+            return None
+        return None if len(names) > 1 else next(iter(names), repository)
+
+
+def _rewrite(text: str, pattern: str, template: str) -> str:
+    """Replace all matches as Go's `Regexp.ReplaceAllString` does."""
+    if "[:" in pattern:
+        raise re.error("Python has no POSIX character classes")
+    previous_end = -1
+
+    def expand(match: re.Match[str]) -> str:
+        nonlocal previous_end
+        if match.end() == previous_end:
+            return ""  # Go skips an empty match that directly follows another match.
+        previous_end = match.end()
+        groups = {str(number): match[number] for number in range(match.re.groups + 1)} | match.groupdict()
+        return _GO_VARIABLE.sub(lambda variable: groups.get(variable[1] or variable[2]) or "", template)
+
+    return re.sub(pattern, expand, text)

@@ -1,6 +1,6 @@
 """Chooses the response to a request: applies the filters, then tries the local store, then peers.
 
-`server.py` sends the response. Every miss becomes a 404, which makes containerd fall back to the registry.
+`server.py` sends the response. After any miss, containerd falls back to the registry.
 """
 
 from __future__ import annotations

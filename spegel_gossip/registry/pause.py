@@ -1,6 +1,6 @@
 """Decides which requests a paused mirror still serves.
 
-A paused mirror responds with 404, and the client turns to the registry, even in the middle of a pull. The
+A paused mirror declines requests, and the client turns to the registry, even in the middle of a pull. The
 exception is a pull whose name the mirror resolved before the pause. The registry may be down or lack that
 image, and podman would not ask it anyway, so the mirror finishes such a pull.
 """

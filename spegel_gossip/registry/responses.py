@@ -1,8 +1,8 @@
 """The mirror's response types, and the table that maps exceptions to HTTP error responses.
 
-A 404 makes containerd fall back to the upstream registry. 408 and 429 are never sent, because containerd
-would retry the request against the mirror. Errors from the local content store are not in the table, because
-the mirror handles them by fetching from peers.
+A 404 makes a client fall back to the upstream registry; `resolve/causes.py` rewords it for containerd. 408
+and 429 are never sent, because containerd would retry the request against the mirror. Errors from the local
+content store are not in the table, because the mirror handles them by fetching from peers.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
+from http import HTTPStatus
 from typing import Self
 from urllib.parse import quote
 
@@ -94,8 +95,13 @@ class RegistryResponse:
     body: bytes | BlobBody
     outcome: ResponseOutcome
 
-    reason: str = ""
-    """The HTTP reason phrase, which is the only error text that containerd shows for a failed `HEAD`."""
+    message: str = ""
+    """Text for the status line, which is all that a runtime shows of a failed `HEAD`."""
+
+    @property
+    def reason(self) -> str:
+        """The reason phrase, or "" for the standard one. Tools match the standard words, so they stay."""
+        return self.message and f"{HTTPStatus(self.status).phrase}: {escape_message(self.message)}"
 
     def with_decision(self, decision: str) -> Self:
         return replace(self, headers={**self.headers, DECISION_HEADER: decision})
@@ -240,7 +246,7 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
 _UNKNOWN_CODES = {Kind.MANIFEST: "MANIFEST_UNKNOWN", Kind.BLOB: "BLOB_UNKNOWN", Kind.OTHER: "UNSUPPORTED"}
 
 
-def reason_phrase(text: str) -> str:
+def escape_message(text: str) -> str:
     """Escape `text` for a status line or a header."""
     return quote(text, safe=" :()[],'/@")
 
@@ -263,5 +269,5 @@ def error_response(failure: Exception, kind: Kind) -> RegistryResponse:
     elif isinstance(failure, MethodNotAllowedError):
         headers["Allow"] = "GET, HEAD"
     body = json.dumps({"errors": [error]}).encode()
-    reason = reason_phrase(str(failure)) if isinstance(failure, RegistryDownError) else ""
-    return RegistryResponse(kind, response.status, headers, body, response.outcome, reason)
+    message = str(failure) if isinstance(failure, RegistryDownError) else ""
+    return RegistryResponse(kind, response.status, headers, body, response.outcome, message)

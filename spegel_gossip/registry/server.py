@@ -232,9 +232,11 @@ class RegistryServer:
             response = error_response(exc, kind)
             if response.status == 500:
                 log.exception("unhandled exception in request handler", path=request.path)
-            is_miss = response.status == 404 and not self._gate.is_paused()
+            is_miss = response.status in {404, 503}
             if self._causes and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
-                return self._causes.explain(response, parsed, containerd, is_head=is_head)
+                return await self._causes.decline(
+                    response, parsed, containerd, is_head=is_head, is_paused=self._gate.is_paused()
+                )
         else:
             self._gate.served(parsed, client, is_head=is_head)
         return response

@@ -1,11 +1,13 @@
-"""A pull that fails at the registry names the cause by the kubelet's first retry.
+"""A pull that fails at the registry reads as it does on a node without a mirror.
 
 `pytest -rP` shows the errors.
 """
 
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -16,16 +18,25 @@ from lab.registry import HOST
 from lab.tokens import LOGIN
 
 WRONG_LOGIN = ("lab", "wrong")
-DOCTOR = "registry failed too.*spegel-gossip doctor"
+DOCTOR = "spegel-gossip doctor"
 TOO_LONG = "x" * 64
 """A DNS label for which a lookup fails without sending a query."""
 
 ERROR_DELAY = 0.5
 """Seconds before a download's error. The mirror probes only after a download that it had time to see."""
 
+TEMPORARY = re.compile(r"(?i)timeout|bad gateway|(service|temporarily) unavailable|too many requests")
+"""Words for which Airflow waits for the next attempt, instead of aborting its task."""
+
 
 @pytest.fixture
 def bench(shared_lab, monkeypatch, tmp_path):
+    """The nodes' nameserver never responds."""
+    nameserver, resolv_conf = shared_lab.registry.namespace, tmp_path / "resolv.conf"
+    nameserver.close_port(53, "udp")
+    resolv_conf.write_text(f"nameserver {nameserver.address}\nsearch .\noptions timeout:1 attempts:1\n")
+    for node in shared_lab.nodes:
+        node.namespace.files[Path("/etc/resolv.conf")] = resolv_conf
     enable_cri(shared_lab.nodes)
     with ExitStack() as stack:
         stack.callback(shared_lab.end_nodes)
@@ -35,66 +46,92 @@ def bench(shared_lab, monkeypatch, tmp_path):
 
 
 def alias(bench, host, server):
-    """Make `host` another registry on the puller, with the given URL."""
-    text = (bench.puller.hosts / HOST / "hosts.toml").read_text().partition("\n")[2]
-    (bench.puller.hosts / host).mkdir(exist_ok=True)
-    (bench.puller.hosts / host / "hosts.toml").write_text(f'server = "{server}"\n{text}')
-    return f"{host}/app:v1"
+    """Make `host` another registry, with the given URL."""
+    for node in (bench.puller, bench.control):
+        hosts = (node.hosts / HOST / "hosts.toml").read_text().partition("\n")[2].strip()
+        (node.hosts / host).mkdir(exist_ok=True)
+        (node.hosts / host / "hosts.toml").write_text(f'server = "{server}"\n{hosts or "[host]"}\n')
 
 
-def test_the_first_retry_names_the_cause_and_a_later_one_succeeds(bench):
-    front, faults = bench.front(), {}
-    bench.start(front.url, arguments=["--resolve-policy=strict=registry"])
+def delayed(status):
+    time.sleep(ERROR_DELAY)  # noqa: TID251 - on a thread of the front
+    return status
 
-    def push(repository, fault=None):
-        bench.repository = repository
+
+def on_blobs(status):
+    return lambda request: delayed(status) if "/blobs/" in request.path else None
+
+
+def on_manifests(status, method):
+    return lambda request: delayed(status) if request.is_manifest and request.method == method else None
+
+
+def errors_of(node, cases):
+    with ThreadPoolExecutor(len(cases)) as pool:
+        outcomes = {case: pool.submit(pull, node, name, login) for case, (name, login, _) in cases.items()}
+    return {case: outcome.result().error for case, outcome in outcomes.items()}
+
+
+def matching(pattern, errors):
+    return {case for case, error in errors.items() if re.search(pattern, error)}
+
+
+def test_temporary_failures_read_as_temporary_and_the_first_retry_names_the_cause(bench):
+    bench.start(bench.registry.url, arguments=["--resolve-policy=strict=registry"])
+    fronts, pushed = [], {}
+
+    def push(repository, fault=None, server=bench.registry.url):
+        """Give each case a registry name of its own, and so its own circuit breaker."""
         if fault is not None:
-            faults[repository] = fault
-        return bench.push("v1"), bench.name("v1")
+            fronts.append(front := bench.front())
+            front.rule, server = fault, front.url
+        alias(bench, host := f"r{len(pushed)}.lab", server)
+        bench.repository = repository
+        pushed[name := f"{host}/{repository}:v1"] = bench.push("v1")
+        return name
 
-    def apply_faults(request):
-        return next((fault(request) for name, fault in faults.items() if f"/{name}/" in request.path), None)
-
-    def delayed(status):
-        time.sleep(ERROR_DELAY)  # noqa: TID251 - on a thread of the front
-        return status
-
-    def on_blobs(status):
-        return lambda request: delayed(status) if "/blobs/" in request.path else None
-
-    def on_manifests(status, method):
-        respond = delayed if method == "GET" else int
-        return lambda request: respond(status) if request.is_manifest and request.method == method else None
-
-    private, private_name = push("team/private")
-    pinned_name, missing_name = bench.name(private.root.digest), bench.name("missing")
-    blobless, blobless_name = push("public/store", on_blobs(503))
+    private, blobless = push("team/private"), push("public/store", on_blobs(503))
+    pinned = private.replace(":v1", f"@{pushed[private].root.digest}")
     expired = bench.front(bench.tls(is_expired=True))
-    cases = {
-        "no pull secret": (private_name, None, "pull access denied"),
-        "no pull secret, by digest": (pinned_name, None, "pull access denied"),
-        "wrong password": (push("team/other")[1], WRONG_LOGIN, "pull access denied|401"),
-        "no pull secret, no probes": (push("team/strict")[1], None, f"pull access denied|{DOCTOR}"),
-        "no such private tag": (missing_name, LOGIN, ": not found$"),
-        "no such public tag": (f"{HOST}/public/store:missing", None, ": not found$"),
-        "rate limit": (push("public/limit", on_manifests(429, "HEAD"))[1], None, "429"),
-        "pull quota": (push("public/quota", on_manifests(429, "GET"))[1], None, "HTTP 429, a rate limit"),
-        "blob store": (blobless_name, None, "HTTP 503"),
-        "private blob store": (push("team/store", on_blobs(503))[1], LOGIN, DOCTOR),
-        "server error": (push("public/error", on_manifests(500, "HEAD"))[1], None, "500"),
-        "DNS": (alias(bench, "dns.lab", f"https://{TOO_LONG}.invalid"), None, "DNS|lookup"),
-        "certificate": (alias(bench, "tls.lab", expired.url), None, "certificate"),
+    temporary = {
+        "outage": (push("public/down", lambda _: 503), None, "503 Service Unavailable"),
+        "rate limit": (push("public/limit", on_manifests(429, "HEAD")), None, "429 Too Many Requests"),
+        "pull quota": (push("public/quota", on_manifests(429, "GET")), None, "429 Too Many Requests"),
+        "blob store": (blobless, None, "503 Service Unavailable"),
+        "private blob store": (push("team/store", on_blobs(503)), LOGIN, DOCTOR),
+        "token service": (push("public/tokens"), None, "502 Bad Gateway"),
+        "token service, for logins": (push("team/logins"), LOGIN, "503 Service Unavailable"),
+        "silent DNS": (push("public/dns", server="https://registry.test"), None, "timeout"),
     }
-    front.rule = apply_faults
+    permanent = {
+        "no pull secret": (private, None, "pull access denied"),
+        "no pull secret, by digest": (pinned, None, "pull access denied"),
+        "wrong password": (push("team/other"), WRONG_LOGIN, "401 Unauthorized"),
+        "no such private tag": (f"{private}-missing", LOGIN, ": not found$"),
+        "no such public tag": (f"{blobless}-missing", None, ": not found$"),
+        "no such host": (push("public/host", server=f"https://{TOO_LONG}.invalid"), None, "no such host"),
+        "certificate": (push("public/tls", server=expired.url), None, "certificate"),
+    }
+    unprobed = {"no pull secret, no probes": (push("team/strict"), None, f"pull access denied|{DOCTOR}")}
+    cases = temporary | permanent | unprobed
+    bench.tokens.rule = lambda *asked: {("public/tokens", False): 502, ("team/logins", True): 503}.get(asked)
 
-    assert not any(pull(bench.puller, name, login).image_id for name, login, _ in cases.values())
-    back_off()
-    errors = {case: pull(bench.puller, name, login).error for case, (name, login, _) in cases.items()}
+    first = errors_of(bench.puller, cases)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(back_off)
+        control = errors_of(bench.control, cases)
+    retry = errors_of(bench.puller, cases)
 
-    print("\n".join(f"{case}: {error}" for case, error in errors.items()))  # noqa: T201
-    assert [case for case, (*_, cause) in cases.items() if not re.search(cause, errors[case])] == []
-    assert [case for case, error in errors.items() if "not found" in error and "no such" not in case] == []
-    faults.clear()
-    assert pull(bench.puller, private_name, LOGIN) == result(private)
-    assert pull(bench.puller, pinned_name, LOGIN) == result(private)
-    assert pull(bench.puller, blobless_name) == result(blobless)
+    for case in cases:
+        print(case, control[case], first[case], retry[case], sep="\n  ")  # noqa: T201
+    for errors in (control, first, retry):
+        assert all(errors.values())
+        assert matching("not found", errors) == {"no such private tag", "no such public tag"}
+        assert matching(TEMPORARY, errors) >= temporary.keys()
+        assert not matching("denied", errors) & temporary.keys()
+    assert not (matching(TEMPORARY, control) | matching(TEMPORARY, retry)) & permanent.keys()
+    assert [case for case, (*_, cause) in cases.items() if not re.search(cause, retry[case])] == []
+    for front in fronts:
+        front.rule = lambda _request: None
+    assert pull(bench.puller, pinned, LOGIN) == pull(bench.puller, private, LOGIN) == result(pushed[private])
+    assert pull(bench.puller, blobless) == result(pushed[blobless])

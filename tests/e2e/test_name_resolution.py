@@ -224,7 +224,7 @@ def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene,
 
 def test_the_error_names_the_outage_when_no_node_has_the_image(scene):
     with outage(scene, "refused"):
-        assert f"Registry outage: {HOST} is unreachable" in pull(scene.puller, scene.name("v1")).error
+        assert "connection refused" in pull(scene.puller, scene.name("v1")).error
 
 
 def test_an_image_whose_layer_containerd_skipped_pulls_in_an_outage(scene):

@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
@@ -23,6 +23,7 @@ class Request:
     client: str
     method: str
     path: str
+    headers: http.client.HTTPMessage = field(compare=False)
 
     @property
     def is_manifest(self):
@@ -65,7 +66,8 @@ class Front(ThreadingHTTPServer):
         self.url = f"{'https' if tls else 'http'}://{self.namespace.address}:{self.port}"
         self.requests = []
         self.rule = lambda _request: None
-        """Returns a status or `WEB_PAGE` to respond with, or None to forward the request."""
+        """Returns a status or `WEB_PAGE`, or None to forward the request. It may add headers."""
+        self.api_root = "/v2/"
         self.namespace.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(self.port), "-j", "ACCEPT")
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
@@ -101,10 +103,10 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         path = urlsplit(self.path).path
-        request = Request(self.client_address[0], self.command, path)
+        request = Request(self.client_address[0], self.command, path, self.headers)
         self.server.requests.append(request)
         if (verdict := self.server.rule(request)) is None:
-            self._forward(path)
+            self._forward(path.replace(self.server.api_root, "/v2/", 1))
             return
         self.send_response(200 if verdict == WEB_PAGE else verdict)
         self.send_header("Content-Type", "text/html")

@@ -29,6 +29,9 @@ class TokenService:
         self.failure = None
         """The status of every response while it is set."""
 
+        self.rule = lambda _repository, _has_login: None
+        """Returns a status to respond with, or None."""
+
         self.anonymous_failure = None
         self.delay = 0.0
         self.requests = 0
@@ -84,6 +87,7 @@ class _Handler(BaseHTTPRequestHandler):
             name for name in wanted if login == BASIC or name.startswith(self.server.tokens.public_prefix)
         ]
         status = {None: self.server.tokens.anonymous_failure or 200, BASIC: 200}.get(login, 401)
+        status = self.server.tokens.rule(next(iter(wanted), ""), login is not None) or status
         self._respond(
             status, self.server.tokens.token(granted, ["pull", "push"] if login == BASIC else ["pull"])
         )

@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.breaker import MEMORY, Progress
 from spegel_gossip.registry.resolve.decision import Action, Origin, decide
@@ -19,6 +20,7 @@ from spegel_gossip.registry.resolve.probe import CHECK_PATIENCE, PATIENCE, Depth
 from spegel_gossip.registry.resolve.upstreams import PROBE_WAIT, UNREACHABLE_INTERVAL, Upstreams
 
 NAME = Reference.parse("registry.test/app:v1")
+SERVER = RegistryEndpoint("https://registry.test/v2")
 DIGEST = Digest.of(b"image")
 KUBELET_BACKOFF = (10, 20)
 
@@ -80,8 +82,11 @@ def now_ms():
 class Node:
     def __init__(self, *, is_public):
         self.is_public, self.current, self.faults = is_public, None, 0
-        self.upstreams, self.pulls = Upstreams(self.probe, Facts(), now_ms, lambda _: False), Resolutions()
-        self.requests = []
+        self.upstreams = Upstreams(self.probe, self.endpoints_of, Facts(), now_ms, lambda _: False)
+        self.pulls, self.requests = Resolutions(), []
+
+    async def endpoints_of(self, _registry):
+        return [SERVER]
 
     async def probe(self, _name, depth=Depth.RESOLVE, **_):
         self.requests.append(depth)
@@ -96,7 +101,7 @@ class Node:
                 min(progress, Progress.CONNECTED),
             )
         await trio.sleep(seconds)
-        result = ProbeResult(outcome, "test", progress, is_silent=is_silent)
+        result = ProbeResult(outcome, "test", progress, SERVER, is_silent=is_silent)
         return replace(result, server=result)
 
     def _respond(self, depth):

@@ -1,6 +1,6 @@
 """Tests an anonymous pull from the upstream registry for `doctor IMAGE`, with the node's own prober.
 
-When a pull fails, containerd 2.x reports the mirror's `not found` and hides the registry's error. This module
+When a pull fails, containerd may report the mirror's response in place of the registry's error. This module
 recovers that error.
 """
 
@@ -17,7 +17,8 @@ from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.breaker import Progress
-from spegel_gossip.registry.resolve.probe import Depth, Outcome, Prober, ProbeResult
+from spegel_gossip.registry.resolve.probe import Depth, Outcome, ProbeResult
+from spegel_gossip.registry.resolve.prober import Prober
 from spegel_gossip.stores.containerd.config_toml import environment_of
 from spegel_gossip.swim.address import Address
 

@@ -1,13 +1,18 @@
-"""Makes the pod's event name the real cause when a pull fails at the registry.
+"""Chooses how to decline containerd's requests, so that a pull that fails at the registry names the cause.
 
-containerd reports only one host's error, and often picks the mirror's 404, so every failure would read `not
-found`. On a retry the mirror therefore declines with an error that carries a message. containerd goes on to
-the registry just as after a 404, and shows the message only if the registry fails too.
+containerd goes on to the next host after any error, and reports only one host's error if all fail. A plain
+404 would turn a temporary failure into `not found`, and tools that read pod events would give up.
 
-- For a download, containerd reports the first host's error. The mirror responds with 502.
-- For a name, containerd 1.x reports the registry's error by itself. 2.x ranks errors: a failed request (no
-  login, DNS, certificate), then 404, then any other status. A 502 would hide a missing tag, so the mirror
-  redirects to a URL that is only a message. That request fails, and any status from the registry outranks it.
+| request | containerd reports | the mirror responds with |
+|---|---|---|
+| a download | the first host's error | 502, or the status that a probe got |
+| a name, on 1.x | the first error but a 404 | 404, which hides nothing |
+| a name, on 2.x | the first of the highest rank: a failed request, 404, another status | a failed request |
+
+That failed request is a redirect to a URL that is only a message. Any status from the registry outranks it,
+but it still hides the registry's failed requests: DNS, TLS, the token service and a denied login. On a retry,
+the message quotes a probe. If the probe met no fault, the cause may depend on the pod's credentials. The
+mirror then redirects containerd to the registry, so that the first error is the registry's own.
 """
 
 from __future__ import annotations
@@ -16,6 +21,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from http.client import responses
 from itertools import takewhile
 from typing import Final
 
@@ -28,8 +34,9 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.registry.clients import ContainerdRelease
-from spegel_gossip.registry.resolve.probe import Depth, Outcome, Probe, ProbeResult
-from spegel_gossip.registry.responses import RegistryResponse, reason_phrase
+from spegel_gossip.registry.resolve.breaker import Progress
+from spegel_gossip.registry.resolve.probe import Depth, EndpointsOf, Outcome, Probe, ProbeResult, query_for
+from spegel_gossip.registry.responses import RegistryResponse, escape_message
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_NAMES: Final = 1_024
@@ -39,6 +46,15 @@ MAX_QUEUED_PROBES: Final = 64
 
 MESSAGE_SCHEME: Final = "registry-error"
 """The scheme of a URL that is only a message. containerd cannot connect to it, and quotes it in its error."""
+
+MAX_REDIRECT_DIAL: Final = 0.15
+"""Seconds within which a redirect must connect. The mirror's `dial_timeout` of 200 ms applies to it."""
+
+REDIRECT_INTERVAL: Final = 2.0
+"""Seconds after a redirect in which requests for its name are the same attempt, repeated with a token."""
+
+_REPEATED_STATUSES: Final = frozenset({401, 408, 429})
+"""containerd responds to these by asking the same host again."""
 
 
 @dataclass(slots=True)
@@ -52,6 +68,7 @@ class _Attempts:
     name_probe: ProbeResult | None = None
     download_probe: ProbeResult | None = None
     download_probed_at: float = -math.inf
+    redirected_at: float = -math.inf
 
     @property
     def is_retry(self) -> bool:
@@ -59,8 +76,11 @@ class _Attempts:
 
 
 class Causes:
-    def __init__(self, probe: Probe, may_probe: Callable[[Reference], bool]) -> None:
+    def __init__(
+        self, probe: Probe, endpoints_of: EndpointsOf, may_probe: Callable[[Reference], bool]
+    ) -> None:
         self._probe = probe
+        self._endpoints_of = endpoints_of
         self._may_probe = may_probe
         self._attempts: BoundedTable[Reference, _Attempts] = BoundedTable(MAX_NAMES)
         self._declined: BoundedTable[Digest, tuple[Reference, Depth]] = BoundedTable(MAX_DIGESTS)
@@ -77,33 +97,51 @@ class Causes:
         if (attempts := self._attempts.get(name)) is not None:
             attempts.name_probe = result
 
-    def explain(
+    def is_redirecting(self, name: Reference) -> bool:
+        attempts = self._attempts.get(name)
+        return attempts is not None and trio.current_time() - attempts.redirected_at < REDIRECT_INTERVAL
+
+    async def decline(
         self,
         miss: RegistryResponse,
         request: ManifestRequest | BlobRequest,
         containerd: ContainerdRelease,
         *,
         is_head: bool,
+        is_paused: bool,
     ) -> RegistryResponse:
-        """Return the response to send in place of the 404 `miss`."""
-        name = request.name
-        if is_head:
-            attempts = self._attempts.get(name)
-            if attempts is None or not attempts.is_retry or not containerd.ranks_errors:
-                return miss
-            location = f"{MESSAGE_SCHEME}:{reason_phrase(_name_failure(attempts))}"
-            return replace(miss, status=307, headers={"Location": location}, body=b"")
-        if name.digest is not None:
-            self._declined[name.digest] = (
-                name,
-                Depth.BLOB if isinstance(request, BlobRequest) else Depth.DOWNLOAD,
-            )
-        attempts = next((one for one in self._pulls_from(name) if one.is_retry), None)
-        if attempts is None:
-            return miss
-        return replace(
-            miss, status=502, headers={}, body=b"", reason=reason_phrase(_download_failure(attempts))
-        )
+        """Return the response to send in place of `miss`, which is a 404 or reports an outage."""
+        name, is_manifest = request.name, isinstance(request, ManifestRequest)
+        attempts = self._attempts.get(name)
+        # If a redirected `HEAD` lacks a header, a `GET` follows, for which containerd tries no other host.
+        if containerd.ranks_errors and is_manifest and attempts and (url := await self._direct_url(attempts)):
+            if not self.is_redirecting(name):
+                attempts.redirected_at = trio.current_time()
+            return _redirect(miss, url)
+        if name.digest is not None and not is_head:
+            if not is_paused:
+                self._declined[name.digest] = name, Depth.DOWNLOAD if is_manifest else Depth.BLOB
+            return _download_failure(miss, name, next(iter(self._pulls_from(name)), None))
+        if not containerd.ranks_errors:
+            return replace(miss, status=404, message="")
+        message = miss.message or _name_failure(name, attempts.name_probe if attempts else None)
+        return _redirect(miss, f"{MESSAGE_SCHEME}:{escape_message(message)}")
+
+    async def _direct_url(self, attempts: _Attempts) -> str | None:
+        """Return the URL that containerd would request next, if a redirect there may reveal the cause.
+
+        containerd follows it with the mirror's settings, so the host must need none of its own. Hosts that
+        fail are left out, because containerd would wait for them twice.
+        """
+        name, probe = attempts.name, attempts.name_probe
+        if not attempts.is_retry or probe is None or (host := probe.endpoint) is None or host.has_settings:
+            return None
+        is_answered = probe.progress is Progress.COMPLETED and probe.outcome <= Outcome.INCONCLUSIVE
+        is_near = probe.lookup_seconds + probe.round_trip < MAX_REDIRECT_DIAL
+        if not (is_answered and is_near and host in (await self._endpoints_of(name.registry))[:1]):
+            return None
+        path = f"{name.repository}/manifests/{name.digest or name.tag}"
+        return f"{escape_message(host.url)}/{path}{query_for(host, name.registry)}"
 
     def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged):
@@ -135,28 +173,32 @@ class Causes:
         return [one for one in recent if repository_of(one.name) == repository]
 
 
-def _name_failure(attempts: _Attempts) -> str:
-    if (probe := attempts.name_probe) is not None and probe.outcome is Outcome.DENIED:
-        return (
-            f"pull access denied, {attempts.name.registry} requires authorization: check the pod's "
-            f"imagePullSecrets, or {_doctor(attempts.name)}"
-        )
-    return f"the registry failed too{_evidence(probe)}: {_doctor(attempts.name)}"
+def _redirect(miss: RegistryResponse, location: str) -> RegistryResponse:
+    return replace(miss, status=307, headers={"Location": location}, body=b"", message="")
 
 
-def _download_failure(attempts: _Attempts) -> str:
+def _name_failure(name: Reference, probe: ProbeResult | None) -> str:
+    """Return a message that also suits containerd's log of a pull that succeeds.
+
+    In doubt it reads as temporary, because a needless wait costs less than an aborted job.
+    """
+    seen = "" if probe is None else f" (anonymous probe: {probe.detail})"
     return (
-        f"No peer could supply this, and the registry failed too{_evidence(attempts.download_probe)}: "
-        f"{_doctor(attempts.name)}"
+        f"the mirror left this name to the registry{seen}. If the pull failed, the registry may be "
+        f"temporarily unavailable, or need a valid pull secret: {_doctor(name)}"
     )
 
 
-def _evidence(probe: ProbeResult | None) -> str:
-    """Describe a probe's result if it would explain a failure. Only containerd has the credentials."""
-    if probe is None or probe.outcome in {Outcome.FOUND, Outcome.DENIED}:
-        return ""
-    limit = ", a rate limit" if probe.outcome is Outcome.THROTTLED else ""
-    return f" (anonymous probe of {probe.detail}{limit})"
+def _download_failure(miss: RegistryResponse, name: Reference, pull: _Attempts | None) -> RegistryResponse:
+    status, seen = 502, ""
+    # Only containerd has the credentials, so a denied probe explains nothing.
+    if pull and (probe := pull.download_probe) and probe.outcome > Outcome.DENIED:
+        seen = f" (anonymous probe: {probe.detail})"
+        if probe.status >= 400 and probe.status in responses.keys() - _REPEATED_STATUSES:
+            status = probe.status
+    doctor = _doctor(pull.name if pull else name)
+    message = f"the mirror left this download to the registry, which failed too{seen}: {doctor}"
+    return replace(miss, status=status, headers={}, body=b"", message=message)
 
 
 def _doctor(name: Reference) -> str:

@@ -54,10 +54,10 @@ class Origin(Enum):
 
 class Action(StrEnum):
     DEFER = "defer"
-    """Respond with 404. containerd then asks the registry, with the pod's credentials."""
+    """Decline. containerd then asks the registry, with the pod's credentials."""
 
     REPORT_OUTAGE = "report_outage"
-    """Respond with 503. containerd still tries the registry, and shows the mirror's error if that fails."""
+    """Decline with the probe's error, which containerd may show if the registry fails for it too."""
 
     # The cluster responds. These values label the fallback metric.
     SERVE_IMPORT = "import"

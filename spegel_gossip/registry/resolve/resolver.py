@@ -38,7 +38,7 @@ from spegel_gossip.registry.resolve.decision import (
     effective_policy,
 )
 from spegel_gossip.registry.resolve.local_images import LocalImages
-from spegel_gossip.registry.resolve.probe import Depth, Outcome, Probe
+from spegel_gossip.registry.resolve.probe import Depth, EndpointsOf, Outcome, Probe
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.registry.responses import (
@@ -86,6 +86,7 @@ class Resolver:
         router: Router,
         facts: Facts,
         probe: Probe,
+        endpoints_of: EndpointsOf,
         is_declared_down: Callable[[str], bool],
         pull_sources: PullSources | None,
         is_legacy: Callable[[str], bool],
@@ -116,8 +117,8 @@ class Resolver:
             saved_times=saved_times,
             pull_sources=pull_sources,
         )
-        self.upstreams = Upstreams(probe, facts, self.catalog.cluster_ms, is_declared_down)
-        self.causes = Causes(probe, self._may_probe)
+        self.upstreams = Upstreams(probe, endpoints_of, facts, self.catalog.cluster_ms, is_declared_down)
+        self.causes = Causes(probe, endpoints_of, self._may_probe)
         self._pulls = Resolutions()
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
@@ -231,14 +232,14 @@ class Resolver:
                 raise ForeignManifestError(pinned(name, digest))
             return await load(digest)
 
-        if registry.state is RegistryState.HAS_IMAGE and (digest := name.digest or registry.digest):
+        if registry.probe and registry.probe.proves_public and (digest := name.digest or registry.digest):
             self.catalog.confirm(name, digest, version)
             manifest = await load_in_scope(digest)
             await self._require_unsigned(name, manifest)
             return manifest, "the registry confirmed this public image"
         if policy is ResolvePolicy.FALLBACK and known:
             candidate = known[0]
-            is_public = await self.upstreams.is_public(name)
+            is_public = await self.upstreams.access.is_public(name)
             action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
             if action in _REASONS:
                 manifest = await load_in_scope(candidate.digest)
@@ -390,7 +391,7 @@ class Resolver:
             )
         # Waiting helps only if the cluster can step in.
         may_hang = may_hang and candidate is not None and await self._is_in_scope(name, candidate)
-        is_retry = self._pulls.is_retry(name, self._unix_ms())
+        is_retry = self._pulls.is_retry(name, self._unix_ms()) and not self.causes.is_redirecting(name)
         registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
         if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
             # Another pull has just got through, so the limit does not apply to containerd.
@@ -407,6 +408,8 @@ class Resolver:
     def _defer(
         self, name: Reference, known: Sequence[Candidate], registry: Assessment, *, is_held: bool = False
     ) -> None:
+        if self.causes.is_redirecting(name):
+            return
         state = registry.state
         if registry.probe is not None:
             self.causes.name_probed(name, registry.probe)
@@ -444,10 +447,12 @@ def _describe(registry: str, assessment: Assessment, *, is_held: bool) -> str:
     """Return the error that containerd shows if its own attempt fails too."""
     if assessment.state is RegistryState.SUSPECT:
         return f"Registry error: {assessment.detail}"
-    outage = f"Registry outage: {registry} is unreachable ({assessment.detail})"
-    if is_held and assessment.state is RegistryState.NEVER_REACHED:
-        return f"{outage} and no probe has ever reached it: see spegel-gossip outage start"
-    return f"{outage} and no node has this image"
+    if assessment.state is RegistryState.NEVER_REACHED:
+        advice = (
+            ": in an outage, see spegel-gossip outage start" if is_held else " and no node has this image"
+        )
+        return f"No probe has ever reached {registry} ({assessment.detail}){advice}"
+    return f"Registry outage: {registry} is unreachable ({assessment.detail}) and no node has this image"
 
 
 def _origin_of(candidate: Candidate | None) -> Origin:

@@ -16,6 +16,7 @@ from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.registry import metrics
+from spegel_gossip.registry.resolve.access import Access
 from spegel_gossip.registry.resolve.breaker import (
     MEMORY,
     Breaker,
@@ -28,7 +29,7 @@ from spegel_gossip.registry.resolve.breaker import (
     trust,
 )
 from spegel_gossip.registry.resolve.decision import RegistryState
-from spegel_gossip.registry.resolve.probe import PATIENCE, Depth, Outcome, Probe, ProbeResult
+from spegel_gossip.registry.resolve.probe import PATIENCE, Depth, EndpointsOf, Outcome, Probe, ProbeResult
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
 
@@ -68,7 +69,7 @@ MAX_SURVEYED: Final = 4_096
 
 _STATES: Final = {Outcome.FOUND: RegistryState.HAS_IMAGE, Outcome.NOT_FOUND: RegistryState.LACKS_IMAGE}
 _NO_RESULT: Final = ProbeResult(Outcome.INCONCLUSIVE, "no registry outage has been detected")
-_PENDING: Final = ProbeResult(Outcome.INCONCLUSIVE, "no response to the probe")
+_PENDING: Final = ProbeResult(Outcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
 _FIX_PROBES: Final = (
     "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
     "certificates as containerd"
@@ -125,14 +126,20 @@ class _Registry:
 
 class Upstreams:
     def __init__(
-        self, probe: Probe, facts: Facts, unix_ms: Callable[[], int], is_declared_down: Callable[[str], bool]
+        self,
+        probe: Probe,
+        endpoints_of: EndpointsOf,
+        facts: Facts,
+        unix_ms: Callable[[], int],
+        is_declared_down: Callable[[str], bool],
     ) -> None:
+        self.access = Access(facts, endpoints_of)
         self._probe = probe
         self._facts = facts
         self._unix_ms = unix_ms
         self._is_declared_down = is_declared_down
         self._registries: BoundedTable[str, _Registry] = BoundedTable(MAX_REGISTRIES)
-        self._surveyed_at_ms: BoundedTable[str, int] = BoundedTable(MAX_SURVEYED)
+        self._next_survey_at_ms: BoundedTable[str, int] = BoundedTable(MAX_SURVEYED)
         self._running: list[_Probe] = []
         # Bounded by MAX_PROBES and MAX_SURVEYED.
         self._tasks, self._queued = trio.open_memory_channel[Callable[[], Awaitable[None]]](math.inf)
@@ -190,7 +197,7 @@ class Upstreams:
         if self._is_declared_down(name.registry):
             return _DECLARED
         step, result = await self._await(name, Depth.RESOLVE, may_hang=may_hang)
-        if result.outcome is Outcome.THROTTLED and await self.is_public(name):
+        if result.outcome is Outcome.THROTTLED and await self.access.is_public(name):
             return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
         if result.outcome in _STATES:
             return Assessment(
@@ -208,12 +215,9 @@ class Upstreams:
         If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
         """
         assessment = await self.assess_exactly(name, may_hang=may_hang)
-        key = FactKey(FactKind.LISTED, str(name))
-        if assessment.state is RegistryState.HAS_IMAGE:
-            self._facts.publish(key, Fact(self._unix_ms()))
-        elif assessment.state is RegistryState.LACKS_IMAGE:
-            self._facts.withdraw(key)
-        elif assessment.state is not RegistryState.DOWN and await self._facts.lookup(key):
+        if assessment.probe is not None and assessment.state in _STATES.values():
+            await self.access.record_listing(name, assessment.probe, self._unix_ms())
+        elif assessment.state is not RegistryState.DOWN and await self.access.is_listed(name):
             return replace(assessment, state=RegistryState.HAS_IMAGE)
         return assessment
 
@@ -224,11 +228,6 @@ class Upstreams:
         probe = self._start(name, Depth.RESOLVE)
         await probe.done.wait()
         return probe.result.progress is Progress.COMPLETED and not probe.result.outcome.is_failure
-
-    async def is_public(self, name: Reference) -> bool:
-        """Return whether the image's repository allowed anonymous access when a node last probed it."""
-        public_at_ms, private_at_ms = await self._visibility(name)
-        return public_at_ms > private_at_ms
 
     def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
         """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
@@ -339,8 +338,13 @@ class Upstreams:
         return trust(reached_at=reached_at, blocked_at=known.blocked_at_ms / 1000, now=self._unix_ms() / 1000)
 
     def _progress(self, registry: str) -> Progress:
-        """Return the furthest that a probe of any node is known to have got."""
+        """Return the furthest that a probe of any node is known to have got, at a host that is in use."""
         fact = self._facts.own(FactKey(FactKind.PROGRESS, registry))
+        result = self._registries.get(registry, _Registry()).result
+        is_direct = result.server is not None and not result.has_cache
+        has_responded = fact is not None and fact.version >= Progress.RESPONDED
+        if is_direct and has_responded and not self._facts.own(FactKey(FactKind.SERVER_REACHED, registry)):
+            return Progress.NONE  # Only a cache responded, and it has been removed.
         return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
 
     async def _has_responded(self, registry: str) -> bool:
@@ -352,12 +356,6 @@ class Upstreams:
     def _registry(self, name: str) -> _Registry:
         registry = self._registries[name] = self._registries.get(name) or _Registry()
         return registry
-
-    async def _visibility(self, name: Reference) -> tuple[int, int]:
-        """Return when a probe last found the repository public, and when private. 0 means never."""
-        public = await self._facts.lookup(FactKey(FactKind.PUBLIC, repository_of(name)))
-        private = await self._facts.lookup(FactKey(FactKind.PRIVATE, repository_of(name)))
-        return 0 if public is None else public.version, 0 if private is None else private.version
 
     # -- probes ---------------------------------------------------------------------------------
 
@@ -393,7 +391,7 @@ class Upstreams:
         result = await self._probe_patiently(probe)
         is_late = trio.current_time() - probe.started_at > PROBE_WAIT
         self._publish(name, probe.depth, result)
-        if result.outcome.is_failure and not is_outage(result.progress, self._progress(name.registry)):
+        if result.outcome.is_failure:
             await self._copy_progress(name.registry)
         is_slow = probe.depth is Depth.PING and result.outcome is Outcome.INCONCLUSIVE
         if is_slow and self._progress(name.registry) is Progress.CONNECTED:
@@ -468,31 +466,31 @@ class Upstreams:
             self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)
         if result.server is not None and result.server.progress >= Progress.RESPONDED:
             self._facts.publish(FactKey(FactKind.SERVER_REACHED, name.registry), Fact(0))
-        if not depth.is_check and result.outcome in {Outcome.FOUND, Outcome.DENIED}:
-            kind = FactKind.PUBLIC if result.outcome is Outcome.FOUND else FactKind.PRIVATE
-            self._tasks.send_nowait(partial(self._publish_visibility, name, kind, now.version))
-
-    async def _publish_visibility(self, name: Reference, kind: FactKind, at_ms: int) -> None:
-        """Publish a probe's result above all earlier ones, even if those came from a wrong clock."""
-        version = max(at_ms, max(await self._visibility(name)) + 1)
-        self._facts.publish(FactKey(kind, repository_of(name)), Fact(version))
+        if result.server is not None and not depth.is_check:
+            self._tasks.send_nowait(partial(self.access.record_visibility, name, result.server, now.version))
 
     def _raise_progress(self, registry: str, progress: int) -> None:
-        if progress > self._progress(registry):
-            self._facts.publish(FactKey(FactKind.PROGRESS, registry), Fact(int(progress)))
+        key = FactKey(FactKind.PROGRESS, registry)
+        if progress > (self._facts.own(key) or Fact(0)).version:
+            self._facts.publish(key, Fact(int(progress)))
 
     async def _copy_progress(self, registry: str) -> None:
         """Adopt what other nodes' probes have achieved, so that it outlives those nodes."""
+        reached = FactKey(FactKind.SERVER_REACHED, registry)
+        if not self._facts.own(reached) and await self._facts.lookup(reached):
+            self._facts.publish(reached, Fact(0))
+        if self._progress(registry) is Progress.COMPLETED:
+            return
         if (shared := await self._facts.lookup(FactKey(FactKind.PROGRESS, registry))) is not None:
             self._raise_progress(registry, shared.version)
-        # Release 0.3.0 publishes only this fact.
-        if not shared and await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None:
+        # Release 0.3.0 saved no progress.
+        elif await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None:
             self._raise_progress(registry, Progress.RESPONDED)
 
     def _queue_survey(self, name: Reference, subject: str) -> None:
         now_ms = self._unix_ms()
-        if now_ms - self._surveyed_at_ms.get(subject, -math.inf) >= MEMORY * 1000:
-            self._surveyed_at_ms[subject] = now_ms
+        if now_ms >= self._next_survey_at_ms.get(subject, 0):
+            self._next_survey_at_ms[subject] = now_ms + int(MEMORY * 1000)
             self._tasks.send_nowait(partial(self._survey, name))
 
     async def _survey(self, name: Reference) -> None:
@@ -501,12 +499,14 @@ class Upstreams:
         That is whether probes can complete, whether the repository is public, and whether the registry behind
         a pull-through cache is reachable.
         """
-        if self._unix_ms() - max(await self._visibility(name)) < SURVEY_INTERVAL_MS:
+        if self._unix_ms() - await self.access.surveyed_at_ms(name) < SURVEY_INTERVAL_MS:
             await self._copy_progress(name.registry)
             if self._progress(name.registry) is Progress.COMPLETED:
                 return
         probe = self._start(name, Depth.RESOLVE)
         await probe.done.wait()
-        was_reached = self._facts.own(FactKey(FactKind.SERVER_REACHED, name.registry))
-        if probe.result.server is None and not was_reached:
-            self._publish(name, Depth.PING, await self._probe(name, Depth.PING, skips_mirrors=True))
+        if probe.result.progress is Progress.COMPLETED:
+            # Behind a cache or a header, there may never be a fact that postpones the next survey.
+            self._next_survey_at_ms[repository_of(name)] = self._unix_ms() + SURVEY_INTERVAL_MS
+        if probe.result.server is None and probe.result.has_cache:
+            self._publish(name, Depth.RESOLVE, await self._probe(name, skips_caches=True))

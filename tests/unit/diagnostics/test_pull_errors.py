@@ -18,6 +18,7 @@ from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
         ("UNKNOWN_IMAGE", "no match for platform: not found", "FOUND", "FAILED"),
         ("FAILED", "failed to resolve reference: 503", "FAILED", "REGISTRY_DOWN"),
         ("FAILED", "failed to resolve reference: x509", "DENIED", "FAILED"),
+        ("FAILED", 'unsupported protocol scheme "registry-error"', "DENIED", "UNAUTHORISED"),
         ("FAILED", "no space left on device", "UNREACHABLE", "FAILED"),
     ],
 )

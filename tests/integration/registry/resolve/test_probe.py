@@ -12,7 +12,8 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.breaker import Progress
 from spegel_gossip.registry.resolve.dial import OWN_ROOT, RuntimeView
-from spegel_gossip.registry.resolve.probe import Depth, Outcome, Prober
+from spegel_gossip.registry.resolve.probe import Depth, Outcome
+from spegel_gossip.registry.resolve.prober import Prober
 
 NAME = Reference.parse("registry.test/team/app:v1")
 
@@ -126,6 +127,48 @@ async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status
 
     assert (await probe(f"http://127.0.0.1:{free_port()}", cache, registry)).outcome is outcome
     assert requests == []
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "goes_on"),
+    [("", 404, False), ("/hub", 404, False), ("/hub", 500, False), ("", 503, True)],
+)
+async def test_a_check_does_not_pass_a_cache_that_merely_lacks_an_api_root(serve, path, status, goes_on):
+    cache, _ = await serve(response(status))
+    registry, requests = await serve(response(200))
+
+    await probe(cache + path, registry, depth=Depth.PING, is_cache=True)
+
+    assert bool(requests) == goes_on
+
+
+HEADERS = (("x-key", "secret"), ("host", "ignored"))
+
+
+async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_nothing(serve):
+    other, redirected = await serve(response(503))
+    url, requests = await serve(response(200), response(503), response(307, f"Location: {other}/x"))
+
+    results = [await probe(url, headers=HEADERS) for _ in range(3)]
+
+    assert [one.outcome for one in results] == [Outcome.FOUND, Outcome.FAILED, Outcome.INCONCLUSIVE]
+    assert not results[0].proves_public
+    assert ["X-Key: secret" in one for one in (*requests, *redirected)] == [True, True, True, False]
+
+
+async def test_headers_are_not_sent_to_an_unverified_server(serve, tls):
+    url, requests = await serve(response(503), tls=tls)
+
+    assert (await probe(url, headers=HEADERS)).outcome is Outcome.INCONCLUSIVE
+    assert requests == []
+
+
+async def test_a_rewritten_repository_is_probed_under_its_new_name_or_not_at_all(serve):
+    url, requests = await serve(CHALLENGE, TOKEN, response(200))
+
+    assert (await probe(url, rewrites=(("^team", "hub"),))).outcome is Outcome.FOUND
+    assert (await probe(url, rewrites=(("^team", "hub"), ("app", "b")))).outcome is Outcome.INCONCLUSIVE
+    assert ["hub" in one and "team" not in one for one in requests] == [True] * 3
 
 
 async def test_a_refused_connection_is_named():

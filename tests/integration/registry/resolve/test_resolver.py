@@ -23,6 +23,7 @@ from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reach import Reach
@@ -39,6 +40,8 @@ from spegel_gossip.swim.address import Address
 
 NAME = Reference.parse("registry.test:5000/team/app:v1")
 SOURCE = "registry.test/team/app"
+SERVER = RegistryEndpoint("https://registry.test:5000/v2")
+CACHE = RegistryEndpoint("https://cache.test/v2", is_cache=True)
 OLD, NEW = images.image(1), images.image(2)
 ARM = images.image(3, architecture="arm64")
 
@@ -49,9 +52,9 @@ def _no_pauses(monkeypatch):
     monkeypatch.setattr(upstreams, "RATE_WINDOW", 0)
 
 
-def result_of(outcome, depth):
+def result_of(outcome, depth, endpoint=SERVER):
     progress = Progress.RESPONDED if depth.is_check else Progress.COMPLETED
-    return ProbeResult(outcome, "test", Progress.NONE if outcome.is_failure else progress)
+    return ProbeResult(outcome, "test", Progress.NONE if outcome.is_failure else progress, endpoint)
 
 
 class Mirror:
@@ -64,6 +67,7 @@ class Mirror:
         self.resolver = Resolver(
             facts=node.lookup.facts,
             probe=self._probe,
+            endpoints_of=self._endpoints_of,
             is_declared_down=lambda _: self.is_declared,
             pull_sources=self._pull_sources,
             is_legacy=lambda name: name == "legacy",
@@ -86,22 +90,28 @@ class Mirror:
             **shared,
         )
 
-    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_mirrors=False):
+    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_caches=False):
         self.probes += 1
         server = result_of(self.server_outcome or self.outcome, depth)
-        if skips_mirrors:
+        if skips_caches:
             return replace(server, server=server)
         if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
             return result_of(Outcome.NOT_FOUND, depth)
-        has_ended_early = self.server_outcome is not None and self.outcome is Outcome.FOUND
-        return replace(result_of(self.outcome, depth), server=None if has_ended_early else server)
+        if self.server_outcome is None:
+            return replace(server, server=server)
+        server = None if self.outcome is Outcome.FOUND else server
+        return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
+
+    async def _endpoints_of(self, _registry):
+        return [SERVER] if self.server_outcome is None else [CACHE, SERVER]
 
     async def _pull_sources(self, digest):
         return self.sources[digest]
 
     async def request(
-        self, method, path, *, repository="team/app", agent="containerd/2.4.3", registry=NAME.registry
+        self, method, path, *, repository="team/app", agent="docker/28.0", registry=NAME.registry
     ):
+        """Ask as Docker does, for which a decline keeps its plain status."""
         target = f"/v2/{repository}/{path}?ns={registry}"
         return await self.client.ask(target, method=method, headers=[("User-Agent", agent)])
 
@@ -189,6 +199,48 @@ async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
         mirror.outcome = Outcome.THROTTLED
         assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
         mirror.clock_offset += 3601
+
+
+@pytest.mark.parametrize(("server", "expected"), [(Outcome.FOUND, OLD.root.digest), (Outcome.DENIED, 404)])
+async def test_only_the_registry_shows_that_a_repository_is_public(start, server, expected):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, server
+    await mirror.pull(OLD)
+    assert (await mirror.request("GET", f"manifests/{OLD.root.digest}", agent="containers/5")).status == 404
+
+    mirror.outcome, mirror.server_outcome = Outcome.THROTTLED, None
+    assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
+
+
+async def test_a_repository_that_release_0_5_saved_as_public_is_not_public(start, tmp_path):
+    row = ["public", f"{NAME.registry}/{NAME.repository}", int(time.time()) * 1000, str(Digest.of(b""))]
+    (tmp_path / "facts.json").write_text(json.dumps({"facts": [row]}))
+    mirror = await start(state_dir=tmp_path)
+    mirror.outcome = Outcome.THROTTLED
+    await mirror.pull(OLD)
+
+    assert [await mirror.resolve(), await mirror.retry()] == [404, 404]
+
+
+async def test_a_removed_cache_does_not_make_blocked_probes_an_outage(start):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, Outcome.FAILED
+    await mirror.pull(OLD)
+    mirror.outcome = Outcome.FAILED
+    assert await mirror.resolve() == OLD.root.digest
+
+    mirror.server_outcome = None
+    assert await mirror.resolve() == 503
+
+
+async def test_a_removed_cache_does_not_keep_overruling_an_import(start):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, Outcome.DENIED
+    await mirror.add(OLD)
+    assert await mirror.resolve() == 404
+
+    mirror.outcome, mirror.server_outcome = Outcome.DENIED, None
+    assert await mirror.resolve() == OLD.root.digest
 
 
 async def test_another_pods_pull_is_not_a_retry(start):
@@ -446,7 +498,8 @@ async def test_newly_blocked_probes_are_no_outage_until_the_evidence_expires(sta
 
 async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired(start, tmp_path):
     day_ago, nothing = int(time.time() - 86_400) * 1000, str(Digest.of(b""))
-    kinds = {"reached": day_ago, "probes-blocked": day_ago + 1, "probes-rejected": day_ago}
+    kinds = {"reached": day_ago, "server-reached": 0}
+    kinds |= {"probes-blocked": day_ago + 1, "probes-rejected": day_ago}
     rows = [[kind, NAME.registry, version, nothing] for kind, version in kinds.items()]
     (tmp_path / "facts.json").write_text(json.dumps({"facts": rows}))
     mirror = await start(state_dir=tmp_path)
