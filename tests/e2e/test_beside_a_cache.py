@@ -82,4 +82,4 @@ def test_pulls_through_a_cache_below_a_path_do_not_wait_for_a_firewalled_registr
 
     name = f"hub.lab/{bench.repository}:v1"
     assert pull(bench.puller, name) == pull(bench.control, name) == result(image)
-    assert dropped == [0]
+    assert set(dropped) == {0}

@@ -4,7 +4,6 @@
 """
 
 import re
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,9 +20,6 @@ WRONG_LOGIN = ("lab", "wrong")
 DOCTOR = "spegel-gossip doctor"
 TOO_LONG = "x" * 64
 """A DNS label for which a lookup fails without sending a query."""
-
-ERROR_DELAY = 0.5
-"""Seconds before a download's error. The mirror probes only after a download that it had time to see."""
 
 TEMPORARY = re.compile(r"(?i)timeout|bad gateway|(service|temporarily) unavailable|too many requests")
 """Words for which Airflow waits for the next attempt, instead of aborting its task."""
@@ -53,17 +49,12 @@ def alias(bench, host, server):
         (node.hosts / host / "hosts.toml").write_text(f'server = "{server}"\n{hosts or "[host]"}\n')
 
 
-def delayed(status):
-    time.sleep(ERROR_DELAY)  # noqa: TID251 - on a thread of the front
-    return status
-
-
 def on_blobs(status):
-    return lambda request: delayed(status) if "/blobs/" in request.path else None
+    return lambda request: status if "/blobs/" in request.path else None
 
 
 def on_manifests(status, method):
-    return lambda request: delayed(status) if request.is_manifest and request.method == method else None
+    return lambda request: status if request.is_manifest and request.method == method else None
 
 
 def errors_of(node, cases):

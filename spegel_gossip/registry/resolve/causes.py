@@ -27,7 +27,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.interfaces.content import ContentEvent, ImageChanged, PartialInterrupted
+from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ImageChanged, PartialInterrupted
 from spegel_gossip.ledger.pulls import PULL_TTL
 from spegel_gossip.ledger.resolutions import RETRY_AFTER
 from spegel_gossip.oci.digest import Digest
@@ -52,6 +52,8 @@ MAX_REDIRECT_DIAL: Final = 0.15
 
 REDIRECT_INTERVAL: Final = 2.0
 """Seconds after a redirect in which requests for its name are the same attempt, repeated with a token."""
+
+LATE_PROBE_TIMEOUT: Final = 1.0
 
 _REPEATED_STATUSES: Final = frozenset({401, 408, 429})
 """containerd responds to these by asking the same host again."""
@@ -119,13 +121,23 @@ class Causes:
                 attempts.redirected_at = trio.current_time()
             return _redirect(miss, url)
         if name.digest is not None and not is_head:
-            if not is_paused:
-                self._declined[name.digest] = name, Depth.DOWNLOAD if is_manifest else Depth.BLOB
-            return _download_failure(miss, name, next(iter(self._pulls_from(name)), None))
+            pull = next(iter(self._pulls_from(name)), None)
+            if pull is not None and not is_paused:
+                await self._watch(pull, name, name.digest, Depth.DOWNLOAD if is_manifest else Depth.BLOB)
+            return _download_failure(miss, name, pull)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")
         message = miss.message or _name_failure(name, attempts.name_probe if attempts else None)
         return _redirect(miss, f"{MESSAGE_SCHEME}:{escape_message(message)}")
+
+    async def _watch(self, pull: _Attempts, name: Reference, digest: Digest, depth: Depth) -> None:
+        """Remember a declined download. Probe it now if it failed before, too quickly to be noticed."""
+        is_unexplained = pull.is_retry and digest in self._declined and pull.download_probed_at == -math.inf
+        self._declined[digest] = name, depth
+        if is_unexplained and self._may_probe(pull.name):
+            pull.download_probed_at = trio.current_time()
+            with trio.move_on_after(LATE_PROBE_TIMEOUT):
+                await self._probe_download(name, depth, [pull])
 
     async def _direct_url(self, attempts: _Attempts) -> str | None:
         """Return the URL that containerd would request next, if a redirect there may reveal the cause.
@@ -146,6 +158,8 @@ class Causes:
     def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged):
             self._attempts.pop(event.name, None)
+        elif isinstance(event, BlobAdded):
+            self._declined.pop(event.digest, None)
         elif isinstance(event, PartialInterrupted) and event.digest in self._declined:
             # The pull has just failed, so a probe now neither delays the retry nor competes with it.
             with suppress(trio.WouldBlock):

@@ -30,7 +30,7 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
-from spegel_gossip.registry.resolve import upstreams
+from spegel_gossip.registry.resolve import causes, upstreams
 from spegel_gossip.registry.resolve.breaker import Progress
 from spegel_gossip.registry.resolve.probe import Depth, Outcome, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
@@ -624,3 +624,43 @@ async def test_a_dotted_repository_of_the_default_registry_is_not_taken_for_a_lo
     reply = await mirror.client.ask(f"/v2/my.team/app/manifests/{OLD.root.digest}")
 
     assert (reply.status, mirror.probes) == (200, 0)
+
+
+@pytest.mark.parametrize(("release", "status"), [("1.7.27", 404), ("2.0.0", 307)])
+@pytest.mark.parametrize("outcome", [Outcome.DENIED, Outcome.FAILED])
+async def test_a_name_is_declined_with_the_error_that_containerd_ranks_lowest(
+    start, outcome, release, status
+):
+    mirror = await start()
+    mirror.outcome = outcome
+
+    assert await mirror.resolve(agent=f"containerd/v{release}") == status
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_a_retry_is_redirected_only_to_the_host_that_containerd_tries_next(
+    start, monkeypatch, has_moved
+):
+    monkeypatch.setattr(causes, "RETRY_AFTER", 0)
+    mirror = await start()
+
+    async def is_redirected():
+        reply = await mirror.request("HEAD", "manifests/v1", agent="containerd/v2.4.3")
+        return reply.headers["location"] == f"{SERVER.url}/team/app/manifests/v1"
+
+    assert not await is_redirected()
+    mirror.clock_offset += RETRY_AFTER
+    assert await is_redirected()
+    mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.DENIED if has_moved else None
+    assert await is_redirected() != has_moved
+
+
+async def test_a_download_that_failed_unnoticed_is_probed_once_on_its_retry(start, monkeypatch):
+    monkeypatch.setattr(causes, "RETRY_AFTER", 0)
+    mirror, agent = await start(), "containerd/v1.7.27"
+    await mirror.resolve(agent=agent)
+    mirror.probes = 0
+
+    for probes in (0, 1, 1):
+        reply = await mirror.request("GET", f"blobs/{OLD.blobs[1].digest}", agent=agent)
+        assert (reply.status, mirror.probes) == (502, probes)
