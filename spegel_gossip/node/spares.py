@@ -89,7 +89,7 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, g
         SpaceLimits(config.min_free_space, config.spare_budget),
         platform=parts.resolver.catalog.platform,
         unpacker=unpacker,
-        on_evicted=lambda image: room.refuse(image),
+        on_evicted=lambda image: room.on_evicted(image),
     )
     room: Room = Room(spares)
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.

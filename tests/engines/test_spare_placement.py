@@ -199,3 +199,20 @@ def test_a_holder_on_an_older_release_counts_but_never_coordinates(node, old):
     view.observe(Copies(own=frozenset("ab"), passive=frozenset(old)), zones, 0)
 
     assert len(view.targets(zones, 0)) == 1
+
+
+@pytest.mark.parametrize(("collecting", "most_copies"), [(30, 5), (2, 3)])
+def test_kubelets_that_remove_each_new_spare_do_not_make_it_circle(collecting, most_copies):
+    zones = {f"n{n}": "" for n in range(30)}
+    view = Placement(node="n0", key="image", wanted=2, delay=DELAY, created_at=0)
+    spare, copied = set(), []
+
+    for now in range(0, 7 * 86_400, 100):
+        if now % 300 == 0:
+            spare -= set(copied[:collecting])
+        view.observe(Copies(own=frozenset({"n0"}), spare=frozenset(spare)), zones, now)
+        targets = view.targets(zones, now, is_excluded=copied.__contains__)
+        spare.update(targets)
+        copied += targets
+
+    assert (len(copied), bool(spare)) == (most_copies, collecting < most_copies)

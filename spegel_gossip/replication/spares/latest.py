@@ -16,7 +16,6 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import chain, repeat
 from typing import Annotated, Final, NoReturn
 
 import trio
@@ -61,10 +60,19 @@ class _Latest(WireStruct, frozen=True):
     platform: str
     images: Annotated[tuple[WireImage, ...], Meta(max_length=MAX_IMAGES)]
 
-    evidence: Annotated[tuple[_Evidence, ...], Meta(max_length=MAX_IMAGES)] = ()
-    """One for each image. 0.4.0 sends neither this nor its clock."""
+    evidence: Annotated[tuple[_Evidence, ...], Meta(max_length=MAX_IMAGES)]
+    """One for each image."""
 
-    sent_at_ms: Unsigned = 0
+    sent_at_ms: Unsigned
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    peer: str
+    releases: Sequence[Release]
+
+    is_complete: bool
+    """Whether it lists the peer's images, rather than announcing a new one."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -84,7 +92,7 @@ class LatestImages:
     call: Callable[[str, bytes | None], Awaitable[bytes | None]]
     """Posts a body to the named member, or gets its latest images. Returns None if the request fails."""
 
-    on_heard: Callable[[Sequence[Release]], None] = lambda _releases: None
+    on_heard: Callable[[Report], None] = lambda _report: None
 
     def __post_init__(self) -> None:
         self._started_at = self.wall_clock()
@@ -125,7 +133,7 @@ class LatestImages:
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         if request.method == "POST":
-            for release in self._hear_untrusted(request.body):
+            for release in self._hear_untrusted(request.sender, request.body, is_complete=False):
                 self._claim(release.image)
             return await exchange.respond(200)
         try:
@@ -166,7 +174,7 @@ class LatestImages:
         async def ask(peer: str) -> None:
             if (body := await self.call(peer, None)) is not None:
                 with suppress(DecodeError):
-                    self._hear_untrusted(body)
+                    self._hear_untrusted(peer, body, is_complete=True)
             if len(self._asked) < MAX_CALLS:
                 self._asked.add(peer)
 
@@ -198,26 +206,23 @@ class LatestImages:
         evidence = (_Evidence(_ms(one.built_at), _ms(one.arrived_at), one.base) for one in releases)
         return encode(_Latest(self.platform, tuple(images), tuple(evidence), _ms(self.wall_clock())))
 
-    def _hear_untrusted(self, body: bytes) -> list[Release]:
+    def _hear_untrusted(self, peer: str, body: bytes, *, is_complete: bool) -> list[Release]:
         message, now = decode_untrusted(body, _Latest, what="list of latest images"), self.wall_clock()
-        sent_at_ms = message.sent_at_ms or _ms(now)
 
         def on_own_clock(at_ms: int) -> float:
-            return now - max(0, sent_at_ms - at_ms) / 1000
+            return now - max(0, message.sent_at_ms - at_ms) / 1000
 
         releases = [
             Release(
                 image=replace(image, updated_at=on_own_clock(wire.updated_at_ms)),
                 built_at=evidence.built_at_ms / 1000,
-                arrived_at=on_own_clock(evidence.arrived_at_ms or wire.updated_at_ms),
+                arrived_at=on_own_clock(evidence.arrived_at_ms),
                 base=evidence.base,
             )
-            for wire, evidence in zip(
-                message.images, chain(message.evidence, repeat(_Evidence())), strict=False
-            )
+            for wire, evidence in zip(message.images, message.evidence, strict=False)
             if self.is_shared((image := wire.parse_untrusted()).name) and message.platform == self.platform
         ]
-        self.on_heard(releases)
+        self.on_heard(Report(peer, releases, is_complete))
         return releases
 
 

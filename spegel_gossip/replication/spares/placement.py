@@ -8,6 +8,7 @@ module uses no I/O, clock or randomness.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -22,6 +23,12 @@ MAX_COUNTED_COPIES: Final = 64
 A query for the nodes that have an image returns at most this many. If the list is cut off, a zone could
 wrongly appear to have no copy.
 """
+
+REMOVAL_BACKOFFS: Final = (1_800.0, 86_400.0, 604_800.0)
+"""Seconds for which an image is not copied again after its first, second and any further removal."""
+
+SHORT_LIFE: Final = 900.0
+"""Seconds within which a kubelet that keeps no unused images removes a spare. It collects every 300 s."""
 
 _MIXER: Final = 0x9E3779B97F4A7C15
 """An odd constant for multiplicative hashing."""
@@ -51,6 +58,10 @@ class Copies:
     @property
     def complete(self) -> frozenset[str]:
         return self.own | self.spare
+
+
+def removal_backoff(removals: int) -> float:
+    return REMOVAL_BACKOFFS[min(removals, len(REMOVAL_BACKOFFS)) - 1]
 
 
 def ranked(key: str, names: Iterable[str]) -> list[str]:
@@ -83,6 +94,9 @@ class Placement:
 
     The node acts only after there have been too few or too many copies for `delay` seconds. A brief restart
     of another node therefore causes no copying.
+
+    If live nodes keep losing their new spares, the next node would lose its spare too. After `wanted` such
+    losses, each further one delays the next copy, until enough spares have lasted.
     """
 
     node: str
@@ -97,6 +111,9 @@ class Placement:
 
     _missing_since: dict[str, float] = field(default_factory=dict, init=False)
     _surplus_since: float | None = field(default=None, init=False)
+    _spare_since: dict[str, float] = field(default_factory=dict, init=False)
+    _losses: int = field(default=0, init=False)
+    _resume_at: float = field(default=-math.inf, init=False)
 
     def observe(self, copies: Copies, zones: Zones, now: float) -> None:
         """Record which nodes now have a copy of the image. Only live members (the keys of `zones`) count."""
@@ -108,12 +125,33 @@ class Placement:
         self._missing_since = {name: at for name, at in missing.items() if now - at < self.delay}
         self._holders = {name: self._holders[name] for name in self._missing_since}
         self._holders |= {name: zones[name] for name in copies.complete}
+        self._count_losses(missing, zones, now)
         # Only visible copies can make a spare surplus.
         needed = choose(self.wanted, {name: zones[name] for name in own}, ranked(self.key, spare), zones)
         if self.node not in spare or (self.node in needed and len(own) < MAX_COUNTED_COPIES):
             self._surplus_since = None
         elif self._surplus_since is None:
             self._surplus_since = now
+
+    def _count_losses(self, missing_since: Mapping[str, float], zones: Zones, now: float) -> None:
+        for name in self._spare_since.keys() - self._holders.keys():
+            lifetime = missing_since[name] - self._spare_since.pop(name)
+            if name in zones and lifetime < SHORT_LIFE and not self._has_enough(zones):
+                self._losses += 1
+                if self._losses > self.wanted:
+                    self._resume_at = now + removal_backoff(self._losses - self.wanted)
+        self._spare_since = dict.fromkeys(self.copies.spare, now) | self._spare_since
+        have_lasted = all(now - since >= SHORT_LIFE for since in self._spare_since.values())
+        if self._losses and have_lasted and not self._missing_since and self._has_enough(zones):
+            self._losses, self._resume_at = 0, -math.inf
+
+    def _has_enough(self, zones: Zones) -> bool:
+        covered = set(self._holders.values()) - {""}
+        is_spread = len(covered) >= self.wanted or set(zones.values()) <= covered | {""}
+        return is_spread and len(self._holders) >= self.wanted
+
+    def is_backing_off(self, now: float) -> bool:
+        return now < self._resume_at
 
     def is_settled(self, now: float) -> bool:
         """Return whether the copies are stable, so that they can be checked less often."""
@@ -144,9 +182,7 @@ class Placement:
         """Return the members to ask for a spare. Those in `pending` have agreed already, and come first."""
         if len(self.copies.own) >= MAX_COUNTED_COPIES or not self.is_coordinator(now):
             return []
-        covered = set(self._holders.values()) - {""}
-        is_spread = len(covered) >= self.wanted or set(zones.values()) <= covered | {""}
-        if is_spread and len(self._holders) >= self.wanted:
+        if self._has_enough(zones) or self.is_backing_off(now):
             return []
         free = {name for name in zones if name not in self._holders and not is_excluded(name)}
         groups = free & set(pending), free & self.copies.related, free

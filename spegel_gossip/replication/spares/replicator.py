@@ -18,7 +18,7 @@ from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Placement, Zones
 from spegel_gossip.replication.spares.receiver import Receiver
-from spegel_gossip.replication.spares.room import Priority, Room
+from spegel_gossip.replication.spares.room import KUBELET_REMEDY, Priority, Room
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding, format_names
 
@@ -101,6 +101,15 @@ class Replicator:
             await trio.sleep(TICK_INTERVAL)
 
     def findings(self) -> Iterator[Finding]:
+        yield from self.room.findings(Check.COPIES)
+        now = trio.current_time()
+        if names := [
+            str(one.local.image.name) for one in self._tracked.values() if one.placement.is_backing_off(now)
+        ]:
+            yield Check.COPIES.warn(
+                f"nodes keep losing their new spares of {format_names(names)}, so copying is suspended",
+                KUBELET_REMEDY,
+            )
         if names := self._under_replicated():
             yield Check.COPIES.warn(
                 f"some images have fewer copies than --min-copies: {format_names(sorted(set(names)))}",

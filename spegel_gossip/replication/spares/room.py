@@ -7,7 +7,7 @@ lowest priority upwards. A new spare displaces only spares of a lower priority, 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -17,7 +17,9 @@ from prometheus_client import Counter
 
 from spegel_gossip.interfaces.spares import Image, SpareStore
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.replication.spares.placement import REMOVAL_BACKOFFS, removal_backoff
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -27,8 +29,13 @@ DROPPED = Counter(
     ["reason"],
 )
 
-REMOVAL_BACKOFF: Final = 1_800.0
+REMOVAL_BACKOFF: Final = REMOVAL_BACKOFFS[0]
 """Seconds for which this node declines to store an image that the mirror or the kubelet has evicted."""
+
+KUBELET_REMEDY: Final = (
+    "if the kubelet has imageMaximumGCAge, unset it and restart the mirrors, because it removes images that "
+    "no pod has used at its next pass; otherwise check the disk space, and tools that prune images"
+)
 
 MAX_REFUSALS: Final = 4_096
 MAX_RANKED: Final = 16_384
@@ -47,6 +54,7 @@ class Room:
         self._store = store
         self._ranks: BoundedTable[str, tuple[Priority, float]] = BoundedTable(MAX_RANKED)
         self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
+        self._removals: BoundedTable[Digest, tuple[Image, int]] = BoundedTable(MAX_REFUSALS)
         self._dropping = trio.Lock()
 
     def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
@@ -57,6 +65,30 @@ class Room:
         """Decline to store this image, under any of its names, for the next `seconds`."""
         digest, until = image.manifest.digest, trio.current_time() + seconds
         self._refused_until[digest] = max(until, self._refused_until.get(digest, until))
+
+    def on_evicted(self, image: Image) -> None:
+        """Handle another program's removal of an image, which the store must still list."""
+        digest = image.manifest.digest
+        _, count = self._removals.get(digest, (image, 0))
+        is_used = any(
+            one.is_used and one.image.manifest == image.manifest for one in self._store.images.values()
+        )
+        if is_used:
+            self.refuse(image)
+        elif not self.is_refused(digest):  # Otherwise this is another name of the same image.
+            self._removals[digest] = image, count + 1
+            self.refuse(image, removal_backoff(count + 1))
+
+    def was_evicted(self, manifest: Digest) -> bool:
+        return manifest in self._removals
+
+    def findings(self, check: Check) -> Iterator[Finding]:
+        """Report the removed warm images for `Check.WARM`, and otherwise the packed ones."""
+        removed = [image for digest, (image, _) in self._removals.items() if self.is_refused(digest)]
+        if names := [str(image.name) for image in removed if image.is_warm == (check is Check.WARM)]:
+            yield check.warn(
+                f"this node's copy of {format_names(names)} was removed by another program", KUBELET_REMEDY
+            )
 
     def is_refused(self, manifest: Digest) -> bool:
         return trio.current_time() < self._refused_until.get(manifest, -math.inf)

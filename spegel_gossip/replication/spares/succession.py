@@ -4,9 +4,10 @@ A *series* is the images of one repository whose tags differ only in numbers and
 `api-2.0` are one series, while `ml-7`, `api-2.1-canary` and `latest` each start another. Images that were
 pulled by digest form one series too.
 
-The *successor* on a node is the newest image of a series that is newer than all that the node has of it, and
-does not have a lower version. *Newer* means built later. Reproducible builds all claim one time, and then the
-higher version is newer, or else the image that reached the cluster later.
+Each image that a node has gets one *successor*: the newest of the nearest newer images in its series. The
+*nearest* keep most of its tag (see `Release.lines`). *Newer* means built later, and without a lower version.
+Reproducible builds all claim one time, and then the higher version is newer, or else the image that reached
+the cluster later.
 
 A tag means the image that it was last pulled as, so a node also follows a tag that moves back.
 """
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
@@ -25,14 +26,26 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.reference import Reference
 
 _HASH: Final = re.compile(r"[0-9a-f]{7,}")
-"""A commit hash. It may happen to have only digits, so timestamps count as hashes too."""
+"""A commit hash. It may happen to have only digits, so long numbers belong to the same series."""
 
 _VERSION: Final = re.compile(r"[0-9]+(?:\.[0-9]+)*")
+_DATE: Final = re.compile(r"(?<![0-9])20[0-9]{2}([-._]?)(?:0[1-9]|1[0-2])\1[0-3][0-9]")
+
+_VARIANT: Final = re.compile(r"(?<=[0-9#])[-._]*([a-z][-._a-z]+)([0-9]+(?:\.[0-9]+)*)")
+"""A later number that follows a word, as in `2.3.0-cuda11.8`. It is the version of something else."""
+
+_COUNTERS: Final = frozenset({"alpha", "beta", "build", "dev", "post", "pre", "rc", "rev"})
+"""Words whose number counts the builds of one version."""
 
 
 def series_of(name: Reference) -> str:
     shape = _VERSION.sub("*", _HASH.sub("#", name.tag or ""))
     return f"{name.registry}/{name.repository}:{shape}"
+
+
+def _numbers(text: str) -> tuple[tuple[int, ...], ...]:
+    """Return the dotted numbers before the first hash. Later ones may start again with each commit."""
+    return tuple(tuple(map(int, one.split("."))) for one in _VERSION.findall(text.partition("#")[0]))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,23 +68,38 @@ class Release:
         return series_of(self.image.name)
 
     @cached_property
+    def _tag(self) -> str:
+        """The tag with `#` for each hash that is not a date."""
+        return _HASH.sub(
+            lambda found: found[0] if found[0].isdigit() and _DATE.match(found[0]) else "#",
+            self.image.name.tag or "",
+        )
+
+    @cached_property
     def version(self) -> tuple[tuple[int, ...], ...]:
-        texts = _VERSION.findall(_HASH.sub("#", self.image.name.tag or ""))
-        return tuple(tuple(map(int, text.split("."))) for text in texts)
+        return _numbers(self._tag)
 
     @property
     def recency(self) -> tuple[float, tuple[tuple[int, ...], ...], float]:
         return self.built_at, self.version, self.arrived_at
 
-    @property
-    def branch(self) -> int | str | None:
-        """What tells apart the images of a series that are in use side by side.
+    @cached_property
+    def lines(self) -> list[Hashable]:
+        """The groups of images that this one belongs to, from the nearest to the whole series.
 
-        That is the major version, as in `14.2` and `16.1`, or the base layer if the name has no version.
+        For `2.3.0-cuda11.8` those are the tag itself, `2.3.*-cuda11.8`, `2.*-cuda11.8` and `*-cuda11.8`, and
+        then the same for any `cuda`. Dates form no groups. Without a version, the base layer does.
         """
-        if not self.version:
-            return self.base
-        return self.version[0][0] if len(self.version[0]) > 1 else None
+        variant = tuple(
+            number
+            for word, number in _VARIANT.findall(self._tag.lower())
+            if word.strip("-._") not in _COUNTERS
+        )
+        numbers = tuple(number for group in _numbers(_DATE.sub("#", self._tag)) for number in group)
+        path = numbers if self.version else (self.base,)
+        prefixes = [path[:length] for length in range(len(path), -1, -1)]
+        variants = dict.fromkeys([variant, ()])
+        return [self.image.name, *((one, prefix) for one in variants for prefix in prefixes)]
 
     def merged(self, other: Release) -> Release:
         """Combine two reports of one image."""
@@ -85,8 +113,8 @@ class Release:
 
 def choose_successors(
     used: Sequence[Release], others: Iterable[Release], is_wanted: Callable[[Reference, bool], bool]
-) -> dict[str, Release]:
-    """Return the image to keep warm in each series, given the images that this node has pulled.
+) -> list[Release]:
+    """Return the images to keep warm, given the images that this node has pulled.
 
     `is_wanted` receives an image's name, and whether this node uses its series.
     """
@@ -106,22 +134,54 @@ def choose_successors(
         return by_series
 
     used_series, pulled = {one.series for one in used}, {one.image.manifest for one in used}
-    own, successors = selected(used), {}
-    for series, candidates in selected(_current(reports)).items():
-        running = max(own[series], key=lambda one: one.recency, default=None)
-        if running is not None:
-            later = [one for one in candidates if _succeeds(one, running)]
-            candidates = [one for one in later if one.branch == running.branch] or later
-        newest = max(candidates, key=lambda one: one.recency, default=None)
-        if newest is not None and newest.image.manifest not in pulled:
-            successors[series] = newest
-    return successors
+    own = selected(used)
+    return [
+        successor
+        for series, candidates in selected(_current(reports)).items()
+        for successor in _successors(_newest_first(own[series]), _newest_first(candidates))
+        if successor.image.manifest not in pulled
+    ]
+
+
+def _newest_first(releases: Iterable[Release]) -> list[Release]:
+    return sorted(releases, key=lambda one: one.recency, reverse=True)
+
+
+def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterable[Release]:
+    """Choose within one series. A node that has none of its images gets the newest."""
+    by_line = defaultdict(list)
+    for one in candidates:
+        for line in one.lines:
+            by_line[line].append(one)
+    chosen: dict[Descriptor, Release] = {}
+    for running in own:
+        nearest = _nearest(running, by_line)
+        if nearest and nearest.image.manifest not in chosen and not _was_skipped(nearest, running, own):
+            chosen[nearest.image.manifest] = nearest
+    return chosen.values() if own else candidates[:1]
+
+
+def _nearest(running: Release, by_line: Mapping[Hashable, Sequence[Release]]) -> Release | None:
+    candidates = (one for line in running.lines for one in by_line.get(line, ()))
+    return next((one for one in candidates if _succeeds(one, running)), None)
+
+
+def _was_skipped(candidate: Release, running: Release, own: Sequence[Release]) -> bool:
+    """Return whether the node went from `running` to a later image although `candidate` already existed.
+
+    A node keeps images that it no longer runs, and those need no successor.
+    """
+    later = [one for one in own if _succeeds(one, running)]
+    return bool(later) and all(
+        candidate.built_at <= one.built_at and candidate.arrived_at < one.arrived_at for one in later
+    )
 
 
 def _succeeds(candidate: Release, running: Release) -> bool:
-    if candidate.image.name == running.image.name:
-        return candidate.image.manifest != running.image.manifest
-    return candidate.version >= running.version and candidate.recency > running.recency
+    if candidate.image.manifest == running.image.manifest:
+        return False
+    is_newer = candidate.version >= running.version and candidate.recency > running.recency
+    return is_newer or candidate.image.name == running.image.name
 
 
 def _current(reports: Sequence[Release]) -> list[Release]:

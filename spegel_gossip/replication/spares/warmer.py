@@ -1,7 +1,7 @@
 """`--warm` and `--warm-updates`: keeps the next image of some series unpacked, ahead of its pull.
 
-A warm image is a spare that is unpacked. It stays until this node pulls it, or holds a later image of its
-series, or needs the space.
+A warm image is a spare that is unpacked. It stays until this node pulls it, or holds the image that replaces
+it, or needs the space.
 
 An image that is superseded while it is warmed is still finished, and its successor reuses the layers that
 they share. Otherwise a series whose builds come faster than one warming would never be warm.
@@ -10,7 +10,8 @@ they share. Otherwise a series whose builds come faster than one warming would n
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -26,13 +27,13 @@ from spegel_gossip.interfaces.content import (
     ContentStoreError,
     PartialChanged,
 )
-from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.grants import Grantee
-from spegel_gossip.replication.spares.latest import LatestImages
+from spegel_gossip.replication.spares.latest import LatestImages, Report
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Priority, Room
 from spegel_gossip.replication.spares.succession import Release, choose_successors, series_of
@@ -90,7 +91,11 @@ class Warmer:
     """Returns the patterns of `--warm` that select none of the names."""
 
     def __post_init__(self) -> None:
-        self._heard: BoundedTable[str, Release] = BoundedTable(MAX_HEARD)
+        self._heard: BoundedTable[str, tuple[Release, str]] = BoundedTable(MAX_HEARD)
+        """The images of other nodes by key, each with the member that reported it last."""
+        self._chosen: list[Image] = []
+        self._chosen_for: list[LocalImage] | None = None
+        """This node's images when the successors were chosen, or None if they must be chosen again."""
         self._failures: BoundedTable[Digest, _Failure] = BoundedTable(MAX_HEARD)
         """The last failure of each image, by its manifest."""
         self._used: set[Digest] = set()
@@ -118,16 +123,33 @@ class Warmer:
     def warm_images(self) -> list[Image]:
         return [local.image for local in self.store.images.values() if local.image.is_warm]
 
-    def hear(self, releases: Sequence[Release]) -> None:
-        """Record the images of other nodes."""
+    def hear(self, report: Report) -> None:
+        """Record the images of another node."""
         repositories = {one.repository for one in self._used_images()}
-        for release in releases:
-            image, known = release.image, self._heard.get(release.image.key)
+        for release in report.releases:
+            image = release.image
             if self.is_wanted(image.name, image.repository in repositories):
-                self._heard[image.key] = release if known is None else known.merged(release)
+                known, _ = self._heard.get(image.key, (None, ""))
                 if known is None:
-                    self._pending = None
+                    known, self._pending, self._chosen_for = release, None, None
+                elif (merged := known.merged(release)) != known:
+                    known, self._chosen_for = merged, None
+                self._heard[image.key] = known, report.peer
                 self._wake.set()
+        if report.is_complete:
+            self._forget_removed(report)
+
+    def _forget_removed(self, report: Report) -> None:
+        """Forget the images whose last reporter has removed them or left, apart from the successors."""
+        others = set(self.latest.peers()) - {report.peer}
+        listed, chosen = {one.image.key for one in report.releases}, {one.manifest for one in self._chosen}
+        for key, (release, peer) in list(self._heard.items()):
+            if peer not in others and key not in listed and release.image.manifest not in chosen:
+                self._forget(key)
+
+    def _forget(self, key: str) -> None:
+        self._heard.pop(key, None)
+        self._chosen_for = None
 
     async def on_content(self, event: ContentEvent) -> None:
         self._is_stale |= not isinstance(event, PartialChanged)
@@ -136,9 +158,15 @@ class Warmer:
         if self.store.obstacle is not None:
             yield self.store.obstacle
             return
-        problems = {series_of(one.image.name): one.summary for one in self._failures.values()}
+        yield from self.room.findings(Check.WARM)
+        missing = {image.manifest for image in self._missing}
+        problems = {
+            series_of(one.image.name): one.summary
+            for one in self._failures.values()
+            if one.image.manifest in missing or not self._has_later_warm(one.image)
+        }
         for image in self._missing:
-            if self.room.is_refused(image.manifest.digest):
+            if self.room.is_refused(digest := image.manifest.digest) and not self.room.was_evicted(digest):
                 problems.setdefault(
                     series_of(image.name),
                     f"{image.name} was removed, by the kubelet or to keep disk space and inodes free",
@@ -159,7 +187,7 @@ class Warmer:
             str(one.name) for one in self._missing if not self._job or one.name != self._job[0].name
         ]:
             yield f"not warm yet: {format_names(queued)}"
-        names = [one.image.name for one in self._heard.values()]
+        names = [one.image.name for one, _ in self._heard.values()]
         names += [one.image.name for one in self.store.images.values()]
         if patterns := self.unmatched(names):
             yield f"no node shares an image of this platform that matches --warm {format_names(patterns)}"
@@ -186,14 +214,14 @@ class Warmer:
             except ContentStoreError:
                 self._is_stale = True
                 raise
+            self._chosen_for = None
         await self._drop_unwanted(await self._successors())
         await self.room.enforce_limits()
         WARM_IMAGES.set(len(self.warm_images()))
         successors, ready = await self._successors(), self._ready()
-        self._missing = [image for image in successors.values() if image.manifest.digest not in ready]
+        self._missing = [image for image in successors if image.manifest.digest not in ready]
         for digest, failure in list(self._failures.items()):
-            is_solved = digest in ready or self._has_later_warm(failure.image)
-            if is_solved or failure.retry_at + REMOVAL_BACKOFF < trio.current_time():
+            if digest in ready or failure.retry_at + REMOVAL_BACKOFF < trio.current_time():
                 del self._failures[digest]
         self._pending = sorted(filter(self._is_due, self._missing), key=lambda image: -image.updated_at)
         if self._job is None and self._pending:
@@ -206,32 +234,39 @@ class Warmer:
             ):
                 scope.cancel()
 
-    async def _successors(self) -> dict[str, Image]:
-        """Return the image to keep warm in each series."""
+    async def _successors(self) -> list[Image]:
+        """Return the images to keep warm. They are chosen again only after a change."""
         if self.store.obstacle is not None:
-            return {}
-        used = await self.latest.held(lambda local: local.is_used)
-        warm = await self.latest.held(lambda local: local.image.is_warm)
-        successors = choose_successors(used, [*warm, *self._heard.values()], self.is_wanted)
-        return {series: release.image for series, release in successors.items()}
+            return []
+        if self._chosen_for != (images := list(self.store.images.values())):
+            used = await self.latest.held(lambda local: local.is_used)
+            others = await self.latest.held(lambda local: local.image.is_warm)
+            others += [release for release, _ in self._heard.values()]
+            self._chosen = [one.image for one in choose_successors(used, others, self.is_wanted)]
+            self._chosen_for = images
+        return self._chosen
 
-    async def _drop_unwanted(self, successors: Mapping[str, Image]) -> None:
+    async def _drop_unwanted(self, successors: Sequence[Image]) -> None:
         used, ready = {image.manifest for image in self._used_images()}, self._ready()
-        wanted = {image.manifest for image in successors.values()}
+        wanted = {image.manifest for image in successors}
         self._used &= {image.root.digest for image in self._used_images()}
-        for image in self.warm_images():
-            successor = successors.get(series_of(image.name))
+        unready: dict[str, int] = defaultdict(int)
+        for image in successors:
+            unready[series_of(image.name)] += image.manifest.digest not in ready
+        for image in sorted(self.warm_images(), key=lambda image: -image.updated_at):
+            series = series_of(image.name)
             if image.manifest in used:
                 self._used.add(image.root.digest)
                 await self.room.drop(image, "pulled")
                 WARM_PULLS.inc()
             elif image.manifest in wanted:
                 self.room.rank(image, Priority.WARM)
-            elif successor is None:
+            elif series not in unready:
                 await self.room.drop(image, "not_wanted")
-            elif successor.manifest.digest in ready or self._has_later_warm(image):
+            elif not unready[series]:
                 await self.room.drop(image, "superseded")
             else:
+                unready[series] -= 1
                 # Its successor reuses the layers that they share, and may take its space.
                 self.room.rank(image, Priority.UNUSED)
 
@@ -277,7 +312,7 @@ class Warmer:
         summary = f"cannot warm {image.name}: {error}"
         self._failures[image.manifest.digest] = _Failure(image, count + 1, retry_at, summary)
         if count + 1 >= MAX_ATTEMPTS:
-            self._heard.pop(replace(image, is_warm=False).key, None)
+            self._forget(replace(image, is_warm=False).key)
 
     def _is_due(self, image: Image) -> bool:
         failure = self._failures.get(digest := image.manifest.digest)

@@ -2,9 +2,9 @@
 
 import random
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
-import msgpack
 import pytest
 import trio
 
@@ -18,7 +18,6 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.latest import MAX_CALLS, SYNC_INTERVAL, LatestImages
-from spegel_gossip.replication.spares.offer import encode_offer
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.replication.spares.warmer import RETRY_INTERVAL, Warmer
 
@@ -55,7 +54,7 @@ class Node:
             wall_clock=self.clock,
             rng=random.Random(self.name),
             peers=lambda: self.cluster.nodes.keys() - {self.name},
-            call=self.cluster.call,
+            call=partial(self.cluster.call, sender=self.name),
         )
         self.room = Room(self)
         self.warmer = Warmer(
@@ -78,7 +77,9 @@ class Node:
                     nursery.start_soon(self.warmer.run)
 
     def doctor(self):
-        return "\n".join(f"{finding.level} {finding.summary}" for finding in self.warmer.findings())
+        return "\n".join(
+            f"{finding.level} {finding.summary}{finding.remedy}" for finding in self.warmer.findings()
+        )
 
     async def pull(self, name, *, build="", wait=2 * COPY_SECONDS):
         await trio.sleep(0.01)
@@ -145,7 +146,7 @@ class Cluster:
     def add(self, **settings):
         return Node(self, f"n{len(self.nodes)}", **settings)
 
-    async def call(self, peer, body):
+    async def call(self, peer, body, sender=""):
         responses = []
 
         async def respond(status, body=b"", sealed=False):
@@ -155,7 +156,7 @@ class Cluster:
         await trio.sleep(0.001)
         if method == "POST" and self.loses_announcements:
             return None
-        request = SimpleNamespace(method=method, body=body)
+        request = SimpleNamespace(method=method, body=body, sender=sender)
         await self.nodes[peer].latest.serve(request, SimpleNamespace(respond=respond))
         return responses[0]
 
@@ -310,6 +311,49 @@ async def test_doctor_names_an_image_that_was_evicted(cluster, autojump_clock):
     assert "warn r.example/app:v1 was removed" in node.doctor()
 
 
+async def test_an_image_that_the_kubelet_removes_at_each_pass_is_not_copied_in_circles(
+    cluster, autojump_clock
+):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    await puller.pull("app:v1")
+
+    for _ in range(24):
+        for image in node.warmer.warm_images():
+            node.room.on_evicted(image)
+            await node.remove(image)
+        autojump_clock.jump(3_000)
+        await trio.sleep(2 * COPY_SECONDS)
+
+    assert node.copies == ["v1", "v1"]
+    assert "imageMaximumGCAge" in node.doctor()
+
+
+async def test_each_version_in_use_keeps_its_own_update(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(updates=True)
+    for tag in ("15.6", "16.2"):
+        await node.pull(f"db:{tag}")
+
+    for tag in ("15.7", "16.3", "15.8"):
+        await puller.pull(f"db:{tag}")
+
+    assert (node.warm(), node.copies) == (["db:15.8", "db:16.3"], ["15.7", "16.3", "15.8"])
+
+
+async def test_tags_that_have_come_and_gone_cause_no_work(cluster, autojump_clock):
+    puller, node, considered = cluster.add(), cluster.add(updates=True), set()
+    await node.pull("app:v1")
+    for number in range(2, 50):
+        await puller.remove(await puller.pull(f"app:v{number}", wait=0.1))
+    await trio.sleep(2 * SYNC_INTERVAL)
+    node.warmer.is_wanted = lambda name, is_used: considered.add(name.tag) or is_used
+
+    await trio.sleep(2 * SYNC_INTERVAL)
+    assert considered == set()
+
+    await puller.pull("app:v50")
+    assert (considered, node.warm()) == ({"v1", "v49", "v50"}, ["app:v50"])
+
+
 async def test_the_warm_image_follows_a_tag_that_moves_and_moves_back(cluster, autojump_clock):
     puller, node = cluster.add(), cluster.add(warm=["."])
 
@@ -373,17 +417,6 @@ async def test_the_order_of_pulls_does_not_depend_on_the_clocks(cluster, autojum
     image = await second.pull("app:latest", build="b", wait=5 * SYNC_INTERVAL)
 
     assert [one.manifest for one in node.warmer.warm_images()] == [image.manifest]
-
-
-async def test_an_announcement_of_0_4_0_is_understood(cluster, autojump_clock):
-    puller, node = cluster.add(platform="other"), cluster.add(warm=["."])
-    image = await puller.pull("app:v1")
-    fields = msgpack.unpackb(encode_offer(replace(image, parts=image.parts[:1])))
-
-    await cluster.call(node.name, msgpack.packb(["linux/amd64", [fields]]))
-    await trio.sleep(2 * COPY_SECONDS)
-
-    assert node.warm() == ["app:v1"]
 
 
 @pytest.mark.parametrize("body", [b"", b"\x92\xa0\x91\x90", b"\x92\xa0\x91\x94\xa1 \x90\x90\x00"])

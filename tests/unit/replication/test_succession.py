@@ -1,5 +1,7 @@
 """Which image a node keeps warm, given its own images and those of other nodes."""
 
+from dataclasses import replace
+
 import pytest
 
 from spegel_gossip.interfaces.spares import Image
@@ -41,6 +43,12 @@ CASES = {
     "a tag that moves back": ([release("prod", 2)], [release("prod", 1, pulled=9)], [release("prod", 3)]),
     "a stale copy of a tag": ([release("prod", 2, pulled=9)], [], [release("prod", 1, pulled=1)]),
     "what moved tags leave": ([release("@a", 1), release("prod", 3)], [], [release("@b", 2)]),
+    "a skipped patch": ([release("1.3.0", 1), release("1.4.0", 3, pulled=3)], [], [release("1.3.1", 2)]),
+    "one of two versions is updated first": (
+        [release("15.6", 1), release("16.2", 2), release("16.3", 4, pulled=4)],
+        [release("15.7", 3, pulled=3)],
+        [],
+    ),
     "a new name of an own image": ([release("v1", 1), release("@v2", 2)], [], [release("v2", 2)]),
 }
 
@@ -50,7 +58,42 @@ CASES = {
 def test_the_successor_of_what_a_node_uses(used, expected, ignored, order):
     successors = choose_successors(used, [*expected, *ignored][::order], lambda _name, is_used: is_used)
 
-    assert set(successors.values()) == set(expected)
+    assert set(successors) == set(expected)
+
+
+@pytest.mark.parametrize("step", [1, 0], ids=["dated builds", "reproducible builds"])
+@pytest.mark.parametrize(
+    ("has", "others_pull", "warmed"),
+    [
+        ("20240601-153000", "20240602-090000", "20240602-090000"),
+        ("20240601.3", "20240601.4 20240602.1 20240531.9", "20240602.1"),
+        ("2024-06-01T15-30-00Z", "2024-06-30T15-30-00Z 2024-07-01T09-00-00Z", "2024-07-01T09-00-00Z"),
+        ("1.4-20240601", "1.4-20240602 1.5-20240602", "1.4-20240602"),
+        ("15.6 16.2", "15.7", "15.7"),
+        ("15.6 16.2", "15.7 16.3 17.0", "15.7 16.3"),
+        ("3.11.8-slim", "3.11.9-slim 3.12.3-slim", "3.11.9-slim"),
+        ("2.3.0-cuda11.8", "2.3.1-cuda11.8 2.3.1-cuda12.1", "2.3.1-cuda11.8"),
+        ("2.3.0-cuda11.8", "2.4.0-cuda11.8 2.3.0-cuda12.1", "2.4.0-cuda11.8"),
+        ("3.9.6-temurin-17", "3.9.7-temurin-17 3.9.7-temurin-21", "3.9.7-temurin-17"),
+        ("1.26-alpine3.19", "1.27-alpine3.20", "1.27-alpine3.20"),
+        ("py3.11-1.4", "py3.11-1.5 py3.12-1.5", "py3.11-1.5"),
+        ("ab12cd3-py3.11", "1b12cd3-py3.11 1b12cd3-py3.12", "1b12cd3-py3.11"),
+        ("ab12cd3-2", "1b12cd3-1", "1b12cd3-1"),
+        ("1.2.3-r0", "1.2.3-r1 1.3.0-r0", "1.2.3-r1"),
+        ("1.0.0-rc.1", "1.0.0-rc.2 2.0.0-rc.1", "1.0.0-rc.2"),
+        ("v1.2-14-gab12cd3", "v1.3-2-g1b12cd3", "v1.3-2-g1b12cd3"),
+        ("15", "15 16", "15"),
+        ("pr-123", "pr-123 pr-124", "pr-123"),
+        ("v1 v2 v3", "v4 v5", "v5"),
+    ],
+)
+def test_tags_as_people_write_them(has, others_pull, warmed, step):
+    tags, count = f"{has} {others_pull}".split(), len(has.split())
+    releases = [replace(release(tag, at, pulled=at), built_at=at * step) for at, tag in enumerate(tags)]
+
+    successors = choose_successors(releases[:count], releases[count:], lambda *_: True)
+
+    assert sorted(one.image.name.tag for one in successors) == warmed.split()
 
 
 def test_a_node_without_the_image_gets_the_newest_of_each_series():
@@ -58,4 +101,4 @@ def test_a_node_without_the_image_gets_the_newest_of_each_series():
 
     successors = choose_successors([], [*newest, release("api-1", 1, pulled=9)], lambda *_: True)
 
-    assert set(successors.values()) == set(newest)
+    assert set(successors) == set(newest)
