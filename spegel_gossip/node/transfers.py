@@ -80,6 +80,7 @@ def make_transfers(
         pump=pump,
         throttle=throttle,
         swarm=swarm,
+        is_shared=lookup.is_shared,
         withdraw=lambda digest: lookup.on_content(BlobRemoved(digest)),
     )
     return PeerBlobFetcher(peers, swarm), swarm

@@ -37,7 +37,7 @@ from spegel_gossip.registry.responses import (
     TagPolicyError,
     content_headers,
 )
-from spegel_gossip.registry.rules import RegistryConfig, check_name
+from spegel_gossip.registry.rules import FilteredError, RegistryConfig, check_name
 from spegel_gossip.registry.sticky import StickyPulls
 
 _BY_DIGEST = {
@@ -97,6 +97,8 @@ class Mirror:
         scope = self._reach if self._config.repository_scope else None
         check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
         if isinstance(reference, Digest):
+            if self._is_excluded(reference):
+                raise FilteredError(f"no image that the filters allow references {reference}")
             # Record the digest even on a miss: this node can share it once containerd has fetched it from the
             # registry.
             self._record_references(request, (reference,))
@@ -180,6 +182,11 @@ class Mirror:
             if client.is_sticky:
                 self._sticky.record_failure(digest)
             raise
+
+    def _is_excluded(self, digest: Digest) -> bool:
+        """Return whether this node stores a blob only for images that the filters exclude."""
+        reach = self._reach if self._filters.is_set else None
+        return reach is not None and digest in self._store.blobs() and not reach.is_reached(digest)
 
     def _record_references(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
         if self._reach is not None:

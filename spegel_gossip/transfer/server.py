@@ -68,6 +68,7 @@ class TransferServer:
         pump: Pump,
         throttle: Throttle | None = None,
         swarm: Swarm | None = None,
+        is_shared: Callable[[Digest], bool] = lambda _digest: True,
         withdraw: Callable[[Digest], Awaitable[None]] | None = None,
     ) -> None:
         """Register the routes. Without `swarm`, only complete blobs are served.
@@ -79,6 +80,7 @@ class TransferServer:
         self._pump = pump
         self._throttle = throttle
         self._swarm = swarm
+        self._is_shared = is_shared
         self._active = self._partial = 0
         self._priority = UploadPriority()
         self._checker = CopyChecker(withdraw)
@@ -138,6 +140,8 @@ class TransferServer:
         return _RefusedError(503, "busy", {BUSY_HEADER: str(self._active)})
 
     async def _open(self, digest: Digest, *, may_be_partial: bool) -> BlobReader | PartialBlob:
+        if not self._is_shared(digest):
+            raise _RefusedError(404, "miss")
         try:
             if may_be_partial and digest not in self._store.blobs():
                 with suppress(ContentNotFoundError):

@@ -7,8 +7,10 @@ import pytest
 from e2e.test_hesitant_registries import bench, cri_lab
 from e2e.test_name_resolution import REFUSED, result
 from lab.kubelet import back_off, pull
+from lab.node import MIRROR_PORT
 from lab.process import wait_until
 from lab.registry import HOST
+from lab.tokens import LOGIN
 
 __all__ = ["bench", "cri_lab"]
 
@@ -46,6 +48,7 @@ def test_a_cache_does_not_decide_whether_a_repository_is_public(bench, is_public
     assert pull(bench.puller, bench.name("v1")) == (result(image) if is_public else REFUSED)
 
 
+@pytest.mark.matrix
 def test_a_proxy_that_chooses_the_registry_by_a_header(bench):
     proxy, statuses = bench.front(), {}
     proxy.rule = lambda request: statuses.get(request.headers.get("X-Upstream", "default"))
@@ -83,3 +86,14 @@ def test_pulls_through_a_cache_below_a_path_do_not_wait_for_a_firewalled_registr
     name = f"hub.lab/{bench.repository}:v1"
     assert pull(bench.puller, name) == pull(bench.control, name) == result(image)
     assert set(dropped) == {0}
+
+
+def test_a_filtered_layer_is_not_served_under_another_name(bench):
+    bench.start(bench.registry.url, arguments=["--registry-filter=/secret/"])
+    shared, bench.repository = bench.hold("v1"), "secret/app"
+    secret = bench.push("v1")
+    assert pull(bench.holder, bench.name("v1"), LOGIN) == result(secret)
+
+    for node in (bench.holder, bench.puller):
+        paths = [f"/v2/other/blobs/{image.blobs[1].digest}?ns={HOST}" for image in (shared, secret)]
+        assert [node.namespace.get("127.0.0.1", MIRROR_PORT, path)[0] for path in paths] == [200, 404]

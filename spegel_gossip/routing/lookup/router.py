@@ -182,6 +182,11 @@ class Lookup:
     def send_swarm_message(self, to: str, body: bytes) -> None:
         self._transport.send(Outgoing(to, 0, body, by_stream=False), trio.current_time())
 
+    def is_shared(self, digest: Digest) -> bool:
+        """Return whether the filters let this node advertise and serve a blob."""
+        indexer = self._indexer if self._advertises_reached_only else None
+        return indexer is None or indexer.reach.is_reached(digest)
+
     def can_reach(self, name: str) -> bool:
         """Return whether the named peer is alive and has no recent connection failures."""
         return self.peer(name) is not None and self._choice.is_usable(name, trio.current_time())
@@ -291,8 +296,7 @@ class Lookup:
         self.directory.member_alive(record.name, record.boot, record.zone, now)
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
-        is_reached = self._indexer is None or self._indexer.reach.is_reached(digest)
-        if self._advertises_reached_only and not is_reached:
+        if not self.is_shared(digest):
             self._unreached[digest] = size
             return
         self.directory.put(pack_key(digest), now, size=size)

@@ -83,11 +83,11 @@ def fetcher(router: TableRouter, client: PeerClient, config: TransferConfig) -> 
 async def serve_store(
     running: trio.Nursery, stack: ExitStack, config: TransferConfig
 ) -> Callable[..., Awaitable[Peer]]:
-    async def start(name: str, store: ContentStore) -> Peer:
+    async def start(name: str, store: ContentStore, **options) -> Peer:
         sockets = open_peer_sockets("127.0.0.1", 0)
         stack.callback(sockets.close)
         server = PeerServer(sockets.tcp, credentials(name), clock=time.time)
-        TransferServer(store, server, config, pump=Pump())
+        TransferServer(store, server, config, pump=Pump(), **options)
         await running.start(server.run)
         return Peer(name, "", (Address("127.0.0.1", sockets.port),))
 

@@ -191,3 +191,14 @@ class TestWithOneUpload:
         while not body:  # the slot comes back when the first one's end was noticed
             status, _, body = await ask(client, peer, f"/blobs/{digest}")
         assert body == large
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+@pytest.mark.parametrize("path", ["blobs", "manifests"])
+async def test_a_filtered_blob_is_not_served(client, serve_store, path, method):
+    store = MemoryStore()
+    shared, filtered = store.add_blob(b"shared"), store.add_blob(b"filtered")
+    peer = await serve_store("holder", store, is_shared=shared.__eq__)
+
+    for digest, status in ((shared, 200), (filtered, 404)):
+        assert (await ask(client, peer, f"/{path}/{digest}", method=method))[0] == status
