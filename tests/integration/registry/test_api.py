@@ -197,9 +197,13 @@ class TestFilters:
         assert setting in reply.json()["errors"][0]["message"]
         assert fetcher.asked == []
 
-    async def test_unfiltered_content_is_served(self, client: HttpClient, store: MemoryStore) -> None:
+    async def test_only_the_content_of_unfiltered_images_is_served(
+        self, reach, client: HttpClient, store: MemoryStore
+    ) -> None:
         store.add_blob(b"nobody has this")
 
+        assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 404
+        reach.add("docker.io", "library/nginx", [DIGEST])
         assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 200
 
 
