@@ -194,6 +194,7 @@ class Warmer:
 
     async def run(self) -> None:
         WARMING.set_function(lambda: not self.is_settled)
+        self._job = None  # A failed run may have left its job behind.
         is_listening = False
         async with trio.open_nursery() as nursery:
             while True:
