@@ -4,6 +4,7 @@ import io
 import json
 import re
 import stat
+import subprocess
 import tarfile
 import tomllib
 from pathlib import Path
@@ -19,7 +20,7 @@ from lab.images import Artifact
 from lab.process import run
 from spegel_gossip.version import __version__
 
-MAX_COMPRESSED_BYTES = 60_000_000
+MAX_COMPRESSED_BYTES = 40_000_000
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -53,6 +54,23 @@ def test_the_image_has_no_shell_and_no_setuid_files(files: dict[str, int]) -> No
     assert programs == {"usr/bin/python3.11", "usr/local/bin/spegel-gossip"}
     rights = stat.S_ISUID | stat.S_ISGID | stat.S_IWOTH
     assert not [path for path, mode in files.items() if mode & rights]
+
+
+IMPORT_EVERYTHING = """
+import importlib, pkgutil, spegel_gossip
+for module in pkgutil.walk_packages(spegel_gossip.__path__, "spegel_gossip."):
+    importlib.import_module(module.name)
+import dns.asyncresolver, rich.progress, rich.traceback
+"""
+
+
+def test_nothing_that_the_program_imports_was_pruned(image, tmp_path):
+    for layer in image.blobs[1:]:
+        subprocess.run(["tar", "-xzC", tmp_path], input=layer.head, check=True)
+
+    run("chroot", str(tmp_path), "/usr/bin/python3.11", "-Ic", IMPORT_EVERYTHING, timeout=200)
+
+    assert run("chroot", str(tmp_path), "/usr/local/bin/spegel-gossip", "version").strip() == __version__
 
 
 def test_the_image_names_its_debian_release_for_scanners(files):
