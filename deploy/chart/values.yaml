@@ -67,6 +67,9 @@ discovery:
   kind: dns
   # -- Additional nodes to join through, as HOST or HOST:PORT.
   seeds: []
+  # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. They may be gone.
+  # scripts/install sets them. They are used only with hostNetwork and without cluster.plaintext.
+  seedHints: []
 clusterDomain: cluster.local.
 
 # -- The topology zone. Defaults to the pod label topology.kubernetes.io/zone, which Kubernetes 1.35 and later set.
@@ -213,7 +216,7 @@ livenessProbe:
   enabled: true
 # -- Additional environment variables for the mirror and its startupTaint sidecar. They must not repeat the chart's own.
 extraEnv: []
-# -- Additional init containers, which run before the chart's init container.
+# -- Additional init containers, which run before the mirror is added to hosts.toml.
 extraInitContainers: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -115,7 +115,6 @@ def test_the_registry_port_is_bound_only_to_loopback(objects: Objects) -> None:
 def test_the_init_container_and_the_mirror_use_the_same_hosts_settings(objects: Objects) -> None:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     if not spec.get("initContainers"):
-        assert not config_of(objects, NODES[0]).write_hosts
         return
     written = arguments_of(objects, NODES[0], "hosts")
     assert written[:3] == ["hosts", "write", "--lenient"]

@@ -24,7 +24,7 @@ def resources(version, name, kind):
 
 @pytest.fixture
 def upgrade(render, tmp_path):
-    """Render the next revision, and make it the live one, with its init containers in the given state."""
+    """Render the next revision, and make it the live one, with its containers in the given state."""
     live = {
         "/api/v1": resources("v1", "pods", "Pod"),
         "/apis/apps/v1": resources("apps/v1", "daemonsets", "DaemonSet"),
@@ -38,8 +38,13 @@ def upgrade(render, tmp_path):
         objects = render(f"--set={values}", "--is-upgrade", "--dry-run=server", f"--kubeconfig={kubeconfig}")
         daemonset = named(objects, "DaemonSet")
         pod = daemonset["spec"]["template"]
-        statuses = [{"name": one["name"], "state": state} for one in pod["spec"].get("initContainers", [])]
-        pods = [pod | {"status": {"initContainerStatuses": statuses}}]
+        status = {
+            f"{kind}Statuses": [
+                {"name": one["name"], "state": state} for one in pod["spec"].get(f"{kind}s", [])
+            ]
+            for kind in ("initContainer", "container")
+        }
+        pods = [pod | {"status": status}]
         live["/apis/apps/v1/namespaces/images/daemonsets/mirror-spegel-gossip"] = daemonset
         live["/api/v1/namespaces/images/pods"] = {"apiVersion": "v1", "kind": "PodList", "items": pods}
         return objects

@@ -138,12 +138,27 @@ def test_extra_values_are_rendered_in_the_right_place(render: Render) -> None:
     assert pod["serviceAccountName"] == "images"
     assert not [resource for resource in objects if resource["kind"] == "ServiceAccount"]
     assert {"name": "TZ", "value": "UTC"} in pod["containers"][0]["env"]
-    assert [item["name"] for item in pod["initContainers"]] == ["first", "hosts"]
+    assert [item["name"] for item in pod["initContainers"]] == ["first"]
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [("hostNetwork=true", "10.0.0.1,fd00::2"), ("hostNetwork=false", None), ("cluster.plaintext=true", None)],
+)
+def test_seed_hints_need_the_host_network_and_a_key(render: Render, value: str, expected: str | None) -> None:
+    objects = render("--set=discovery.seedHints={10.0.0.1,fd00::2}", f"--set={value}")
+    mirror = named(objects, "DaemonSet")["spec"]["template"]["spec"]["containers"][0]
+
+    assert {one["name"]: one.get("value") for one in mirror["env"]}.get("SPEGEL_GOSSIP_SEED_HINT") == expected
 
 
 def test_each_directory_of_a_list_is_mounted(render: Render) -> None:
     directories = ["/etc/containerd/certs.d", "/etc/docker/certs.d"]
-    objects = render("--set", f"spegelGossip.containerdRegistryConfigPath={':'.join(directories)}")
+    objects = render(
+        "--set=spegelGossip.containerdConfigPathLink=true",
+        "--set",
+        f"spegelGossip.containerdRegistryConfigPath={':'.join(directories)}",
+    )
     for name, container in (("", "mirror"), ("", "hosts"), ("-cleanup", "cleanup")):
         spec = named(objects, "DaemonSet", f"mirror-spegel-gossip{name}")["spec"]["template"]["spec"]
         containers = {item["name"]: item for item in [*spec["containers"], *spec.get("initContainers", [])]}
@@ -162,7 +177,7 @@ def test_containerd_config_is_mounted_but_never_a_top_level_directory(
 ) -> None:
     objects = render("--set", f"spegelGossip.containerdRegistryConfigPath={certs}")
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
-    for container in [*spec["initContainers"], *spec["containers"]]:
+    for container in spec["containers"]:
         mounts = [mount for mount in container["volumeMounts"] if mount["name"] == "containerd-config"]
         wanted = [] if seen is None else [{"name": "containerd-config", "mountPath": seen, "readOnly": True}]
         assert mounts == wanted

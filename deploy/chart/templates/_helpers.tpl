@@ -134,6 +134,11 @@ UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
 - name: SPEGEL_GOSSIP_MIRROR_REGISTRY
   value: {{ join "," . | quote }}
 {{- end }}
+{{- /* Without a key, a node would join any cluster that has inherited one of these addresses. */}}
+{{- if and .Values.discovery.seedHints .Values.hostNetwork (not .Values.cluster.plaintext) }}
+- name: SPEGEL_GOSSIP_SEED_HINT
+  value: {{ join "," .Values.discovery.seedHints | quote }}
+{{- end }}
 # For `kubectl port-forward`.
 - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
   value: "true"

@@ -7,7 +7,7 @@ releases before 0.4.0. The DaemonSet therefore has an annotation with every host
 
 {{/*
 The history as JSON: each containerdRegistryConfigPath, and whether it was linked. Empty without cluster access.
-A path counts once an init container has run with it, so that a path that cannot be mounted is forgotten.
+A path counts once a container has run with it, so that a path that cannot be mounted is forgotten.
 */}}
 {{- define "spegel-gossip.hostsHistory" -}}
 {{- $namespace := include "spegel-gossip.namespace" . }}
@@ -17,12 +17,12 @@ A path counts once an init container has run with it, so that a path that cannot
 {{- $history = dig "metadata" "annotations" "spegel-gossip/hosts-history" "{}" $live | mustFromJson }}
 {{- range $pod := (lookup "v1" "Pod" $namespace "").items }}
 {{- if eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" $pod) $.Release.Name }}
-{{- $hasRun := false }}
-{{- range ($pod.status).initContainerStatuses }}
-{{- if and (eq .name "hosts") (or (.state).running (.state).terminated (.lastState).terminated) }}{{ $hasRun = true }}{{ end }}
+{{- $started := list }}
+{{- range concat (($pod.status).initContainerStatuses | default list) (($pod.status).containerStatuses | default list) }}
+{{- if or (.state).running (.state).terminated (.lastState).terminated }}{{ $started = append $started .name }}{{ end }}
 {{- end }}
-{{- range $container := $pod.spec.initContainers }}
-{{- if and $hasRun (eq $container.name "hosts") }}
+{{- range $container := concat ($pod.spec.initContainers | default list) $pod.spec.containers }}
+{{- if and (has $container.name $started) (or (eq $container.name "hosts") (has "--write-hosts" ($container.args | default list))) }}
 {{- $isLinked := has (dict "name" "SPEGEL_GOSSIP_HOSTS_LINK" "value" "true") ($container.env | default list) }}
 {{- range $container.args }}
 {{- if hasPrefix "--hosts-dir=" . }}

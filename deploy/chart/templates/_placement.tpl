@@ -6,6 +6,8 @@
 {{- $real := list
   (dict "key" "eks.amazonaws.com/compute-type" "operator" "NotIn" "values" (list "fargate"))
   (dict "key" "type" "operator" "NotIn" "values" (list "virtual-kubelet")) }}
+{{- /* These nodes run the mirror as a systemd unit, which has the ports and maintains hosts.toml. */}}
+{{- $real = append $real (dict "key" "spegel-gossip/systemd" "operator" "NotIn" "values" (list "true")) }}
 {{- $affinity := .affinity | default dict | deepCopy }}
 {{- $nodes := $affinity.nodeAffinity | default dict }}
 {{- $terms := list }}

@@ -27,6 +27,8 @@
 {{- /* A node that warms images measures and flushes the file system of containerd's snapshots. */}}
 {{- $snapshotters := or $settings.warmUpdates $settings.warm | empty | ternary list (list "overlayfs" "native") }}
 {{- $resolvConf := hasKey .Values "nodeResolvConf" | ternary .Values.nodeResolvConf "/etc/resolv.conf" }}
+{{- /* The mirror writes hosts.toml itself. Only the link needs an init container, which delays a new node's mirror. */}}
+{{- $links := and $settings.containerdMirrorAdd $settings.containerdConfigPathLink }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -71,7 +73,7 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if or $settings.containerdMirrorAdd .Values.extraInitContainers $undo.initContainers }}
+      {{- if or $links .Values.extraInitContainers $undo.initContainers }}
       initContainers:
         {{- with $undo.initContainers }}
         {{- toYaml . | nindent 8 }}
@@ -79,7 +81,7 @@ spec:
         {{- with .Values.extraInitContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- if $settings.containerdMirrorAdd }}
+        {{- if $links }}
         - name: hosts
           image: {{ include "spegel-gossip.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
@@ -94,10 +96,8 @@ spec:
             # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: {{ $settings.containerdSock | quote }}
-            {{- if $settings.containerdConfigPathLink }}
             - name: SPEGEL_GOSSIP_HOSTS_LINK
               value: "true"
-            {{- end }}
             {{- if not .Values.hostNetwork }}
             - name: ADDRESS
               valueFrom:
@@ -110,7 +110,7 @@ spec:
             {{- include "spegel-gossip.securityContext" . | nindent 12 }}
           volumeMounts:
             {{- include "spegel-gossip.hostsMounts" . | nindent 12 }}
-            {{- include "spegel-gossip.containerdMounts" (list . $settings.containerdConfigPathLink) | nindent 12 }}
+            {{- include "spegel-gossip.containerdMounts" (list . true) | nindent 12 }}
         {{- end }}
       {{- end }}
       containers:
