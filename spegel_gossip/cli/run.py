@@ -44,7 +44,7 @@ _SIGNALLED = 128
 
 OPTION_GROUPS = {
     "Start here": ("config", "cluster-key-file", "seed", "write-hosts", "node-name", "state-dir", "help"),
-    "Cluster": ("cluster-name", "seed-dns", "discovery", "kubernetes-*", "zone*", "plaintext", "peer-tls-*"),
+    "Cluster": ("cluster-name", "seed-*", "discovery", "kubernetes-*", "zone*", "plaintext", "peer-tls-*"),
     "Addresses": ("*-listen", "advertise-address", "status-loopback", "admin-socket"),
     "containerd": ("store", "containerd-*", "layout-root", "*hosts*", "mirror-address"),
     "Images and names": ("*registry*", "*-policy", "repository-scope"),

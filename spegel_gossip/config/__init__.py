@@ -139,6 +139,16 @@ class NodeConfig:
         is_many=True,
         default_text="no seed addresses",
     )
+    seed_hints: tuple[str, ...] = setting.define(
+        "seed-hint",
+        values.each(values.parse_seed_hint),
+        "IP",
+        "IP address of a node that may no longer exist. It is tried as a seed while this node has no peers, "
+        "and its absence is never reported.",
+        default=(),
+        is_many=True,
+        default_text="no hints",
+    )
     seed_dns: str | None = setting.define(
         "seed-dns",
         values.parse_seed_dns,

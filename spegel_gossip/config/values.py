@@ -188,6 +188,13 @@ def parse_zone(text: str) -> str:
     return parse_label(text) if text else text
 
 
+def parse_seed_hint(text: str) -> str:
+    try:
+        return str(_ip(text))
+    except ValueError as exc:
+        raise ConfigError(f"{text!r} is not an IP address: use --seed for a name or a port") from exc
+
+
 def parse_seed_dns(text: str) -> str:
     if _HOST.fullmatch(_SRV_PREFIX.sub("", text.removesuffix("."))) is None:
         raise ConfigError(

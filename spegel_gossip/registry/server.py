@@ -112,6 +112,8 @@ class RegistryServer:
 
         It runs before any response, even a 404. It is used to protect layers from garbage collection.
         """
+        self.before_pull: Callable[[], Awaitable[None]] | None = None
+        """A hook that is awaited before a pull's first request, the HEAD for its manifest, is answered."""
         probes = QuartTrio(__name__, static_folder=None)
         add_probes(probes, health)
         self._quart = QuartHandler(probes)
@@ -219,6 +221,8 @@ class RegistryServer:
                 self._causes.pull_began(parsed.name)
             self._gate.admit(parsed, client, is_head=is_head)
             until_sent.enter_context(self._gate.serving(parsed))
+            if is_head and isinstance(parsed, ManifestRequest) and self.before_pull is not None:
+                await self.before_pull()
             if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
                 await self.before_blob(parsed.digest)
             response = await self._mirror.respond(

@@ -74,14 +74,15 @@ class Swim:
         self._prober.start(now)
         self._exchanges.start(now)
 
-    def join(self, addresses: Sequence[Address], now: float) -> None:
+    def join(self, addresses: Sequence[Address], now: float, *, is_urgent: bool = False) -> None:
         """Join the cluster through any of these seed addresses.
 
         Safe to call repeatedly: addresses of live members, including this one, are skipped. While this member
-        is alone, failed seeds are retried with a backoff of 1 to 15 s.
+        is alone, failed seeds are retried with a backoff of 1 to 15 s. An urgent join waits neither for that
+        backoff nor for seeds that have not responded yet.
         """
         if not self.is_leaving:
-            self._exchanges.join(addresses, now)
+            self._exchanges.join(addresses, now, is_urgent=is_urgent)
 
     def leave(self, now: float) -> None:
         """Announce that the local member is leaving the cluster.

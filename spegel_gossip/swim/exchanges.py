@@ -38,6 +38,9 @@ SCALE_THRESHOLD = 32
 JOIN_FANOUT = 3
 """Maximum number of seed addresses contacted concurrently while joining the cluster."""
 
+URGENT_RETRIES = 8
+"""Maximum number of failed seed addresses that one urgent join retries ahead of their backoff."""
+
 MAX_JOIN_BACKOFF = 15.0
 """Maximum backoff in seconds, before jitter, between attempts to join the cluster through a seed address."""
 
@@ -119,7 +122,7 @@ class Exchanges:
         self._push_pull_at = None
         self._seeds.clear()
 
-    def join(self, addresses: Sequence[Address], now: float) -> None:
+    def join(self, addresses: Sequence[Address], now: float, *, is_urgent: bool = False) -> None:
         """Start joining the cluster through these seed addresses, which replace any earlier seeds.
 
         Addresses of members that are already known to be live are skipped.
@@ -130,6 +133,8 @@ class Exchanges:
         self._seeds = {address: self._seeds.get(address) or _Seed(now) for address in wanted}
         kept = dict.fromkeys(addresses)
         self._seed_names = {address: name for address, name in self._seed_names.items() if address in kept}
+        if is_urgent:
+            self._hedge(now)
         self._try_seeds(now)
 
     def meet(self, name: str, address: Address, now: float) -> None:
@@ -256,10 +261,13 @@ class Exchanges:
     def _open(self, exchange: PushPull, now: float) -> bool:
         if exchange in self._in_progress or len(self._in_progress) >= self._config.max_push_pulls:
             return False
+        self._begin(exchange, now)
+        return True
+
+    def _begin(self, exchange: PushPull, now: float) -> None:
         self._in_progress[exchange] = now
         self._counters.push_pulls += 1
         self._outbox.open(exchange)
-        return True
 
     def _joins_in_progress(self) -> int:
         return sum(1 for exchange in self._in_progress if not exchange.peer)
@@ -273,6 +281,17 @@ class Exchanges:
                 seed.try_at = now + STREAM_TIMEOUT
                 if not self._open(PushPull("", (address,)), now):
                     seed.try_at = now + MEET_INTERVAL
+
+    def _hedge(self, now: float) -> None:
+        """Contact more seeds now. The exchanges in progress may be waiting for machines that are gone."""
+        if len(self._in_progress) >= self._config.max_seeds:
+            return
+        idle = [address for address in self._seeds if PushPull("", (address,)) not in self._in_progress]
+        untried = [address for address in idle if not self._seeds[address].failures]
+        failed = [address for address in idle if self._seeds[address].failures]
+        for address in untried[:JOIN_FANOUT] + self._rng.sample(failed, min(URGENT_RETRIES, len(failed))):
+            self._seeds[address].try_at = now + STREAM_TIMEOUT
+            self._begin(PushPull("", (address,)), now)
 
     def _retry(self, address: Address, now: float) -> None:
         seed = self._seeds.get(address)

@@ -18,6 +18,7 @@ EXAMPLES = {
     "cluster_name": "other",
     "cluster_key_file": "/key",
     "seeds": "node-b:1",
+    "seed_hints": "10.0.0.9",
     "seed_dns": "seeds.example",
     "discovery": "dns",
     "kubernetes_service": "mirror/peers",

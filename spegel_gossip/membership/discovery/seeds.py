@@ -5,8 +5,11 @@ This module defines the `SeedSource` interface, implements it for DNS names, and
 
 from __future__ import annotations
 
+import contextvars
 import socket
 from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import suppress
 from math import inf
 from typing import Protocol
 
@@ -30,6 +33,11 @@ MAX_TIMEOUT = 20.0
 
 A DNS lookup takes 5 s if the first name server drops packets.
 """
+
+MAX_QUERIES = 16
+"""Maximum number of worker threads that wait for DNS. Pulls need the rest of trio's 40."""
+
+_QUERY_SLOTS: trio.lowlevel.RunVar[trio.Semaphore] = trio.lowlevel.RunVar("seed query slots")
 
 
 class DiscoveryError(SpegelGossipError):
@@ -57,6 +65,29 @@ async def resolve(host: str, port: int) -> list[Address]:
     Raises:
         DiscoveryError: the name does not resolve now.
     """
+    with suppress(ConfigError):
+        return [Address.make(host, port)]
+    slots = _QUERY_SLOTS.get(trio.Semaphore(MAX_QUERIES))
+    _QUERY_SLOTS.set(slots)
+    result: Future[list[Address]] = Future()
+    ended = trio.Event()
+
+    async def query() -> None:
+        try:
+            result.set_result(await _getaddrinfo(host, port))
+        except Exception as exc:  # noqa: BLE001 - raised in the caller
+            result.set_exception(exc)
+        slots.release()
+        ended.set()
+
+    await slots.acquire()
+    # The thread outlives a cancelled caller, so the task that holds its slot must too.
+    trio.lowlevel.spawn_system_task(query, context=contextvars.copy_context())
+    await ended.wait()
+    return result.result()
+
+
+async def _getaddrinfo(host: str, port: int) -> list[Address]:
     try:
         found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
         addresses = [Address.make(str(info[4][0]), port) for info in found]
@@ -86,7 +117,11 @@ class NamedSeeds:
 class Seeds:
     """Queries all seed sources concurrently. Failures are not fatal, because a node also works alone."""
 
-    def __init__(self, sources: Sequence[SeedSource]) -> None:
+    def __init__(self, sources: Sequence[SeedSource], *, hints: Sequence[Address] = ()) -> None:
+        """`hints` are addresses of nodes that may be gone, so no lookup returns them."""
+        self._hints = tuple(hints)
+        self._answers: dict[str, Sequence[Address]] = {}
+        self._answered_at: dict[str, float] = {}
         self._sources = tuple(sources)
         self._failures: dict[str, str] = {}
         self._timeouts = dict.fromkeys((source.name for source in self._sources), INITIAL_TIMEOUT)
@@ -95,6 +130,10 @@ class Seeds:
     def failures(self) -> dict[str, str]:
         """The latest error message of each failing seed source, by source name."""
         return dict(self._failures)
+
+    def known(self) -> Sequence[Address]:
+        """Return each source's last answer and the hints, without waiting for any source."""
+        return [*(address for answer in self._answers.values() for address in answer), *self._hints]
 
     async def __call__(self, *, within: float = inf) -> Sequence[Address]:
         """Return the unique addresses of all sources, in source order.
@@ -113,16 +152,19 @@ class Seeds:
 
     async def _query(self, source: SeedSource, found: dict[str, Sequence[Address]]) -> None:
         timeout = self._timeouts[source.name]
-        problem = ""
+        problem, started_at = "", trio.current_time()
         with trio.move_on_after(timeout) as scope:
             try:
-                found[source.name] = await source.find()
+                found[source.name] = self._answers[source.name] = await source.find()
+                self._answered_at[source.name] = trio.current_time()
             except DiscoveryError as exc:
                 problem = str(exc)
         if scope.cancelled_caught:
             problem = f"the seed lookup timed out after {timeout:g} s"
             self._timeouts[source.name] = min(2 * timeout, MAX_TIMEOUT)
-        if problem:
+        if problem and self._answered_at.get(source.name, -inf) > started_at:
+            found[source.name] = self._answers[source.name]  # an overlapping query has succeeded
+        elif problem:
             FAILURES.inc()
             if source.name not in self._failures:
                 log.warning("seed discovery failed, retrying", source=source.name, problem=problem)

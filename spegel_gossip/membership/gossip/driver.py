@@ -25,7 +25,7 @@ from spegel_gossip.membership.gossip.inbound import (
     request_connect_back,
     serve_connect_back,
 )
-from spegel_gossip.membership.gossip.joining import FindSeeds, MemberCache, SeedFailure, run_joining
+from spegel_gossip.membership.gossip.joining import FindSeeds, Joiner, MemberCache, SeedFailure
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH, Streams
 from spegel_gossip.membership.gossip.tcp_watch import (
@@ -85,6 +85,8 @@ class Gossip:
         find_seeds: FindSeeds,
         on_event: OnEvent,
         clock: Callable[[], float],
+        known_seeds: Callable[[], Sequence[Address]] = tuple,
+        discovers_all_nodes: bool = False,
     ) -> None:
         """Register the datagram and HTTP handlers. Nothing is sent before `run` is called.
 
@@ -98,12 +100,18 @@ class Gossip:
         self._datagrams = datagrams
         self._client = client
         self._member_cache = member_cache
-        self._find_seeds = find_seeds
+        self.joiner = Joiner(
+            self,
+            member_cache,
+            rng,
+            find_seeds=find_seeds,
+            known_seeds=known_seeds,
+            discovers_all_nodes=discovers_all_nodes,
+        )
         self._on_event = on_event
         self._clock = clock
         self._event_log = EventLog()
         self._nursery: trio.Nursery | None = None
-        self._seeds: Sequence[Address] = ()
         self._is_flushing = False
         self._sleeps_until = inf
         self._wake = trio.Event()
@@ -149,17 +157,16 @@ class Gossip:
                 )
                 nursery.start_soon(supervise, "tcp-watch", self._tcp_watch.run)
                 nursery.start_soon(self._inbound.run, self._rng)
-                nursery.start_soon(
-                    run_joining,
-                    self._discover_seeds,
-                    self._join,
-                    lambda: self._engine.n == 1,
-                    self._member_cache,
-                    self._rng,
-                    lambda: self._event_log.seeds_unreachable(self.seed_failures()),
-                )
+                nursery.start_soon(self.joiner.run)
                 task_status.started()
                 await self._run_timer()
+
+    def join(self, seeds: Sequence[Address], *, is_urgent: bool) -> None:
+        self._engine.join(seeds, trio.current_time(), is_urgent=is_urgent)
+        self._flush()
+
+    def report_isolation(self) -> None:
+        self._event_log.seeds_unreachable(self.seed_failures())
 
     async def leave(self) -> None:
         """Announce our departure, waiting at most `LEAVE_TIMEOUT`. `run` must still be running."""
@@ -183,6 +190,14 @@ class Gossip:
         return self._engine.own
 
     @property
+    def live_count(self) -> int:
+        return self._engine.n
+
+    @property
+    def is_exchanging(self) -> bool:
+        return self._streams.open_count > 0
+
+    @property
     def has_reached_seed(self) -> bool:
         """Whether this node has found a peer: another member is live, or a seed has responded."""
         return self._engine.has_company
@@ -190,12 +205,12 @@ class Gossip:
     @property
     def is_only_seed(self) -> bool:
         """Whether the latest seed discovery found this node's own address and no other."""
-        return bool(self._seeds) and all(map(self._engine.is_own, self._seeds))
+        return bool(self.joiner.seeds) and all(map(self._engine.is_own, self.joiner.seeds))
 
     def seed_failures(self) -> list[SeedFailure]:
         """Return the current seeds that could not be reached, with the reasons."""
         failures = self._streams.seed_failures
-        return [failures[seed] for seed in self._seeds if seed in failures]
+        return [failures[seed] for seed in self.joiner.seeds if seed in failures]
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:
@@ -332,14 +347,6 @@ class Gossip:
                 await self._wake.wait()
             self._engine.handle_timer(trio.current_time())
             self._flush()
-
-    async def _discover_seeds(self) -> Sequence[Address]:
-        self._seeds = await self._find_seeds()
-        return self._seeds
-
-    def _join(self, seeds: Sequence[Address]) -> None:
-        self._engine.join(seeds, trio.current_time())
-        self._flush()
 
     async def _probe(self, peer: Peer) -> TcpFailure | None:
         failure = await probe_tcp(self._client, peer)

@@ -11,7 +11,9 @@ import random
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
+from typing import Protocol
 
 import structlog
 import trio
@@ -34,8 +36,26 @@ MAX_CACHE_BYTES = 256 * 1024
 SEEDS_INTERVAL = (15.0, 60.0)
 """Minimum and maximum seconds between seed lookups. Lookups continue after joining, to heal partitions."""
 
-ISOLATED_SEEDS_INTERVAL = (1.0, 15.0)
-"""Initial and maximum seconds between seed lookups while this node has no peers."""
+CLUSTER_LOOKUP_INTERVAL = 1.0
+"""Average seconds between the lookups of all members together, if the seeds list every node.
+
+A new node has no cluster DNS until its network plugin runs. The members do, so they find it and contact it.
+"""
+
+NEW_NODE_PERIOD = 120.0
+"""Seconds for which joining is urgent, after this node starts or while it is alone and finds a new seed."""
+
+URGENT_INTERVAL = 0.5
+"""Seconds between urgent attempts to join. A pull waits for an attempt at most this long."""
+
+ISOLATED_INTERVAL = 15.0
+"""Average seconds between later attempts, while this node has no peers."""
+
+MAX_LOOKUPS = 64
+"""Maximum number of seed lookups in progress. They overlap, because a lost DNS query takes seconds."""
+
+POLL_INTERVAL = 0.01
+"""Seconds between a waiting pull's checks of the attempt to join."""
 
 CACHED_SEEDS = 16
 """Number of saved member addresses to try, in addition to the seeds, while this node has no peers."""
@@ -46,8 +66,8 @@ SAVE_DELAY = 2.0
 SAVE_INTERVAL = 30.0
 """Minimum seconds between writes of the member addresses to disk."""
 
-ATTEMPTS_BEFORE_WARNING = 3
-"""Number of join attempts before a warning is logged. Early failures are normal while other nodes start."""
+WARNING_DELAY = 3.0
+"""Seconds after startup before failed joins are logged. Early failures are normal while other nodes start."""
 
 FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
 
@@ -124,43 +144,120 @@ def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
     return boot, addresses
 
 
-async def run_joining(
-    find_seeds: FindSeeds,
-    join: Callable[[Sequence[Address]], None],
-    is_alone: Callable[[], bool],
-    cache: MemberCache,
-    rng: random.Random,
-    on_isolated: Callable[[], None] = lambda: None,
-) -> None:
-    """Look up the seeds and join through them periodically, until cancelled.
+class Membership(Protocol):
+    """The part of the membership protocol that `Joiner` drives."""
 
-    While this node has no peers, cached member addresses are tried too. After several failed attempts,
-    `on_isolated` is called on each further attempt.
-    """
-    shortest, longest = ISOLATED_SEEDS_INTERVAL
-    backoff = shortest
-    attempts = 0
-    # A restarted node must not wait for DNS.
-    cached = _sample(cache, rng)
-    join(cached)
-    while True:
-        seeds = await find_seeds()
-        attempts = attempts + 1 if is_alone() else 0
-        if attempts >= ATTEMPTS_BEFORE_WARNING:
-            on_isolated()
-        join([*seeds, *cached] if is_alone() else seeds)
-        # Resample, because the previous addresses may all be stale.
-        cached = _sample(cache, rng)
-        if is_alone():
-            await trio.sleep(backoff * rng.uniform(0.75, 1.25))
-            backoff = min(longest, 2 * backoff)
-        else:
-            backoff = shortest
-            await trio.sleep(rng.uniform(*SEEDS_INTERVAL))
+    @property
+    def live_count(self) -> int:
+        """The number of live members, including this node."""
+
+    @property
+    def is_only_seed(self) -> bool: ...
+
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether a request to a seed or member is in progress."""
+
+    def join(self, seeds: Sequence[Address], *, is_urgent: bool) -> None: ...
+
+    def report_isolation(self) -> None: ...
 
 
-def _sample(cache: MemberCache, rng: random.Random) -> list[Address]:
-    return rng.sample(cache.addresses, min(CACHED_SEEDS, len(cache.addresses)))
+class Joiner:
+    """Decides when to look up the seeds and join through them."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        cache: MemberCache,
+        rng: random.Random,
+        *,
+        find_seeds: FindSeeds,
+        known_seeds: Callable[[], Sequence[Address]],
+        discovers_all_nodes: bool,
+    ) -> None:
+        """`known_seeds` returns addresses that need no lookup. They are used only while the node is alone."""
+        self._membership = membership
+        self._cache = cache
+        self._rng = rng
+        self._find_seeds = find_seeds
+        self._known_seeds = known_seeds
+        self._discovers_all_nodes = discovers_all_nodes
+        self._started_at = self._urgent_until = -inf
+        self._lookups = 0
+        self._wake = trio.Event()
+        self.seeds: Sequence[Address] = ()
+        """The result of the latest lookup."""
+
+    async def run(self) -> None:
+        self._started_at = trio.current_time()
+        self._hurry(NEW_NODE_PERIOD)
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._wake = trio.Event()
+                # Resample each time, because the previous addresses may all be stale.
+                saved = self._cache.addresses if self._is_alone else ()
+                cached = self._rng.sample(saved, min(CACHED_SEEDS, len(saved)))
+                if self._is_alone:
+                    self._join_alone(cached)
+                if self._lookups < (MAX_LOOKUPS if self._is_alone else 1):
+                    self._lookups += 1
+                    nursery.start_soon(self._look_up, cached)
+                with trio.move_on_after(self._interval()):
+                    await self._wake.wait()
+
+    async def before_pull(self) -> None:
+        """Try to join now if the node is alone. A new node that may have peers awaits the result briefly."""
+        if not self._is_alone:
+            return
+        self._hurry(URGENT_INTERVAL)
+        self._wake.set()
+        if trio.current_time() >= self._started_at + NEW_NODE_PERIOD or self._membership.is_only_seed:
+            return
+        with trio.move_on_after(URGENT_INTERVAL):
+            while self._is_alone and self._is_attempting:  # noqa: ASYNC110 - several tasks end an attempt
+                await trio.sleep(POLL_INTERVAL)
+
+    @property
+    def _is_alone(self) -> bool:
+        return self._membership.live_count <= 1
+
+    @property
+    def _is_urgent(self) -> bool:
+        return trio.current_time() < self._urgent_until
+
+    @property
+    def _is_attempting(self) -> bool:
+        return self._wake.is_set() or self._lookups > 0 or self._membership.is_exchanging
+
+    def _hurry(self, seconds: float) -> None:
+        self._urgent_until = max(self._urgent_until, trio.current_time() + seconds)
+
+    async def _look_up(self, cached: Sequence[Address]) -> None:
+        try:
+            found = await self._find_seeds()
+        finally:
+            self._lookups -= 1
+        previous, self.seeds = self.seeds, found
+        if not self._is_alone:
+            self._membership.join(found, is_urgent=False)
+        elif set(found) - set(previous):
+            self._hurry(NEW_NODE_PERIOD)
+            self._join_alone(cached)
+
+    def _join_alone(self, cached: Sequence[Address]) -> None:
+        if trio.current_time() >= self._started_at + WARNING_DELAY:
+            self._membership.report_isolation()
+        self._membership.join([*self.seeds, *self._known_seeds(), *cached], is_urgent=self._is_urgent)
+
+    def _interval(self) -> float:
+        jitter = self._rng.uniform(0.75, 1.25)
+        if self._is_alone and self._is_urgent:
+            return URGENT_INTERVAL * jitter
+        if self._is_alone and not (self._discovers_all_nodes and self.seeds):
+            return ISOLATED_INTERVAL * jitter
+        share = CLUSTER_LOOKUP_INTERVAL * self._membership.live_count if self._discovers_all_nodes else inf
+        return min(share * jitter, self._rng.uniform(*SEEDS_INTERVAL))
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from spegel_gossip.membership.discovery.seeds import (
     INITIAL_TIMEOUT,
+    MAX_QUERIES,
     MAX_TIMEOUT,
     DiscoveryError,
     NamedSeeds,
@@ -183,3 +184,35 @@ async def test_a_failure_is_logged_when_it_begins_and_when_it_ends() -> None:
 
     assert [line["log_level"] for line in lines] == ["warning", "info", "warning"]
     assert seeds.failures == {"flaky": "cannot say"}
+
+
+class Silent(Names):
+    queries = 0
+
+    async def getaddrinfo(self, *_):
+        self.queries += 1
+        await trio.sleep_forever()
+
+
+async def test_abandoned_queries_cannot_use_up_the_worker_threads(autojump_clock) -> None:
+    trio.socket.set_custom_hostname_resolver(resolver := Silent())
+    seeds = Seeds([NamedSeeds("--seed-dns", "seeds.test", PORT), NamedSeeds("--seed", A.host, PORT)])
+
+    for _ in range(3 * MAX_QUERIES):
+        assert await seeds() == (A,)
+
+    assert resolver.queries == MAX_QUERIES
+
+
+async def test_a_lost_query_is_no_failure_once_a_later_one_has_succeeded(autojump_clock) -> None:
+    seeds = Seeds([NamedSeeds("--seed-dns", "seeds.test", PORT)], hints=[B])
+    trio.socket.set_custom_hostname_resolver(Silent())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(seeds)
+        await trio.sleep(INITIAL_TIMEOUT / 2)
+        trio.socket.set_custom_hostname_resolver(names := Names())
+        names.addresses["seeds.test"] = [A.host]
+        assert await seeds() == (A,)
+
+    assert seeds.failures == {}
+    assert seeds.known() == [A, B]
