@@ -58,6 +58,9 @@ class ContainerdConfig:
     max_retry_interval: float = 10.0
     """Maximum reconnect delay in seconds. Reconnection never gives up."""
 
+    socket_poll_interval: float = 0.5
+    """Maximum reconnect delay in seconds without a socket. k3s pulls soon after it has started containerd."""
+
     def __post_init__(self) -> None:
         if not self.address.is_absolute():
             raise ConfigError(

@@ -142,8 +142,10 @@ class ContainerdFollower:
                 except ContentStoreUnavailableError as exc:
                     if self._is_connected:
                         retry = self._config.min_retry_interval
+                    if socket_problem := diagnose_socket(self._config.address):
+                        retry = min(retry, self._config.socket_poll_interval)
                     # grpc's message for a lost socket does not help an operator.
-                    self._on_disconnected(diagnose_socket(self._config.address) or str(exc))
+                    self._on_disconnected(socket_problem or str(exc))
                 await trio.sleep(retry)
                 retry = min(2 * retry, self._config.max_retry_interval)
         finally:
