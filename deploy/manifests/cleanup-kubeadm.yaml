@@ -223,6 +223,10 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 # When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
@@ -307,6 +311,10 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: batch/v1
@@ -396,3 +404,7 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"

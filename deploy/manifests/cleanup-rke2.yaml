@@ -225,6 +225,10 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 # When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
@@ -309,6 +313,10 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: batch/v1
@@ -398,3 +406,7 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"

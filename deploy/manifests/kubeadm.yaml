@@ -345,3 +345,7 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"

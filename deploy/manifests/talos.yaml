@@ -134,48 +134,6 @@ spec:
       enableServiceLinks: false
       priorityClassName: "system-node-critical"
       terminationGracePeriodSeconds: 40
-      initContainers:
-        - name: hosts
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.6.0"
-          imagePullPolicy: "IfNotPresent"
-          terminationMessagePolicy: FallbackToLogsOnError
-          # --lenient: one unreadable file must not disable the mirror for other registries.
-          args:
-            - hosts
-            - write
-            - --lenient
-            - "--hosts-dir=/etc/cri/conf.d/hosts"
-            - --registry-listen=127.0.0.1:29500
-          env:
-            # Set by environment, because older images reject flags that they do not know.
-            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
-              value: "/run/containerd/containerd.sock"
-          resources:
-            limits:
-              memory: 256Mi
-            requests:
-              cpu: 100m
-              memory: 96Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop:
-              - ALL
-            readOnlyRootFilesystem: true
-            runAsGroup: 0
-            runAsUser: 0
-            seccompProfile:
-              type: RuntimeDefault
-          volumeMounts:
-            
-            - name: hosts
-              mountPath: "/etc/cri/conf.d/hosts"
-            # Mount the directory, because containerd recreates its socket on restart.
-            - name: containerd
-              mountPath: "/run/containerd"
-            - name: containerd-config
-              mountPath: "/host/etc/cri/conf.d"
-              readOnly: true
       containers:
         - name: mirror
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.6.0"
@@ -343,3 +301,7 @@ spec:
                 operator: NotIn
                 values:
                 - virtual-kubelet
+              - key: spegel-gossip/systemd
+                operator: NotIn
+                values:
+                - "true"
