@@ -101,10 +101,21 @@ def _no_mirror() -> KubeCluster:
     return KubeCluster(nodes=NODES, containerd=EMBEDDED)
 
 
-@contextmanager
-def _built_in() -> Iterator[KubeCluster]:
-    with KubeCluster(nodes=NODES, containerd=EMBEDDED, config={"embedded-registry": True}) as cluster:
-        yield cluster
+class EmbeddedSpegelCluster(KubeCluster):
+    """A cluster in which k3s's own Spegel mirrors every registry."""
+
+    def __init__(self, **options) -> None:
+        super().__init__(**options, config={"embedded-registry": True})
+
+    def prepare_nodes(self, *arguments, **options):
+        nodes = super().prepare_nodes(*arguments, **options)
+        for node in nodes:
+            node.machine.write(Path("/etc/rancher/k3s/registries.yaml"), 'mirrors:\n  "*":\n')
+        return nodes
+
+
+def _built_in() -> KubeCluster:
+    return EmbeddedSpegelCluster(nodes=NODES, containerd=EMBEDDED)
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Installs, upgrades, inspects and uninstalls the Helm release in a test cluster."""
 
+import base64
 import http.client
 import json
 import socket
@@ -181,6 +182,11 @@ class Release:
             except (OSError, http.client.HTTPException):
                 return {}
         return document
+
+    def key(self) -> str:
+        """The content of the cluster's key file."""
+        secret = self._cluster.get("secret", f"{NAME}-key", "-n", NAMESPACE)
+        return base64.b64decode(secret["data"]["key"]).decode()
 
     def leases(self) -> list[dict[str, Any]]:
         """The fetch leases that each node reports having granted."""
