@@ -19,11 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 import structlog
 import trio
 import urllib3
-from kubernetes.client import ApiClient, ApiException, Configuration, CoreV1Api, DiscoveryV1Api
+from kubernetes.client import ApiClient, ApiException, Configuration, DiscoveryV1Api
 from kubernetes.config import ConfigException, load_incluster_config
 
 from spegel_gossip.errors import ConfigError
@@ -341,10 +342,20 @@ async def read_node_zone(
 
 def _read_zone(node: str, configure: Callable[[Configuration], None]) -> str:
     try:
-        with ApiClient(client_configuration(configure)) as client:
-            call: Any = CoreV1Api(client).read_node  # returns a urllib3 response without preloading
-            response = call(node, _preload_content=False, _request_timeout=(ZONE_TIMEOUT, ZONE_TIMEOUT))
-            document = json.loads(response.read(MAX_NODE_BYTES))
+        configuration: Any = client_configuration(configure)
+        with ApiClient(configuration) as client:
+            # Importing CoreV1Api would double the time that a node takes to start.
+            response = client.rest_client.pool_manager.request(
+                "GET",
+                f"{configuration.host}/api/v1/nodes/{quote(node, safe='')}",
+                headers={one["key"]: one["value"] for one in configuration.auth_settings().values()},
+                timeout=ZONE_TIMEOUT,
+                preload_content=False,
+            )
+            with response:
+                if response.status != 200:
+                    raise ApiException(response.status, response.reason)
+                document = json.loads(response.read(MAX_NODE_BYTES))
         zone = document["metadata"].get("labels", {}).get(_LABEL, "")
     except (urllib3.exceptions.HTTPError, ApiException, ConfigException, OSError) as exc:
         raise DiscoveryError(

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 from kubernetes.client import Configuration
+from kubernetes.config.incluster_config import InClusterConfigLoader
 
 from integration.membership.discovery import api_server as api
 from spegel_gossip.membership.discovery.kubernetes import read_node_zone, use_proxy_from_environment
@@ -56,6 +57,22 @@ async def test_any_bad_response_is_a_timely_discovery_error(
 
     with pytest.raises(DiscoveryError, match="cannot read the zone label of Node node-a"):
         await zone_of(server)
+
+
+async def test_the_request_carries_the_service_accounts_token(server: api.ApiServer, tmp_path) -> None:
+    def answer(handler) -> None:
+        is_authorized = handler.headers.get("Authorization", "").lower() == "bearer secret"
+        api.body(LABELLED, 200 if is_authorized else 401)(handler)
+
+    def configure(configuration: Configuration) -> None:
+        (file := tmp_path / "token").write_text("secret")
+        environ = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": "1"}
+        InClusterConfigLoader(str(file), str(file), environ=environ).load_and_set(configuration)
+        configuration.host, configuration.ssl_ca_cert = server.url, None
+
+    server.lists = [answer]
+
+    assert await read_node_zone("node-a", configure=configure) == "eu-1a"
 
 
 async def test_a_cidr_range_in_no_proxy_applies_to_the_api_server(
