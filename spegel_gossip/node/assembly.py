@@ -216,7 +216,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
 async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSockets) -> _Membership:
     events, moved = _Signal[MembershipEvent](), _Signal[tuple[Address, ...]]()
     cache = MemberCache(config.state_dir)
-    seeds = Seeds(_seed_sources(config, peers.port, machine.rng))
+    hints = [Address.make(host, peers.port) for host in config.seed_hints]
+    seeds = Seeds(_seed_sources(config, peers.port, machine.rng), hints=hints)
     selector = AddressSelector(config, peers.port, seeds, on_change=moved)
     record = MemberRecord(
         name=config.node_name,
@@ -236,6 +237,8 @@ async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSock
         client=wire.client,
         member_cache=cache,
         find_seeds=selector.find_seeds,
+        known_seeds=seeds.known,
+        discovers_all_nodes=config.discovers_all_nodes,
         on_event=events,
         clock=machine.wall_clock,
     )

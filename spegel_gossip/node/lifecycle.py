@@ -42,6 +42,7 @@ from spegel_gossip.node.storage import make_retention, settle_downloads
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.systemd import notify_ready
 from spegel_gossip.version import __version__
 
 log = structlog.get_logger(__name__)
@@ -76,6 +77,7 @@ async def run_node(config: NodeConfig) -> None:
                 peers=[str(address) for address in parts.gossip.own.record.addresses],
                 status=str(config.status_listen),
             )
+            notify_ready()
             async for number in signals:
                 if stopping.is_set():
                     break
@@ -131,6 +133,7 @@ async def start(
     app = create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)
     status = StatusServers(parts, app)
     await tasks.start("status", status.run)
+    parts.registry.before_pull = parts.gossip.joiner.before_pull
     await tasks.start("registry", parts.registry.run)
     if has_watchdog:
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
