@@ -340,24 +340,29 @@ async def read_node_zone(
     return await trio.to_thread.run_sync(_read_zone, node, configure, abandon_on_cancel=True)
 
 
+def _get_node(node: str, configuration: Any) -> bytes:  # noqa: ANN401 - the client is only partly typed
+    """Request a Node without `CoreV1Api`, whose import would double the mirror's startup time."""
+    client: Any = ApiClient(configuration)
+    with (
+        client,
+        client.rest_client.pool_manager.request(
+            "GET",
+            f"{configuration.host}/api/v1/nodes/{quote(node, safe='')}",
+            headers={one["key"]: one["value"] for one in configuration.auth_settings().values()},
+            timeout=ZONE_TIMEOUT,
+            preload_content=False,
+        ) as response,
+    ):
+        if response.status != 200:
+            raise DiscoveryError(f"HTTP {response.status} {response.reason}")
+        return bytes(response.read(MAX_NODE_BYTES))
+
+
 def _read_zone(node: str, configure: Callable[[Configuration], None]) -> str:
     try:
-        configuration: Any = client_configuration(configure)
-        with ApiClient(configuration) as client:
-            # Importing CoreV1Api would double the time that a node takes to start.
-            response = client.rest_client.pool_manager.request(
-                "GET",
-                f"{configuration.host}/api/v1/nodes/{quote(node, safe='')}",
-                headers={one["key"]: one["value"] for one in configuration.auth_settings().values()},
-                timeout=ZONE_TIMEOUT,
-                preload_content=False,
-            )
-            with response:
-                if response.status != 200:
-                    raise ApiException(response.status, response.reason)
-                document = json.loads(response.read(MAX_NODE_BYTES))
+        document = json.loads(_get_node(node, client_configuration(configure)))
         zone = document["metadata"].get("labels", {}).get(_LABEL, "")
-    except (urllib3.exceptions.HTTPError, ApiException, ConfigException, OSError) as exc:
+    except _FAILURES as exc:
         raise DiscoveryError(
             f"cannot read the zone label of Node {node}: {str(exc) or type(exc).__name__}"
         ) from exc
