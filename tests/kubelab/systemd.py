@@ -64,6 +64,8 @@ def install(node: KubeNode, *, key: str, seeds: Sequence[str]) -> None:
 def start(node: KubeNode) -> None:
     machine = node.machine
     machine.run("mkdir", "-p", "/run/systemd/system", "/run/manager")
+    # The sandbox of a unit that runs as root looks for these files where PID 1 creates them.
+    machine.run("ln", "-s", "/run/manager/systemd/inaccessible", "/run/systemd/")
     # There is no journal, so both services write to the log that k3s has on other nodes.
     output = ("--log-target=console", "--default-standard-output=inherit", "--default-standard-error=inherit")
     machine.start("k3s", "env", *_ENVIRONMENT, "/lib/systemd/systemd", "--user", *output)
