@@ -25,7 +25,7 @@ need_go() {
 
 # go_build TARGET LDFLAGS PACKAGE@VERSION...: builds the packages into the directory TARGET, atomically.
 # A temporary module gives them the dependency versions of their release. An argument can also be a directory with
-# one of our programs, which is built against the modules listed before it.
+# one of our programs, which is built against the modules listed before it, or MODULE=FORK@VERSION.
 go_build() (
     target=$1 ldflags=$2
     shift 2
@@ -38,6 +38,7 @@ go_build() (
     modules="" packages=""
     for one in "$@"; do
         case "$one" in
+        *=*) echo "replace ${one%=*} => $(echo "${one#*=}" | tr @ ' ')" >>"$work/go.mod" ;;
         *@*) modules="$modules $one" packages="$packages ${one%@*}" ;;
         *) cp -r "$one" "$work/" && own="./$(basename "$one")" ;;
         esac

@@ -74,6 +74,8 @@ _BLOCK: Final = re.compile(
 )
 _MARK: Final = re.compile(rf"^(?:{_BEGIN}|{_END}|{_DEFAULT_SERVER})[^\n]*(?:\n|\Z)", re.MULTILINE)
 _OUR_HEADER: Final = re.compile(r"^[ \t]*\[host\.[\"']([^\"'\n]+)[\"']\]", re.MULTILINE)
+_HOST_HEADER: Final = re.compile(r"^[ \t]*\[[ \t]*[\"']?host[\"']?[ \t]*\.", re.MULTILINE)
+"""containerd 2.x finds hosts only by their table headers, and ignores inline ones."""
 
 _COMMENTS_AND_HEADER: Final = re.compile(
     r"^(?:[ \t]*+#[^\n]*+\n)*+(?:[ \t]*+(\[)[^\n]*\][ \t]*(?:#[^\n]*)?\r?$)?", re.MULTILINE
@@ -123,7 +125,7 @@ def add_mirror(
         before += "\n"
         created = CreatedFor.LINE_END_AND_TABLE if created is CreatedFor.TABLE else created
     body = _body(
-        existing, desired, certificates, is_file_ours=created in {CreatedFor.FILE, CreatedFor.FOLDER}
+        text, existing, desired, certificates, is_file_ours=created in {CreatedFor.FILE, CreatedFor.FOLDER}
     )
     updated = f"{before}{_BEGIN} {created} {_digest(body)}: {_ADVICE}\n{body}{_END}\n{after}"
     with suppress(UneditableFileError):
@@ -248,10 +250,15 @@ def _first_table(text: str) -> int:
 
 
 def _body(
-    existing: dict[str, Any], desired: WantedMirror, certificates: Mapping[str, object], *, is_file_ours: bool
+    text: str,
+    existing: dict[str, Any],
+    desired: WantedMirror,
+    certificates: Mapping[str, object],
+    *,
+    is_file_ours: bool,
 ) -> str:
     lines = []
-    if "server" not in existing and (is_file_ours or not _hosts_in(existing)):
+    if "server" not in existing and (is_file_ours or not _HOST_HEADER.search(text)):
         # A file that has hosts of its own is left without `server`: on k3s, that excludes the registry.
         server = _server(existing, desired.registry if is_file_ours else None)
         lines.append(f"server = {json.dumps(server)}" if server else _DEFAULT_SERVER)
@@ -265,10 +272,10 @@ def _body(
 
 def _server(existing: dict[str, Any], registry: RegistryUrl | None) -> str:
     """Return the value for a missing `server` key. An empty string selects containerd's default."""
-    for key, value in existing.items():
-        # containerd reads the value under any capitalisation, but k3s looks only for the lowercase key.
-        if key.lower() == "server":
-            return str(value)
+    if any(key.lower() == "server" for key in existing):
+        raise UneditableFileError(
+            "the file spells `server` with capitals, which only some containerds read: write it in lower case"
+        )
     # On loopback, containerd's default also accepts HTTP and any certificate, which no URL expresses.
     if registry is None or (
         registry.scheme == "https" and is_loopback(urlsplit(registry.server).hostname or "")

@@ -167,6 +167,21 @@ def test_a_new_file_for_one_registry_sets_the_fallback_server(registry: Registry
     assert tomllib.loads(content.decode())["server"] == server
 
 
+@pytest.mark.parametrize("original", [None, b"skip_verify = true\n"])
+def test_a_block_of_an_earlier_release_gains_the_server_and_is_still_removed(original: bytes | None) -> None:
+    old = (original or b"") + (
+        f"# >>> spegel-gossip {'table' if original else 'folder'} eb37b06f35d2: advice\n"
+        f'[host."{MIRROR}"]\n  capabilities = ["pull", "resolve"]\n  dial_timeout = "200ms"\n'
+        "# <<< spegel-gossip\n"
+    ).encode()
+
+    repaired = add_mirror(old, WISH, {}, is_new_folder=False)
+
+    assert tomllib.loads(repaired.decode())["server"] == ""
+    assert remove_mirror(repaired, MIRROR) == remove_mirror(old, MIRROR)
+    assert remove_mirror(repaired, MIRROR)[0] == (original or b"")
+
+
 def test_a_new_file_lists_the_certificates_in_its_folder() -> None:
     content = add_mirror(None, WISH, CERTIFICATES, is_new_folder=False)
 
@@ -286,6 +301,7 @@ def test_the_block_is_dropped_when_the_operator_adds_the_same_table() -> None:
         (b"a = " + b"[" * 600 + b"]" * 600, "nested"),
         (b"a = " + b"9" * 5000, "5000 characters"),
         (b"a" + b".a" * 10_000 + b" = 1", "nested"),
+        (b'Server = "https://a"\n', "lower case"),
         (b"[host", "not TOML"),
         (b"host = 5\n", "not a table"),
         (b'host = {"http://b" = {capabilities = ["pull"]}}\n', "inline tables or dotted keys"),
