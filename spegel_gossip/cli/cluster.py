@@ -38,7 +38,7 @@ MAX_LISTED = 10
 _GROUPS = {
     "cluster": ("responding", "joined", "versions", "members", "seeds", "api-server", "node-name"),
     "network": ("peer-udp", "peer-tcp", "cluster-key", "plaintext"),
-    "containerd": ("containerd", "hosts-read", "hosts-written", "layers-kept"),
+    "containerd": ("containerd", "hosts-read", "hosts-written", "pull", "layers-kept"),
     "images": ("registry", "image", "wrong-blobs", "copies", "warm"),
 }
 _DEFAULT_GROUP = "nodes"

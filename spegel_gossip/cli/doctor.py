@@ -17,9 +17,9 @@ from spegel_gossip.cli.inspect import SOCKET_FLAGS, key_argument, node_socket
 from spegel_gossip.cli.output import json_option, print_finding, print_json, print_level, print_line
 from spegel_gossip.cli.settings import load_settings, read_settings_file, setting_options
 from spegel_gossip.config import SETTINGS
-from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get
+from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import FindingShape, FindingsShape, finding_shape
-from spegel_gossip.diagnostics.cluster.shapes import HealthShape
+from spegel_gossip.diagnostics.cluster.shapes import HealthShape, ProblemShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import Check, Finding, Level, format_count, in_order
@@ -41,6 +41,12 @@ _CHECKS = [check.value for check in Check]
 @click.command("doctor")
 @click.argument("image", required=False)
 @click.option("--cluster", is_flag=True, help="Check every node in the cluster, and group identical results.")
+@click.option(
+    "--pull",
+    is_flag=True,
+    envvar="SPEGEL_GOSSIP_DOCTOR_PULL",
+    help="Also prove with test pulls on this node that containerd asks the mirror, and then the registry.",
+)
 @json_option
 @click.option(
     "--bundle",
@@ -49,7 +55,15 @@ _CHECKS = [check.value for check in Check]
     help="Also write a support bundle, without secrets, to a new .tar.gz file.",
 )
 @setting_options(*SETTINGS, in_help=SOCKET_FLAGS)
-def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - unparsed flag values
+def doctor(
+    *,
+    image: str | None,
+    cluster: bool,
+    pull: bool,
+    as_json: bool,
+    bundle: Path | None,
+    **flags: Any,  # noqa: ANN401 - unparsed flag values
+) -> None:
     """Diagnose this node or the cluster, and suggest remedies.
 
     The running mirror performs the checks. If no mirror is running, check whether one could start on this
@@ -67,9 +81,11 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
     # The other settings are needed only if no node responds, and an invalid one is then a finding.
     load = partial(load_settings, flags, file=file)
     if cluster:
-        _check_cluster(socket, as_json=as_json)
+        _check_cluster(socket, pull=pull, as_json=as_json)
         return
     response = _examine(socket, image, load)
+    if pull and response["node"]:
+        response["findings"].append(_prove_pulls(socket))
     if as_json:
         print_json(response)
     elif image is not None and response["node"]:
@@ -83,14 +99,49 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
         raise click.exceptions.Exit(1)
 
 
-def _check_cluster(socket: Path, *, as_json: bool) -> None:
+def _check_cluster(socket: Path, *, pull: bool, as_json: bool) -> None:
     health: HealthShape = admin_get(socket, "/cluster/findings")
+    if pull:
+        _add_to_health(health, _prove_pulls(socket))
     if as_json:
         print_json(health)
     else:
         print_health(health)
     if health["level"] == Level.FAIL:
         raise click.exceptions.Exit(1)
+
+
+def _prove_pulls(socket: Path) -> FindingShape:
+    try:
+        response: FindingsShape = admin_post(socket, "/pull-proof", {})
+    except AdminError as exc:
+        remedy = "try again on a node that runs containerd and this release of the mirror"
+        return finding_shape(Check.PULL.warn(f"not proven that pulls reach a registry: {exc}", remedy))
+    return response["findings"][0]
+
+
+def _add_to_health(health: HealthShape, finding: FindingShape) -> None:
+    """Add a result of the node that was asked to the cluster's results."""
+    from spegel_gossip.diagnostics.cluster.health import DOCS
+
+    check, level = finding["check"], finding["level"]
+    if all(known["check"] != check for known in health["checks"]):
+        ok, warn, fail = (int(level == one) for one in Level)
+        health["checks"].append({"check": check, "ok": ok, "warn": warn, "fail": fail})
+    if level == Level.OK:
+        return
+    health["level"] = max(Level(health["level"]), Level(level), key=list(Level).index)
+    problem: ProblemShape = {
+        "check": check,
+        "level": level,
+        "title": finding["summary"].partition("; ")[0],
+        "nodes": [health["node"]],
+        "about": [],
+        "summary": finding["summary"],
+        "remedy": finding["remedy"],
+        "link": f"{DOCS}/operations.md#{check}",
+    }
+    health["findings"].insert(0, problem)
 
 
 def _examine(socket: Path, image: str | None, load: _LoadSettings) -> FindingsShape:

@@ -5,6 +5,7 @@ checks      readiness, and checks that span components
 pull_log    drives the pull ledger, and logs each pulled image
 mirror_use  whether the runtime uses the mirror, and why not
 pull_errors the cause of a failed prefetch
+pull_proof  the test pulls of `doctor --pull`
 snapshots   the node's state as JSON
 explain     what a pull of an image would do, and why
 key_report  what the owners know about a blob or tag

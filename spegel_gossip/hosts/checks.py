@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -103,6 +104,15 @@ def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry
         )
         remedy = default_remedy
     return Check.HOSTS_READ.fail(f"{BYPASSED}: {reason}", remedy, cause=BYPASSED)
+
+
+def has_other_hosts(directories: Sequence[Path], mirror: Address, registry: str) -> bool:
+    """Return whether a registry's hosts.toml may list a `server` or a host besides the mirror."""
+    for folder in (_effective_files(directories, registry) or {}).values():
+        with suppress(UneditableFileError):
+            if folder.content and hosts_of(folder.content) == [mirror_url(mirror)]:
+                return bool(parse_toml(folder.content.decode()).get("server"))
+    return True
 
 
 def _reason_and_remedy(file: Path, error: UneditableFileError) -> tuple[str, str]:

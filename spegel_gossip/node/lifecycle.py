@@ -15,12 +15,13 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.paths import STATE_DIR_MODE
 from spegel_gossip.diagnostics.admin.client import has_listener
-from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot, show_log
+from spegel_gossip.diagnostics.admin.server import AdminServer, Command, Snapshot, show_log
 from spegel_gossip.diagnostics.checks import NodeChecks
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
+from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.app import create_status_app, export_findings
 from spegel_gossip.errors import ConfigError
@@ -36,6 +37,7 @@ from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.node.resolution import make_prober
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.status import StatusServers
 from spegel_gossip.node.storage import make_retention, settle_downloads
@@ -171,6 +173,7 @@ def _make_admin(
         },
         keyring.commands()
         | declaring.commands()
+        | pull_proof_commands(parts)
         | {
             "/prefetch": prefetching.begin,
             "/prefetch/stop": prefetching.stop,
@@ -266,3 +269,11 @@ async def shut_down(parts: Parts, status: StatusServers, everything: trio.Cancel
             await parts.gossip.leave()
             await parts.peer_server.drain()
     everything.cancel()
+
+
+def pull_proof_commands(parts: Parts) -> dict[str, Command]:
+    if parts.containerd is None:
+        return {}
+    proof = PullProof(parts.config, parts.containerd, make_prober(parts.config).probe)
+    parts.registry.intercept = proof.intercept
+    return {"/pull-proof": proof.prove}

@@ -114,6 +114,10 @@ class RegistryServer:
         """
         self.before_pull: Callable[[], Awaitable[None]] | None = None
         """A hook that is awaited before a pull's first request, the HEAD for its manifest, is answered."""
+
+        self.intercept: Callable[[Reference], bool] = lambda _name: False
+        """A hook that picks out the requests of test pulls, which get a 404 and leave no other trace."""
+
         probes = QuartTrio(__name__, static_folder=None)
         add_probes(probes, health)
         self._quart = QuartHandler(probes)
@@ -211,6 +215,8 @@ class RegistryServer:
                     return tag_list
             parsed, client = self._parse(request, client)
             kind = _KINDS[type(parsed)]
+            if is_head and not isinstance(parsed, ApiRequest) and self.intercept(parsed.name):
+                return error_response(DeferredToRegistryError("this is a test pull"), kind)
             if self._is_mirror and kind is Kind.BLOB:
                 _refuse_lazy_probe(request)
             if containerd and is_head and isinstance(parsed, ManifestRequest) and self.before_resolve:

@@ -45,6 +45,9 @@ class Check(StrEnum):
     HOSTS_WRITTEN = "hosts-written"
     """Checks that the mirror is configured in hosts.toml."""
 
+    PULL = "pull"
+    """Checks with test pulls that containerd falls back to the registry. It runs only on request."""
+
     LAYERS_KEPT = "layers-kept"
     """Checks that containerd keeps layers after it has unpacked them."""
 

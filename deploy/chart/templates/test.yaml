@@ -1,6 +1,6 @@
 {{- /* `helm test` needs a Helm release, and `kubectl apply` cannot apply this Pod twice. */}}
 {{- if not (include "spegel-gossip.isPlainRender" .) }}
-# `helm test` asks the mirror on one node, through its admin socket, to check the whole cluster.
+# `helm test` asks the mirror on one node, through its admin socket, to check the whole cluster and to run test pulls.
 {{- $stateDir := .Values.spegelGossip.persistence.hostPath }}
 {{- /* A distinct name keeps this pod out of the mirror's Services and DaemonSet. */}}
 {{- $labels := dict "app.kubernetes.io/name" (printf "%s-test" (include "spegel-gossip.name" .)) "app.kubernetes.io/component" "test" }}
@@ -29,6 +29,9 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
       args: [doctor, --cluster]
       env:
+        # Set by environment, because older images reject flags that they do not know.
+        - name: SPEGEL_GOSSIP_DOCTOR_PULL
+          value: "true"
         - name: SPEGEL_GOSSIP_STATE_DIR
           value: {{ $stateDir | quote }}
       resources:
