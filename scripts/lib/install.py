@@ -6,19 +6,15 @@ import hashlib
 import json
 import re
 import shutil
-import subprocess
 import sys
 import tarfile
 import tempfile
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import click
-import yaml
+from install_cluster import RELEASE, Cluster, Node, Pod, run, step
+from install_trial import is_trial, trial_node, try_on_one_node, without_trial
 
 from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.cli.run import run as run_command
@@ -31,28 +27,12 @@ from spegel_gossip.version import __version__
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
 PLATFORMS = {path.stem: path for path in sorted((ROOT / "deploy" / "platforms").glob("*.yaml"))}
-RELEASE = "spegel-gossip"
 ARCHITECTURES = {"amd64", "arm64"}
 IMAGE_SOURCES = ("spegel_gossip/**/*", "pyproject.toml", "deploy/Dockerfile", "deploy/*.txt", "scripts/image")
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
-POD_SECURITY = "pod-security.kubernetes.io/enforce"
 ZONE_LABEL = "topology.kubernetes.io/zone"
-MIRROR_SELECTOR = (
-    f"--selector=app.kubernetes.io/instance={RELEASE},"
-    "app.kubernetes.io/component notin (cleanup,node,pull,wait,test)"
-)
-
-CONNECT_TIMEOUT = 15
-"""Seconds to wait for the API server's first response."""
-
-POLL_INTERVAL = 2.0
-LOG_LINES = 10
-
-CHECK_TIMEOUT = 45.0
-"""Seconds to keep retrying a failed `helm test`.
-
-New pods find their peers by DNS, which caches for up to 30 s.
-"""
+CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
+MAX_SEED_HINTS = 6
 
 PLATFORM_MARKERS = {
     "bottlerocket": "Bottlerocket",
@@ -70,223 +50,15 @@ PLATFORM_MARKERS = {
 The first match wins.
 """
 
-VIRTUAL_NODE_LABELS = {"eks.amazonaws.com/compute-type": "fargate", "type": "virtual-kubelet"}
+EXCLUDED_NODE_LABELS = {
+    "spegel-gossip/systemd": "true",
+    "eks.amazonaws.com/compute-type": "fargate",
+    "type": "virtual-kubelet",
+}
 """The chart excludes nodes that have one of these labels."""
-
-STARTING_REASONS = {"ContainerCreating", "PodInitializing"}
-"""Any other reason for which a container waits is an error."""
 
 EXAMPLE_FIELDS = {"spec.nodeName": "node", "status.hostIP": "192.0.2.1", "status.podIP": "192.0.2.1"}
 """Stand-ins for the pod fields that the kubelet puts into the environment."""
-
-Node = Mapping[str, Any]
-Pod = Mapping[str, Any]
-
-
-def step(text: str) -> None:
-    """Announce the next step."""
-    print_line(f"==> {text}")
-
-
-def run(*argv: str | Path, remedy: str, capture: bool = False) -> str:
-    """Run a command, and return its output if captured. Its errors go straight to the terminal."""
-    done = subprocess.run(argv, stdout=subprocess.PIPE if capture else None, text=True, check=False)  # noqa: S603
-    if done.returncode:
-        raise click.ClickException(f"`{Path(argv[0]).name} {argv[1]}` failed: {remedy}")
-    return done.stdout or ""
-
-
-def query(*argv: str) -> dict[str, Any]:
-    """Run a command that prints JSON. If it fails, raise only its last line, without kubectl's log lines."""
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
-    if done.returncode:
-        raise click.ClickException(done.stderr.strip().rpartition("\n")[2].removeprefix("error: "))
-    return dict(json.loads(done.stdout))
-
-
-@dataclass(frozen=True)
-class Failure:
-    """A container that cannot start, or that has exited with an error."""
-
-    pod: str
-    node: str
-    container: str
-    reason: str
-    has_run: bool
-
-
-def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
-    for pod in pods:
-        status = pod.get("status", {})
-        for container in [*status.get("initContainerStatuses", []), *status.get("containerStatuses", [])]:
-            state = container.get("state", {})
-            waiting = state.get("waiting", {})
-            ended = state.get("terminated") or container.get("lastState", {}).get("terminated", {})
-            if "running" in state:
-                continue
-            if ended.get("exitCode"):
-                # The chart has the kubelet put the end of the container's log into the message.
-                log = ended.get("message", "").splitlines()[-LOG_LINES:]
-                reason = "\n  ".join([f"exited with {ended['exitCode']} ({ended.get('reason')})", *log])
-            elif "reason" in waiting and waiting["reason"] not in STARTING_REASONS:
-                reason = f"cannot start: {waiting['reason']}: {waiting.get('message', '')}"
-            else:
-                continue
-            node = pod["spec"].get("nodeName", "")
-            yield Failure(pod["metadata"]["name"], node, container["name"], reason, has_run=bool(ended))
-
-
-@dataclass(frozen=True)
-class Cluster:
-    """Runs kubectl and helm in one namespace and kubeconfig context.
-
-    The context is passed explicitly, in case the user switches contexts during the build.
-    """
-
-    context: str
-    server: str
-    namespace: str
-
-    @classmethod
-    def from_kubeconfig(cls, context: str | None, namespace: str) -> Cluster:
-        try:
-            config = query(
-                "kubectl", "config", "view", "--minify", "--output=json", f"--context={context or ''}"
-            )
-        except click.ClickException as exc:
-            raise click.ClickException(
-                f"cannot choose a cluster ({exc.message}): set KUBECONFIG, or give --context with a name "
-                "from `kubectl config get-contexts`"
-            ) from exc
-        return cls(config["contexts"][0]["name"], config["clusters"][0]["cluster"]["server"], namespace)
-
-    def __str__(self) -> str:
-        return f"context {self.context} (cluster {self.server})"
-
-    def nodes(self) -> list[Node]:
-        try:
-            query(*self._kubectl("get", "--raw=/version", f"--request-timeout={CONNECT_TIMEOUT}s"))
-            return self._items("nodes")
-        except click.ClickException as exc:
-            raise click.ClickException(
-                f"cannot list the nodes of {self}: {exc.message}\n"
-                "Nothing was changed. To use another cluster, give --context."
-            ) from exc
-
-    def _items(self, *arguments: str) -> list[Any]:
-        return list(query(*self._kubectl("get", *arguments, "--output=json"))["items"])
-
-    def _kubectl(self, *arguments: str) -> list[str]:
-        return ["kubectl", *arguments, f"--context={self.context}", f"--namespace={self.namespace}"]
-
-    def kubectl(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
-        return run(*self._kubectl(*arguments), remedy=remedy, capture=capture)
-
-    def helm(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
-        target = (f"--kube-context={self.context}", f"--namespace={self.namespace}")
-        return run("helm", *arguments, *target, remedy=remedy, capture=capture)
-
-    def installed_values(self) -> str:
-        """Return the values of an existing release as YAML."""
-        if not self.helm("list", "--short", "--deployed", "--failed", f"--filter=^{RELEASE}$").strip():
-            return ""
-        return self.helm("get", "values", RELEASE, "--output=yaml")
-
-    def prepare_namespace(self) -> None:
-        """Create the namespace, and label it to admit privileged pods.
-
-        A namespace that is shared or already has a Pod Security level is not labelled.
-        """
-        found = self.kubectl("get", "namespace", self.namespace, "--ignore-not-found", "--output=json")
-        if not found:
-            self.kubectl("create", "namespace", self.namespace)
-        elif self.namespace != RELEASE or POD_SECURITY in json.loads(found)["metadata"]["labels"]:
-            return
-        self.kubectl("label", "namespace", self.namespace, f"{POD_SECURITY}=privileged", capture=False)
-
-    def render_mirror(self, chart: Sequence[str]) -> Pod:
-        """Return the mirror's pod template."""
-        only = ("--show-only=templates/daemonset.yaml", "--set=cluster.key.existingSecret=any")
-        rendered = self.helm("template", *chart, *only, remedy="correct the values; nothing was changed")
-        return dict(yaml.safe_load(rendered)["spec"]["template"])
-
-    def upgrade(self, chart: Sequence[str], timeout: float) -> None:
-        """Install or upgrade the chart, and wait until the mirror runs on every node."""
-        old = self._items("pods", MIRROR_SELECTOR)
-        self.helm("upgrade", "--install", *chart, remedy="fix the error above and run this again")
-        # The cause may have been fixed, but the kubelet waits up to five minutes before it tries again.
-        if failed := {failure.pod for failure in failures(old)}:
-            self.kubectl("delete", "pod", *failed, "--ignore-not-found", "--wait=false")
-        old_names = {pod["metadata"]["name"] for pod in old}
-        warned: set[str] = set()
-        argv = self._kubectl("rollout", "status", "daemonset", MIRROR_SELECTOR, f"--timeout={timeout:.0f}s")
-        with subprocess.Popen(argv) as rollout:  # noqa: S603
-            try:
-                while not has_ended(rollout, POLL_INTERVAL):
-                    self._inspect_rollout(old_names, warned)
-            finally:
-                rollout.terminate()
-        if rollout.returncode:
-            self.kubectl("get", "pods", MIRROR_SELECTOR, "--output=wide", capture=False)
-            raise click.ClickException(
-                "the rollout did not finish: check the pods above that are not ready, and run this again "
-                "(docs/installation.md#troubleshooting)"
-            )
-
-    def _inspect_rollout(self, old_names: set[str], warned: set[str]) -> None:
-        """Raise the error of a new pod that fails, and print once why a pod is not created or started."""
-        try:
-            pods = self._items("pods", MIRROR_SELECTOR)
-            owners = self._items("daemonsets", MIRROR_SELECTOR)
-            events = self._items("events", "--field-selector=type=Warning")
-        except click.ClickException:
-            return  # `kubectl rollout status` reports a lasting outage.
-        new = [pod for pod in pods if pod["metadata"]["name"] not in old_names]
-        watched = {one["metadata"]["uid"] for one in [*new, *owners]}
-        for event in events:
-            reason = event.get("reason", "")
-            is_about_rollout = event["involvedObject"].get("uid") in watched
-            if is_about_rollout and reason.startswith("Failed") and reason not in warned:
-                warned.add(reason)
-                print_line(f"warning: {event['involvedObject']['name']}: {event.get('message')}", err=True)
-        if found := list(failures(new)):
-            raise click.ClickException(self._explain(found))
-
-    def _explain(self, found: Sequence[Failure]) -> str:
-        first = found[0]
-        others = len({failure.pod for failure in found}) - 1
-        where = first.node + (f" (failures on other nodes: {others})" if others else "")
-        lines = [f"container {first.container} on {where} {first.reason}"]
-        uninstall = f"helm uninstall {RELEASE} --kube-context {self.context} --namespace {self.namespace}"
-        lines.append(f"Fix this and run the installer again, or back out with: {uninstall}")
-        if not first.has_run:
-            lines.append(
-                "If the mirror has never run in this cluster, add --no-hooks: there is nothing to undo."
-            )
-        return "\n".join(lines)
-
-    def check(self) -> None:
-        """Run `helm test` until it passes or the timeout expires, and print the last report."""
-        argv = ["helm", "test", RELEASE, f"--kube-context={self.context}", f"--namespace={self.namespace}"]
-        deadline = time.monotonic() + CHECK_TIMEOUT
-        while True:
-            done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
-            if done.returncode == 0 or time.monotonic() > deadline:
-                break
-        sys.stderr.write(done.stderr)
-        pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
-        self.kubectl("logs", pod, "--tail=-1", remedy="check the test pod's events", capture=False)
-        self.kubectl("delete", "pod", pod)
-        if done.returncode:
-            raise click.ClickException(
-                "the chart is installed, but a check failed: fix it and run this again"
-            )
-
-
-def has_ended(process: subprocess.Popen[bytes], timeout: float) -> bool:
-    with suppress(subprocess.TimeoutExpired):
-        process.wait(timeout)
-    return process.returncode is not None
 
 
 def check_settings(pod: Pod) -> None:
@@ -329,7 +101,7 @@ def selected_nodes(nodes: Sequence[Node], selector: Mapping[str, str]) -> list[N
         node
         for node in nodes
         if selector.items() <= (labels := node["metadata"].get("labels", {}).items())
-        and labels.isdisjoint(VIRTUAL_NODE_LABELS.items())
+        and labels.isdisjoint(EXCLUDED_NODE_LABELS.items())
     ]
 
 
@@ -358,6 +130,29 @@ def supported_nodes(nodes: Sequence[Node]) -> list[Node]:
     if not supported:
         raise click.ClickException("no node runs containerd on amd64 or arm64 Linux: check the context")
     return supported
+
+
+def ready_nodes(nodes: Sequence[Node]) -> list[Node]:
+    """Return the ready nodes, beginning with those likely to stay: the control plane, then the oldest."""
+
+    def rank(node: Node) -> tuple[bool, str, str]:
+        metadata = node["metadata"]
+        return CONTROL_PLANE_LABEL not in metadata["labels"], metadata["creationTimestamp"], metadata["name"]
+
+    return [
+        node
+        for node in sorted(nodes, key=rank)
+        if any(one["type"] == "Ready" and one["status"] == "True" for one in node["status"]["conditions"])
+    ]
+
+
+def seed_hints(nodes: Sequence[Node]) -> list[str]:
+    """Return addresses at which a new node can join before the cluster's DNS works on it."""
+    addresses = (
+        [one["address"] for one in node["status"].get("addresses", []) if one["type"] == "InternalIP"]
+        for node in nodes
+    )
+    return [internal[0] for internal in addresses if internal][:MAX_SEED_HINTS]
 
 
 def detect_platform(nodes: Sequence[Node]) -> str:
@@ -491,7 +286,7 @@ def install(
 
     with tempfile.TemporaryDirectory() as directory:
         installed, suggested = Path(directory, "installed.yaml"), Path(directory, "suggested.yaml")
-        installed.write_text(kept_values)
+        installed.write_text(json.dumps(without_trial(kept_values or {}), ensure_ascii=False), "utf-8")
         suggested.write_text(json.dumps(detect_values(all_nodes)))
 
         def chart_with(*base: str | Path) -> list[str]:
@@ -516,7 +311,7 @@ def install(
         if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:
-            action = "upgrade" if kept_values else "install"
+            action = "install" if kept_values is None else "upgrade"
             step(f"dry run: would push {repository}, and {action} the chart in namespace {namespace}")
             return
 
@@ -525,7 +320,13 @@ def install(
         step(f"installing the chart in namespace {namespace}")
         cluster.prepare_namespace()
         image = f"--set-string=image.repository={repository},image.tag={tag},image.digest="
-        cluster.upgrade([*chart, image], timeout)
+        ready = ready_nodes(nodes) if selected else []
+        if (kept_values is None or is_trial(kept_values)) and (first := trial_node(ready, mirror)):
+            try_on_one_node(cluster, [*chart, image], first, timeout)
+            step("installing on all nodes")
+        hints = Path(directory, "hints.yaml")
+        hints.write_text(json.dumps({"discovery": {"seedHints": seed_hints(ready)}}))
+        cluster.upgrade([*chart_with(*base, hints), image], timeout)
 
     if selected:
         step("checking the cluster")

@@ -2,11 +2,9 @@
 
 import json
 import re
-import runpy
 import shutil
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import click
 import pytest
@@ -17,7 +15,10 @@ from deploy.variants import VARIANTS
 from kubelab.archives import program_image, write_archive
 
 ROOT = Path(__file__).resolve().parents[2]
-installer = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts" / "lib" / "install.py")))
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(ROOT / "scripts" / "lib")
+    import install as installer
+    import install_cluster
 
 
 def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", **info):
@@ -152,6 +153,34 @@ def test_only_selected_real_nodes_get_a_mirror():
     assert installer.selected_nodes([canary, other, fargate], {"a": "b"}) == [canary]
 
 
+def member(number, labels=(), taints=(), ready="True"):
+    name = f"n{number}"
+    labels = {"kubernetes.io/hostname": name, **dict(labels)}
+    made = node(metadata={"name": name, "labels": labels, "creationTimestamp": f"202{number}"}, ready=ready)
+    made["status"]["addresses"] = [{"type": "InternalIP", "address": f"10.0.0.{number}"}]
+    return {**made, "spec": {"taints": taints}}
+
+
+def test_seed_hints_are_ready_nodes_that_are_likely_to_stay():
+    server = member(9, {installer.CONTROL_PLANE_LABEL: "true"})
+    nodes = [*map(member, range(8, 1, -1)), member(1, ready="False"), server]
+
+    assert installer.seed_hints(installer.ready_nodes(nodes)) == [f"10.0.0.{n}" for n in (9, 2, 3, 4, 5, 6)]
+
+
+@pytest.mark.parametrize(
+    ("operator", "values", "chosen"),
+    [("In", ["1"], "n1"), ("Exists", [], "n2"), ("DoesNotExist", [], "n3"), ("Gt", ["2"], "n4")],
+)
+def test_the_trial_takes_a_node_that_will_get_a_mirror(render, operator, values, chosen):
+    nodes = [member(1, {"gpus": "1"}), member(2, {"gpus": "2"}), member(3), member(4, {"gpus": "4"}, [{}])]
+    terms = [{"matchExpressions": [{"key": "gpus", "operator": operator, "values": values}]}]
+    key = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
+    mirror = named(render("--set-json", f"{key}={json.dumps(terms)}"), "DaemonSet")["spec"]["template"]
+
+    assert installer.trial_node(nodes, mirror)["metadata"]["name"] == chosen
+
+
 def check_settings(render, *arguments):
     installer.check_settings(named(render(*arguments), "DaemonSet")["spec"]["template"])
 
@@ -212,7 +241,7 @@ def test_a_failing_container_is_told_from_a_starting_one(status, reasons):
         "status": {"initContainerStatuses": [{"name": "c", **status}]},
     }
 
-    assert [failure.reason for failure in installer.failures([pod])] == reasons
+    assert [failure.reason for failure in install_cluster.failures([pod])] == reasons
 
 
 UNREACHABLE_KUBECTL = """#!/bin/sh

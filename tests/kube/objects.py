@@ -33,6 +33,16 @@ def daemon_set(name: str, image: str) -> dict[str, Any]:
     return {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": _named(name), "spec": spec}
 
 
+def deployment(name: str, image: str, *, replicas: int) -> dict[str, Any]:
+    """A Deployment of idle pods, each on a node of its own."""
+    spec = daemon_set(name, image)["spec"]
+    apart = [{"labelSelector": spec["selector"], "topologyKey": "kubernetes.io/hostname"}]
+    spec["template"]["spec"]["affinity"] = {
+        "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}
+    }
+    return {**daemon_set(name, image), "kind": "Deployment", "spec": {**spec, "replicas": replicas}}
+
+
 def is_rolled_out(found: Mapping[str, Any], count: int) -> bool:
     """Whether a DaemonSet has `count` pods that are all up to date and ready."""
     status = found.get("status", {})

@@ -3,6 +3,7 @@
 import base64
 import http.client
 import json
+import os
 import socket
 from collections.abc import Mapping
 from contextlib import closing
@@ -187,6 +188,12 @@ class Release:
         """The content of the cluster's key file."""
         secret = self._cluster.get("secret", f"{NAME}-key", "-n", NAMESPACE)
         return base64.b64decode(secret["data"]["key"]).decode()
+
+    def signal(self, node: KubeNode, number: int) -> None:
+        """Send a signal to the mirror's process on a node."""
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as link:
+            link.connect(str(node.machine.path(ADMIN_SOCKET)))
+            os.kill(link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), number)
 
     def leases(self) -> list[dict[str, Any]]:
         """The fetch leases that each node reports having granted."""

@@ -1,5 +1,6 @@
 """A canary, ordinary mistakes and a dead node. After each, the uninstall ends and restores the nodes."""
 
+import signal
 from pathlib import Path
 
 import pytest
@@ -70,11 +71,20 @@ def test_a_canary_is_widened_and_narrowed(cluster, release):
     assert not any(list(node.machine.path(STATE_DIR).iterdir()) for node in cluster.nodes)
 
 
-def test_a_crash_is_explained_and_its_entries_go_when_the_mirror_is_no_longer_added(cluster, release):
+def test_a_crash_on_the_first_node_is_explained_and_the_next_run_installs_everywhere(cluster, release):
     missing_file = "spegelGossip.extraArgs[0]=--config=/missing.toml"
     with pytest.raises(CommandError, match=r"cannot read /missing\.toml"):
         install(cluster, f"--set '{missing_file},{ALL_AT_ONCE}'")
+    assert len(release.pods()) == 1
+
+    install(cluster, "--set spegelGossip.extraArgs=null")
     wait_changed(release, *cluster.nodes)
+    release.uninstall()
+
+
+def test_a_killed_mirrors_entries_go_when_the_mirror_is_no_longer_added(cluster, release):
+    release.install()
+    release.signal(cluster.nodes[0], signal.SIGSTOP)
 
     release.begin_upgrade("spegelGossip.containerdMirrorAdd=false", ALL_AT_ONCE)
     release.wait_upgraded()

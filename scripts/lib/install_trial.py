@@ -1,0 +1,94 @@
+"""The first step of a first install: the mirror runs on one node, which must still pull images."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+from install_cluster import RELEASE, Cluster, Node, Pod, step
+
+HOSTNAME_LABEL = "kubernetes.io/hostname"
+
+MARKER = "spegel-gossip/trial"
+"""An annotation that marks the release's node selectors as temporary, in case the installer stops early."""
+
+_PULL = {"args": ["--version"], "imagePullPolicy": "Always"}
+"""A container that starts only if the kubelet can pull the mirror's image, with its pull secrets."""
+
+
+def is_trial(values: Mapping[str, Any]) -> bool:
+    return MARKER in (values.get("daemonsetAnnotations") or {})
+
+
+def without_trial(values: dict[str, Any]) -> dict[str, Any]:
+    """Return a release's values without those that confine it to the trial's node."""
+    if is_trial(values):
+        values = copy.deepcopy(values)
+        del values["daemonsetAnnotations"][MARKER]
+        for section in (values, values.get("cleanup", {})):
+            section.get("nodeSelector", {}).pop(HOSTNAME_LABEL, None)
+    return values
+
+
+def trial_node(nodes: Sequence[Node], mirror: Pod) -> Node | None:
+    """Return the last of `nodes` that the mirror's affinity admits, preferring one without taints."""
+    required = mirror["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    admitted = [
+        node
+        for node in reversed(nodes)
+        if HOSTNAME_LABEL in node["metadata"]["labels"]
+        if any(_matches(node, term) for term in required["nodeSelectorTerms"])
+    ]
+    return min(admitted, key=lambda node: bool(node["spec"].get("taints")), default=None)
+
+
+def _matches(node: Node, term: Mapping[str, Any]) -> bool:
+    known = {**node["metadata"]["labels"], "metadata.name": node["metadata"]["name"]}
+
+    def holds(key: str, operator: str, values: Sequence[str] = ()) -> bool:
+        value = known.get(key)
+        if operator in {"Gt", "Lt"}:
+            difference = int(value) - int(values[0]) if value and value.isdecimal() else 0
+            return difference > 0 if operator == "Gt" else difference < 0
+        is_found = value in values if operator in {"In", "NotIn"} else value is not None
+        return is_found == (operator in {"In", "Exists"})
+
+    return all(holds(**one) for one in [*term["matchExpressions"], *term.get("matchFields", [])])
+
+
+def _confined_to(node: Node) -> list[str]:
+    label, hostname = HOSTNAME_LABEL.replace(".", r"\."), node["metadata"]["labels"][HOSTNAME_LABEL]
+    keys = (f"nodeSelector.{label}", f"cleanup.nodeSelector.{label}", f"daemonsetAnnotations.{MARKER}")
+    return [f"--set-string={key}={hostname}" for key in keys]
+
+
+def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout: float) -> None:
+    """Install the chart on one node. If that breaks the node's pulls, uninstall it and raise the reason."""
+    name, mirror = node["metadata"]["name"], cluster.render_mirror(chart)
+    step(f"trying the mirror on {name} first")
+    error_before = cluster.run_pod(mirror, name, _PULL)
+    is_confined = HOSTNAME_LABEL in mirror["spec"]["nodeSelector"]
+    cluster.upgrade(chart if is_confined else [*chart, *_confined_to(node)], timeout)
+    proof = cluster.prove_pulls(name)
+    if proof.get("level") == "fail":
+        problem = proof["summary"]
+    elif error_before:
+        step(f"not proven that {name} pulls images: even without the mirror, a test pod {error_before}")
+        return
+    elif error := cluster.run_pod(mirror, name, _PULL):
+        problem = f"a test pod that ran before the install {error}"
+    else:
+        step(f"{name} still pulls images" + (f": {proof['summary']}" if proof.get("level") == "ok" else ""))
+        return
+    step(f"pulls fail on {name}, so the mirror is being removed")
+    remedy = f"{problem}. Restore {name} as in docs/installation.md#uninstalling-without-helm"
+    cluster.helm("uninstall", RELEASE, remedy=remedy)
+    error = cluster.run_pod(mirror, name, _PULL)
+    outcome = f"a test pod still {error}" if error else "pulls work"
+    raise click.ClickException(
+        f"with the mirror, pulls failed on {name}: {problem}\n"
+        f"The mirror is uninstalled, and {outcome}. No other node was changed. "
+        "See docs/operations.md#pull."
+    )

@@ -1,0 +1,136 @@
+"""The README's install on an untouched k3s, and the ways out of a mirror that breaks pulls."""
+
+import json
+import os
+import signal
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from kube.documents import code_block, command
+from kube.objects import deployment
+from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
+from kubelab.archives import program_image, read_archive, with_note
+from kubelab.cluster import KubeCluster, missing_for_cluster
+from kubelab.programs import program
+from kubelab.runtime import EMBEDDED
+from lab.absent import not_run
+from lab.built import image_archive
+from lab.images import MIB
+from lab.node import MIRROR_PORT
+from lab.once import assert_sent_once
+from lab.process import CommandError, wait_until
+
+INSTALL = command("README.md", "scripts/install")
+_seeds = count(600)
+
+
+def pull_new_image(cluster, *nodes):
+    for node in nodes:
+        seed = next(_seeds)
+        cluster.push(program_image(program("pause"), layers={seed: MIB}), f"library/new-{seed}", "latest")
+        node.pull(f"new-{seed}")
+
+
+def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirror():
+    if reason := missing_for_cluster(EMBEDDED):
+        not_run(reason)
+    with KubeCluster(nodes=1, containerd=EMBEDDED) as cluster:
+        release, (first,) = Release(cluster, IMAGE), cluster.nodes
+        assert first.hosts_files() == {}
+        # Slow enough that the pulls of a Deployment overlap.
+        cluster.registry.namespace.limit_bandwidth(100)
+        output = cluster.shell(INSTALL)
+        assert "and then the registry, for _default, docker.io and registry.lab" in output
+        cluster.add_nodes(2)
+        release.wait_ready(3)
+
+        image = program_image(program("pause"), layers={next(_seeds): 32 * MIB})
+        cluster.push(image, "library/nginx", "latest")
+        cluster.apply(deployment("web", "nginx", replicas=3))
+        cluster.shell("kubectl rollout status deployment/web")
+        assert {pod["spec"]["nodeName"] for pod in cluster.get("pods")["items"]} == {"n1", "n2", "n3"}
+        sent, leases, logs = cluster.registry.blob_bytes(image), release.leases(), release.describe()
+
+        release.command(first, "pause")
+        pull_new_image(cluster, *cluster.nodes)
+        release.command(first, "resume")
+
+        # After the second crash, the kubelet waits before it restarts the container.
+        for _ in range(2):
+            release.wait_members(first, 3)
+            release.signal(first, signal.SIGKILL)
+            wait_until(lambda: not first.reaches("127.0.0.1", MIRROR_PORT), what="the mirror to die")
+        assert "_default/hosts.toml" in first.hosts_files()
+        pull_new_image(cluster, first)
+
+        cluster.shell(code_block("docs/installation.md", "helm uninstall"))
+        assert release.changed_nodes() == []
+        pull_new_image(cluster, *cluster.nodes)
+
+    print(output, logs, f"{sent / sum(blob.size for blob in image.blobs):.2f} copies", sep="\n")  # noqa: T201
+    assert_sent_once(image, sent, leases)
+
+
+@pytest.fixture
+def faulty(cluster, tmp_path):
+    """A values file that makes the mirror leave `server` out of hosts.toml, as 0.5.0 did."""
+    patch = "import spegel_gossip.hosts.document as document; document._DEFAULT_SERVER = '#'"
+    where = {"name": "fault", "namespace": NAMESPACE}
+    cluster.apply(
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
+        {"apiVersion": "v1", "kind": "ConfigMap", "metadata": where, "data": {"patch": patch}},
+    )
+    path = "/usr/local/lib/python3.11/dist-packages/fault.pth"
+    values = {
+        "extraVolumes": [{"name": "fault", "configMap": {"name": "fault"}}],
+        "extraVolumeMounts": [{"name": "fault", "subPath": "patch", "mountPath": path}],
+    }
+    (tmp_path / "faulty.yaml").write_text(json.dumps(values))
+    cluster.registry.start()
+    yield tmp_path / "faulty.yaml"
+    cluster.helm("uninstall", NAME, "-n", NAMESPACE, "--ignore-not-found")
+    Release(cluster, IMAGE).wait_gone()
+    assert [node.hosts_files() for node in cluster.nodes] == [{}] * len(cluster.nodes)
+
+
+def test_a_first_install_that_breaks_pulls_is_undone_after_one_node(cluster, faulty):
+    cluster.kubectl("delete", "events", "--all", "-n", NAMESPACE)
+
+    with pytest.raises(
+        CommandError, match=r"does not fall back.*\nThe mirror is uninstalled, and pulls work"
+    ):
+        cluster.shell(f"{INSTALL} --values {faulty}")
+
+    events = cluster.get("events", "-n", NAMESPACE)["items"]
+    assert len({one["source"]["host"] for one in events if one["reason"] == "Started"}) == 1
+    assert Release(cluster, IMAGE).changed_nodes() == []
+
+
+@pytest.mark.matrix
+def test_an_upgrade_repairs_nodes_that_cannot_pull(cluster, faulty):
+    """To begin with the real 0.5.0, set OLD_RELEASE to a clone of it in which scripts/image has run."""
+    if clone := os.environ.get("OLD_RELEASE"):
+        chart, old = [f"{clone}/deploy/chart"], read_archive(next(Path(clone, "dist").glob("*.tar")))
+    else:
+        chart, old = [str(CHART), f"--values={faulty}"], with_note(read_archive(image_archive()), "old")
+    repository = cluster.push(old, "old", "old").removesuffix(":old")
+    values = f"image.repository={repository},image.tag=old,updateStrategy.rollingUpdate.maxUnavailable=100%"
+    cluster.helm("install", NAME, *chart, "-n", NAMESPACE, "-f", "deploy/platforms/k3s.yaml", "--set", values)
+    release, (_, by_hand, frozen) = Release(cluster, IMAGE), cluster.nodes
+    release.wait_ready(3)
+    with pytest.raises(CommandError, match="failed to resolve"):
+        pull_new_image(cluster, frozen)
+    # A frozen mirror is killed in the end, and leaves its entries behind.
+    for node in (by_hand, frozen):
+        release.signal(node, signal.SIGSTOP)
+    repair = code_block("docs/installation.md", "kubectl debug")
+    cluster.shell(repair.replace("NODE", by_hand.name).replace("OLD_IMAGE", f"{repository}:old"))
+    pull_new_image(cluster, by_hand)
+    cluster.kubectl("delete", "pods", "-n", NAMESPACE, "-l", "!app.kubernetes.io/instance")
+
+    output = cluster.shell(f"{INSTALL.replace(f'/{NAME}', '/repaired')} --set extraVolumeMounts=null")
+
+    assert f"{frozen.name} could not pull the image" in output
+    pull_new_image(cluster, *cluster.nodes)
