@@ -51,7 +51,9 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
         cluster.apply(deployment("web", "nginx", replicas=3))
         cluster.shell("kubectl rollout status deployment/web")
         assert {pod["spec"]["nodeName"] for pod in cluster.get("pods")["items"]} == {"n1", "n2", "n3"}
-        sent, leases, logs = cluster.registry.blob_bytes(image), release.leases(), release.describe()
+        sent = cluster.registry.blob_bytes(image)
+        print(release.describe(), f"{sent / sum(blob.size for blob in image.blobs):.2f} copies")  # noqa: T201
+        assert_sent_once(image, sent, release.leases())
 
         release.command(first, "pause")
         pull_new_image(cluster, *cluster.nodes)
@@ -68,9 +70,6 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
         cluster.shell(code_block("docs/installation.md", "helm uninstall"))
         assert release.changed_nodes() == []
         pull_new_image(cluster, *cluster.nodes)
-
-    print(output, logs, f"{sent / sum(blob.size for blob in image.blobs):.2f} copies", sep="\n")  # noqa: T201
-    assert_sent_once(image, sent, leases)
 
 
 @pytest.fixture
