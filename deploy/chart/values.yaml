@@ -130,12 +130,12 @@ spegelGossip:
   # -- Additional arguments for `spegel-gossip run`.
   extraArgs: []
 
-# Keep workloads off a new node until its mirror is ready (docs/installation.md#new-nodes).
+# Keep workloads off a new node until its mirror is ready (docs/installation.md#the-startup-taint).
 startupTaint:
-  # -- Add a sidecar that removes the taint. Grants `get` and `patch` on Nodes. Your node pool must set the taint.
+  # -- Remove the taint once the mirror is ready. Grants `get`, `watch` and `patch` on Nodes. Your node pool must set the taint.
   enabled: false
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
-  # -- Remove the taint after this long even if the mirror is not ready.
+  # -- Remove the taint this long after the Node's creation, even if the mirror's pod has not started.
   timeoutSeconds: 120
   # -- Also wait, within timeoutSeconds, until the images that spegelGossip.warm selects are unpacked.
   waitForWarm: false

@@ -40,6 +40,8 @@ _TRANSFER: Final = TransferConfig()
 
 _WILDCARD_HOSTS: Final = frozenset({"::", "0.0.0.0"})  # noqa: S104 - compared, not bound
 
+STARTUP_TAINT_TIMEOUT: Final = 120.0
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
@@ -185,6 +187,22 @@ class NodeConfig:
     zone_from_node: bool = setting.switch(
         "zone-from-node",
         "If `--zone` is not set, read the Kubernetes node's zone from the API server at startup.",
+    )
+    startup_taint: str | None = setting.define(
+        "startup-taint",
+        values.parse_taint_key,
+        "KEY",
+        "Remove this taint from Kubernetes nodes that are older than `--startup-taint-timeout`. Three of the "
+        "members with this setting watch the Nodes, with the pod's ServiceAccount.",
+        default=None,
+    )
+    startup_taint_timeout: float = setting.define(
+        "startup-taint-timeout",
+        values.parse_interval,
+        "DURATION",
+        "How long after its creation a Kubernetes node may have the startup taint.",
+        default=STARTUP_TAINT_TIMEOUT,
+        default_text=f"`{STARTUP_TAINT_TIMEOUT:g}s`",
     )
     store: Store = setting.define(
         "store",

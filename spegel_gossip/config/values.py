@@ -182,6 +182,10 @@ parse_label = _matching(
     _LABEL, "at most 63 letters, digits, '.', '_' and '-', starting and ending with a letter or digit"
 )
 parse_namespace = _matching(_NAMESPACE, "a containerd namespace such as k8s.io")
+parse_taint_key = _matching(
+    re.compile(r"([a-z0-9][-a-z0-9.]*/)?[A-Za-z0-9][-A-Za-z0-9_.]{0,62}"),
+    "a taint's key without its value and effect, such as example.com/starting",
+)
 
 
 def parse_zone(text: str) -> str:

@@ -27,6 +27,7 @@ from spegel_gossip.diagnostics.status.app import create_status_app, export_findi
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.hosts.keeper import HostsKeeper
+from spegel_gossip.membership.discovery.taint_watcher import TaintWatcher, WatcherRanking
 from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
 from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
@@ -207,6 +208,12 @@ def _start_diagnostics(
 
 
 async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
+    if (taint := parts.config.startup_taint) is not None:
+        watcher = TaintWatcher(taint, parts.config.startup_taint_timeout)
+        name = parts.config.node_name
+        ranking = WatcherRanking(name, parts.gossip.details, parts.peer_client, parts.peer_server)
+        tasks.start_soon("startup-taint", watcher.run, ranking)
+        parts.diagnosis.add(watcher.findings)
     if parts.peer_tls is not None:
         await tasks.start("peer-tls", parts.peer_tls.run)
     await tasks.start("swarm", parts.swarm.run)

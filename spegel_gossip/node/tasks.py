@@ -53,6 +53,7 @@ TASKS: Final = {
     "member-cache": Task("saves the members' addresses"),
     "tcp-watch": Task("probes members over TCP"),
     "keyring": Task("reloads the cluster key"),
+    "startup-taint": Task("removes overdue startup taints"),
     # Content that is held for later.
     "retention": Task("keeps layers"),
     "spare-receiver": Task("downloads spare copies"),

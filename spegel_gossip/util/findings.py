@@ -11,6 +11,9 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from enum import StrEnum
 
+MAX_ABOUT = 32
+"""Maximum number of nodes in `Finding.about`."""
+
 
 class Level(StrEnum):
     OK = "ok"
@@ -65,6 +68,9 @@ class Check(StrEnum):
 
     API_SERVER = "api-server"
     """Checks that the Kubernetes API server responds, if it is used to discover peers."""
+
+    STARTUP_TAINT = "startup-taint"
+    """Checks that no Kubernetes node keeps the startup taint beyond its timeout."""
 
     CLUSTER_KEY = "cluster-key"
     """Checks that peers use the same cluster key and cluster name."""

@@ -179,7 +179,9 @@ def test_api_access_is_granted_only_as_needed(objects: Objects) -> None:
     if "--zone-from-node" in arguments:
         expected["ClusterRole"] = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]
     if spec["containers"][-1]["name"] == "untaint":
-        expected["ClusterRole"] = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "patch"]}]
+        expected["ClusterRole"] = [
+            {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "watch", "patch"]}
+        ]
 
     assert rules == expected
     assert spec["automountServiceAccountToken"] is bool(expected)
@@ -194,6 +196,9 @@ def test_the_sidecar_watches_its_mirror_and_tolerates_the_taint(render: Render, 
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
 
     assert (given["taint"], given["timeout"]) == (defaults["taint"], defaults["timeout"])
+    environment = {item["name"]: item["value"] for item in spec["containers"][0]["env"] if "value" in item}
+    mirror = load_settings(dict.fromkeys(("startup_taint", "startup_taint_timeout")), environment)
+    assert (mirror["startup_taint"], mirror["startup_taint_timeout"]) == (given["taint"], given["timeout"])
     assert load_settings(given, {})["status_listen"] == config_of(objects, NODES[1]).status_listen
     assert spec["tolerations"] == [{"key": given["taint"], "operator": "Exists"}]
 

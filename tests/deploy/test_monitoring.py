@@ -93,6 +93,9 @@ SERIES = {
         # Only node a reports d as dead, and node a may itself be partitioned.
         ("spegel_gossip_member_dead_seconds", "0x150 0+60x150", {**A, "member": "d"}),
     ],
+    "SpegelGossipNodeTainted": [
+        ("spegel_gossip_startup_taint_stuck", "1x300", {**watcher, "tainted_node": "c"}) for watcher in (A, B)
+    ],
     "SpegelGossipStoreUnreadable": [
         ("spegel_gossip_store_connected", "0x300", A),
         ("spegel_gossip_store_connected", "1x300", B),
@@ -137,6 +140,7 @@ SERIES = {
     ],
 }
 LABELS = {
+    "SpegelGossipNodeTainted": {"tainted_node": "c"},
     "SpegelGossipPeersSlower": {"size": "1GB+"},
     "SpegelGossipRegistryFallback": {},
     "SpegelGossipSplit": {"node": "a"},
@@ -164,8 +168,7 @@ def promtool_test(rule: dict[str, Any]) -> dict[str, Any]:
     check = re.search(r'check="([a-z-]+)"', rule["expr"])
     if check is not None:
         labels = {"check": check[1]}
-        failing = "1x300" if "> 0" in rule["expr"] else "2x300"
-        harmless = "0x300" if "> 0" in rule["expr"] else "1x300"
+        failing, harmless = ("2x300", "1x300") if "== 2" in rule["expr"] else ("1x300", "0x300")
         given = [("spegel_gossip_check", failing, A | labels), ("spegel_gossip_check", harmless, B | labels)]
     else:
         given = SERIES[name]

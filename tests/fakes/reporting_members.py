@@ -41,6 +41,8 @@ class ReportingMember:
     status: bytes = encode(StatusReport())
     images: bytes | None = encode([])
     requests: int = 0
+    client: PeerClient = field(init=False)
+    server: PeerServer = field(init=False)
     collector: Collector = field(init=False)
 
     async def report_status(self):
@@ -74,6 +76,7 @@ class ReportingMembers:
         client = PeerClient(credentials, clock=time.time)
         self._stack.callback(client.close)
         server = PeerServer(listener, credentials, clock=time.time)
+        member.client, member.server = client, server
         sources = dict.fromkeys((STATUS_PATH, CHECKUP_PATH), member.report_status)
         sources[IMAGES_PATH] = member.report_images
         member.collector = Collector(name, client, server, sources if has_reports else {})

@@ -3,9 +3,11 @@
 import json
 
 import pytest
+import yaml
 
+from kube.documents import code_block
 from kube.objects import scheduled_pod
-from kube.release import NAME, NAMESPACE
+from kube.release import NAME, NAMESPACE, ROLLED_OUT_TIMEOUT
 from kubelab.archives import program_image
 from kubelab.programs import program
 from lab.images import MIB
@@ -22,10 +24,17 @@ def taint_keys(cluster, node):
     return [one["key"] for one in cluster.get("node", node.name)["spec"].get("taints", [])]
 
 
-def sidecar_log(cluster, release, node):
-    return cluster.kubectl(
-        "logs", "-n", NAMESPACE, release.pods()[node.name]["metadata"]["name"], "-c", "untaint"
+def wait_untainted(cluster, node):
+    wait_until(
+        lambda: DEFAULT_TAINT not in taint_keys(cluster, node),
+        what="the taint to go",
+        timeout=ROLLED_OUT_TIMEOUT,
     )
+
+
+def log_of(cluster, release, node, container):
+    pod = release.pods()[node.name]["metadata"]["name"]
+    return cluster.kubectl("logs", "-n", NAMESPACE, pod, "-c", container)
 
 
 def test_the_first_workload_of_a_new_node_comes_from_its_peers(cluster, release, request):
@@ -35,16 +44,20 @@ def test_the_first_workload_of_a_new_node_comes_from_its_peers(cluster, release,
     cluster.apply(scheduled_pod("pending", reference, labels={"pool": "new"}))
     cluster.registry.forget()
 
-    config = {"node-label": ["pool=new"], "node-taint": [TAINT, "other=true:PreferNoSchedule"]}
+    taints = yaml.safe_load(code_block("docs/installation.md", "node-taint:", language="yaml"))["node-taint"]
+    config = {"node-label": ["pool=new"], "node-taint": [*taints, "other=true:PreferNoSchedule"]}
     (new,) = cluster.add_nodes(config=config)
     request.addfinalizer(lambda: cluster.remove_node(new))
     release.wait_running("pending")
 
     assert cluster.registry.blob_bytes(image) == 0
     assert taint_keys(cluster, new) == ["other"]
-    assert "not ready" not in sidecar_log(cluster, release, new)
+    assert "not ready" not in log_of(cluster, release, new, "untaint")
     assert release.restarts() == 0
     cluster.kubectl("delete", "pod/pending")
+
+    cluster.kubectl("taint", "node", new.name, TAINT)
+    wait_untainted(cluster, new)
 
 
 @pytest.mark.parametrize(
@@ -65,11 +78,29 @@ def test_the_account_can_change_nothing_else_on_a_node(cluster, release, patch):
         )
 
 
-def test_the_taint_is_removed_after_the_timeout_when_the_mirror_keeps_crashing(cluster, release):
+def test_other_nodes_remove_the_taint_of_a_node_whose_pod_never_starts(cluster, release, request):
+    release.begin_upgrade("startupTaint.timeoutSeconds=20")
+    release.wait_upgraded()
+    cluster.registry.stop()
+
+    (new,) = cluster.add_nodes(config={"node-taint": [TAINT]})
+    request.addfinalizer(lambda: cluster.remove_node(new))
+
+    wait_untainted(cluster, new)
+    assert release.pods()[new.name]["status"]["phase"] == "Pending"
+    logs = (log_of(cluster, release, node, "mirror") for node in cluster.nodes if node is not new)
+    assert any("removed an overdue startup taint" in log for log in logs)
+
+    cluster.kubectl("taint", "node", new.name, TAINT)
+    wait_untainted(cluster, new)
+
+
+def test_the_sidecar_removes_the_taint_after_the_timeout_when_all_mirrors_keep_crashing(cluster, release):
     node = cluster.nodes[-1]
+    release.begin_upgrade("startupTaint.timeoutSeconds=20", "spegelGossip.extraArgs={--no-such-flag}")
+    wait_until(lambda: not any(map(release.alive, cluster.nodes)), what="all mirrors to stop")
+
     cluster.kubectl("taint", "node", node.name, TAINT)
 
-    release.begin_upgrade("startupTaint.timeoutSeconds=5", "spegelGossip.extraArgs={--no-such-flag}")
-
-    wait_until(lambda: taint_keys(cluster, node) == [], what="the taint to be removed")
-    assert "not ready after 5 s" in sidecar_log(cluster, release, node)
+    wait_untainted(cluster, node)
+    assert "not ready after 20 s" in log_of(cluster, release, node, "untaint")

@@ -34,6 +34,8 @@ EXAMPLES = {
     "warm_updates_matches": "^ghcr",
     "warm": "^ghcr",
     "spare_budget": "1GiB",
+    "startup_taint": "example.com/starting",
+    "startup_taint_timeout": "5m",
     "spare_delay": "1m",
     "spare_ttl": "1d",
     "layout_root": "/layout",

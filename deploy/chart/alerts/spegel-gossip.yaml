@@ -164,6 +164,27 @@ groups:
             Images that only this node held now come from registries. Check the node. If it was removed on purpose, the alert
             resolves within an hour.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#members
+      - alert: SpegelGossipNodeTainted
+        expr: max by (job, tainted_node) (spegel_gossip_startup_taint_stuck) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.tainted_node }} still has the startup taint."
+          description: >-
+            Pods are not scheduled on the node, and the mirrors cannot remove the taint. `spegel-gossip doctor --cluster` gives
+            the API server's error, and the command that removes it.
+          runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#startup-taint
+      - alert: SpegelGossipTaintsUnwatched
+        expr: spegel_gossip_check{check="startup-taint"} == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.node }} cannot watch Nodes for overdue startup taints."
+          description: >-
+            A new node whose mirror never starts may stay tainted. Restore the pod's access to the API server.
+          runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#startup-taint
       - alert: SpegelGossipWrongBlobs
         expr: spegel_gossip_check{check="wrong-blobs"} == 2
         for: 1m

@@ -139,6 +139,15 @@ UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
 - name: SPEGEL_GOSSIP_SEED_HINT
   value: {{ join "," .Values.discovery.seedHints | quote }}
 {{- end }}
+{{- with include "spegel-gossip.startupTaint" . }}
+# Set by environment, because older images reject flags that they do not know.
+- name: SPEGEL_GOSSIP_STARTUP_TAINT
+  value: {{ . | quote }}
+{{- with $.Values.startupTaint.timeoutSeconds }}
+- name: SPEGEL_GOSSIP_STARTUP_TAINT_TIMEOUT
+  value: {{ int . }}s
+{{- end }}
+{{- end }}
 # For `kubectl port-forward`.
 - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
   value: "true"

@@ -100,6 +100,20 @@ def client_configuration(configure: Callable[[Configuration], None]) -> Configur
     return configuration
 
 
+def watch_lines(response: urllib3.HTTPResponse) -> Iterator[bytes]:
+    """Yield each event of a watch as it arrives.
+
+    Raises:
+        DiscoveryError: an event is too long.
+    """
+    rest = b""
+    for chunk in response.stream(_CHUNK, decode_content=True):
+        *lines, rest = (rest + chunk).split(b"\n")
+        yield from (line for line in lines if line.strip())
+        if len(rest) > MAX_LINE_BYTES:
+            raise DiscoveryError(f"a watch event is longer than {MAX_LINE_BYTES} bytes")
+
+
 class KubernetesSeeds:
     """Finds addresses through which to join the cluster by watching a Kubernetes Service's endpoints."""
 
@@ -204,15 +218,8 @@ class KubernetesSeeds:
             resource_version=version,
             timeout_seconds=max(1, round(WATCH_DURATION)),
         )
-        rest = b""
         try:
-            for chunk in response.stream(_CHUNK, decode_content=True):
-                *lines, rest = (rest + chunk).split(b"\n")
-                yield from (line for line in lines if line.strip())
-                if len(rest) > MAX_LINE_BYTES:
-                    raise DiscoveryError(
-                        f"an EndpointSlice watch event is longer than {MAX_LINE_BYTES} bytes"
-                    )
+            yield from watch_lines(response)
         finally:
             response.close()
 

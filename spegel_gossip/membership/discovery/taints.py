@@ -1,41 +1,68 @@
-"""Remove a taint from a Kubernetes Node."""
+"""Watches Kubernetes Nodes for one taint, and removes it. Every call blocks.
+
+Import this module lazily, for the reason given in `kubernetes.py`. It uses the client's credentials and
+connections, but not `CoreV1Api`, whose import takes over a second of CPU time while a new node waits.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from typing import Any, Final
+from urllib.parse import quote, urlencode
 
 import urllib3
-from kubernetes.client import ApiClient, ApiException, Configuration, CoreV1Api
+from kubernetes.client import ApiClient, Configuration
 from kubernetes.config import ConfigException
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.membership.discovery.kubernetes import (
     MAX_NODE_BYTES,
+    WATCH_DURATION,
+    WATCH_SLACK,
     client_configuration,
     configure_in_cluster,
+    watch_lines,
 )
 
 REQUEST_TIMEOUT: Final = 5.0
 
+_FROM_CACHE: Final = "0"
+"""The resource version at which a watch begins with an event for each Node in the API server's cache."""
+
 
 class TaintError(SpegelGossipError):
-    """The Node could not be read or updated. A retry may succeed."""
+    """A Node could not be read or updated. A retry may succeed."""
 
 
-class NodeTaints:
-    """Removes taints from one Kubernetes Node through the API server."""
+@dataclass(frozen=True, slots=True)
+class NodeChanged:
+    name: str
+    has_taint: bool
+    """False if the Node was deleted."""
 
+    age: float
+    """Seconds since the Node was created, on the API server's clock."""
+
+
+class StartupTaint:
     def __init__(
-        self, node: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
+        self, key: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
     ) -> None:
         """Load the pod's Kubernetes credentials.
 
         Raises:
             ConfigError: no credentials were found.
         """
-        self._node = node
+        self.key = key
+        self._version = _FROM_CACHE
         try:
             self._configuration = client_configuration(configure)
         except ConfigException as exc:
@@ -43,42 +70,100 @@ class NodeTaints:
                 f"no Kubernetes credentials ({exc}): run this in a pod with a ServiceAccount token"
             ) from exc
 
-    def remove(self, key: str) -> bool:
-        """Remove every taint with this key, and return whether there was one.
+    def remove(self, node: str) -> bool:
+        """Remove the taint from a Node, with any value and effect, and return whether the Node had it.
 
         Raises:
             TaintError: a request failed, or the taints changed concurrently.
         """
+        path = f"/{quote(node, safe='')}"
+        with self._request(path) as response:
+            taints = _taints(json.loads(response.read(MAX_NODE_BYTES)))
+            remaining = [taint for taint in taints if taint["key"] != self.key]
+        if remaining == taints:
+            return False
+        # Several controllers edit the taints of a new node. The `test` operation makes the patch fail
+        # instead of overwriting their changes.
+        patch = [
+            {"op": "test", "path": "/spec/taints", "value": taints},
+            {"op": "replace", "path": "/spec/taints", "value": remaining},
+        ]
+        with self._request(path, patch=patch):
+            return True
+
+    def watch(self, *, node: str = "", duration: float = WATCH_DURATION) -> Iterator[NodeChanged]:
+        """Yield the changes of all Nodes, or of one, for at most `duration` seconds.
+
+        A watch continues where the previous one ended. The first one, and one after a failure, begins with
+        the current state of each Node.
+
+        Raises:
+            SpegelGossipError: the watch failed.
+        """
+        version, self._version = self._version, _FROM_CACHE
+        duration = min(duration, WATCH_DURATION)
+        query = {
+            "watch": "true",
+            "allowWatchBookmarks": "true",
+            "fieldSelector": f"metadata.name={node}" if node else "",
+            "resourceVersion": version,
+            "timeoutSeconds": math.ceil(duration),
+        }
+        with self._request(f"?{urlencode(query)}", read_timeout=duration + WATCH_SLACK) as response:
+            offset = parsedate_to_datetime(response.headers["Date"]).timestamp() - time.monotonic()
+            for event in map(json.loads, watch_lines(response)):
+                if event["type"] == "ERROR":
+                    raise TaintError(f"the API server ended the watch: {event['object'].get('message')}")
+                version = event["object"]["metadata"]["resourceVersion"]
+                if event["type"] != "BOOKMARK":
+                    yield self._change(event, now=time.monotonic() + offset)
+        self._version = version
+
+    def _change(self, event: dict[str, Any], *, now: float) -> NodeChanged:
+        metadata = event["object"]["metadata"]
+        taints = [] if event["type"] == "DELETED" else _taints(event["object"])
+        return NodeChanged(
+            name=str(metadata["name"]),
+            has_taint=any(taint["key"] == self.key for taint in taints),
+            age=now - datetime.fromisoformat(metadata["creationTimestamp"]).timestamp(),
+        )
+
+    @contextmanager
+    def _request(
+        self, path: str, *, patch: object = None, read_timeout: float = REQUEST_TIMEOUT
+    ) -> Iterator[urllib3.HTTPResponse]:
+        """Get or patch `path` under /api/v1/nodes. Errors from parsing the response are translated too."""
+        configuration: Any = self._configuration
         try:
-            with ApiClient(self._configuration) as client:
-                api = CoreV1Api(client)
-                taints = self._request(api.read_node)["spec"].get("taints") or []
-                remaining = [taint for taint in taints if taint["key"] != key]
-                if remaining == taints:
-                    return False
-                # Several controllers edit the taints of a new node. The `test` operation makes the patch fail
-                # instead of overwriting their changes.
-                patch = [
-                    {"op": "test", "path": "/spec/taints", "value": taints},
-                    {"op": "replace", "path": "/spec/taints", "value": remaining},
-                ]
-                self._request(api.patch_node, patch)
-        except ApiException as exc:
-            raise TaintError(f"the API server returned {exc.status} {exc.reason}{_remedy(exc)}") from exc
-        except (urllib3.exceptions.HTTPError, OSError) as exc:
+            headers = {one["key"]: one["value"] for one in configuration.auth_settings().values()}
+            pool: Any = ApiClient(configuration).rest_client.pool_manager
+            with (
+                pool,
+                pool.request(
+                    "PATCH" if patch else "GET",
+                    f"{configuration.host}/api/v1/nodes{path}",
+                    body=json.dumps(patch) if patch else None,
+                    headers=headers | {"Content-Type": "application/json-patch+json"},
+                    timeout=urllib3.Timeout(connect=REQUEST_TIMEOUT, read=read_timeout),
+                    preload_content=False,
+                ) as response,
+            ):
+                if response.status != HTTPStatus.OK:
+                    raise TaintError(
+                        f"the API server returned {response.status} {response.reason}{_remedy(response)}"
+                    )
+                yield response
+        except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
             raise TaintError(f"cannot reach the API server: {exc}") from exc
         except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
             raise TaintError("the API server's response is not a Node") from exc
-        return True
-
-    def _request(self, operation: Callable[..., Any], *body: object) -> dict[str, Any]:
-        timeouts = (REQUEST_TIMEOUT, REQUEST_TIMEOUT)
-        with operation(self._node, *body, _preload_content=False, _request_timeout=timeouts) as response:
-            node: dict[str, Any] = json.loads(response.read(MAX_NODE_BYTES))
-        return node
 
 
-def _remedy(refusal: ApiException) -> str:
-    if "aks-node-validating-webhook" in str(refusal.body):
+def _taints(node: dict[str, Any]) -> list[dict[str, str]]:
+    return node["spec"].get("taints") or []
+
+
+def _remedy(refusal: urllib3.HTTPResponse) -> str:
+    if b"aks-node-validating-webhook" in refusal.read(MAX_NODE_BYTES):
         return ": AKS protects a node pool's taints, so set this one with --node-init-taints instead"
-    return ": allow the ServiceAccount to get and patch Nodes" if refusal.status == 403 else ""
+    return ": allow the ServiceAccount to get, watch and patch Nodes" if refusal.status == 403 else ""

@@ -12,7 +12,7 @@ from spegel_gossip.net.wire.credentials import Mismatch, RejectedPeers
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.swim.prober import UDP_BLOCKED_AFTER
-from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.findings import MAX_ABOUT, Check, Finding, format_names
 
 CLOCK_TOLERANCE = 5.0
 """Seconds of clock skew below which there is no warning."""
@@ -24,7 +24,6 @@ The warning expires because nodes are often removed from a cluster without annou
 """
 
 MAX_TCP_FINDINGS = 8
-MAX_NAMED_DEAD = 32
 
 REJECTION_INTERVAL = 600.0
 """Seconds for which `doctor` warns about a peer that was rejected for its cluster key or cluster name."""
@@ -137,7 +136,7 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
         "the node was removed",
         age=latest.state_age,
     )
-    return replace(warning, about=tuple(recent[:MAX_NAMED_DEAD]))
+    return replace(warning, about=tuple(recent[:MAX_ABOUT]))
 
 
 def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding:

@@ -6,11 +6,15 @@ import json
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 Answer = Callable[["Handler"], None]
+
+NOW = datetime(2020, 1, 1, tzinfo=UTC)
+"""The server's clock, which differs from that of its clients."""
 
 
 def slice_of(name: str, *addresses: str, version: int = 1, kind: str = "IPv4") -> dict[str, Any]:
@@ -23,6 +27,12 @@ def slice_of(name: str, *addresses: str, version: int = 1, kind: str = "IPv4") -
             for number, address in enumerate(addresses)
         ],
     }
+
+
+def node(name: str, *taints: dict[str, str], age: float = 0) -> dict[str, Any]:
+    created = f"{NOW - timedelta(seconds=age):%Y-%m-%dT%H:%M:%SZ}"
+    metadata = {"name": name, "resourceVersion": "1", "creationTimestamp": created}
+    return {"metadata": metadata, "spec": {"taints": taints} if taints else {}}
 
 
 def listing(*slices: dict[str, Any], version: int = 1) -> Answer:
@@ -124,6 +134,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_PATCH(self) -> None:
         self.api.patches.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
         self.do_GET()
+
+    def date_time_string(self, timestamp: float | None = None) -> str:
+        return super().date_time_string(timestamp or NOW.timestamp())
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - named by the base class
         """Suppress the access log."""

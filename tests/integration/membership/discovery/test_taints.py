@@ -10,8 +10,8 @@ from integration.membership.discovery import api_server as api
 from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, wait_until
-from spegel_gossip.cli.untaint import remove_with_retries, wait_for_mirror, wait_for_warm_images
-from spegel_gossip.membership.discovery.taints import NodeTaints, TaintError
+from spegel_gossip.cli.untaint import keep_removed, remove_with_retries, wait_for_mirror, wait_for_warm_images
+from spegel_gossip.membership.discovery.taints import StartupTaint, TaintError
 from spegel_gossip.swim.address import Address
 
 OURS = {"key": "ours", "effect": "NoSchedule"}
@@ -26,7 +26,7 @@ def server():
 
 @pytest.fixture
 def taints(server):
-    return NodeTaints("node-a", configure=lambda configuration: setattr(configuration, "host", server.url))
+    return StartupTaint("ours", configure=lambda configuration: setattr(configuration, "host", server.url))
 
 
 def node(*taints):
@@ -37,14 +37,14 @@ def node(*taints):
 def test_a_node_without_the_taint_is_not_patched(server, taints, present):
     server.lists = [node(*present)]
 
-    assert not taints.remove("ours")
+    assert not taints.remove("node-a")
     assert server.patches == []
 
 
 def test_a_taint_that_is_added_concurrently_survives(server, taints):
     server.lists = [node(OURS), api.body({}, 422), node(OURS, OTHER), node(OTHER)]
 
-    assert remove_with_retries(taints, "ours", random.Random(1))
+    assert remove_with_retries(taints, "node-a", random.Random(1))
     assert [[(step["op"], step["value"]) for step in patch] for patch in server.patches] == [
         [("test", [OURS]), ("replace", [])],
         [("test", [OURS, OTHER]), ("replace", [OTHER])],
@@ -54,7 +54,7 @@ def test_a_taint_that_is_added_concurrently_survives(server, taints):
 @pytest.mark.parametrize(
     ("response", "message"),
     [
-        (api.body({}, 403), "get and patch Nodes"),
+        (api.body({}, 403), "get, watch and patch Nodes"),
         (api.body({"message": 'webhook "aks-node-validating-webhook.azmk8s.io" denied'}, 400), "init-taints"),
         (api.raw(b"<html>"), "not a Node"),
         (node(1), "not a Node"),
@@ -64,7 +64,31 @@ def test_a_bad_response_is_explained(server, taints, response, message):
     server.lists = [response]
 
     with pytest.raises(TaintError, match=message):
-        taints.remove("ours")
+        taints.remove("node-a")
+
+
+def test_a_taint_that_returns_is_removed_again(server, taints):
+    server.watches = [api.changes(("ADDED", api.node("node-a")), ("MODIFIED", api.node("node-a", OURS)))]
+    server.lists = [node(OURS), node()]
+
+    keep_removed(taints, "node-a", time.monotonic() + 0.5, random.Random(1))
+
+    assert len(server.patches) == 1
+    assert server.asked[0][1]["fieldSelector"] == ["metadata.name=node-a"]
+
+
+def test_a_watch_resumes_at_its_bookmark_and_starts_over_after_an_error(server, taints):
+    server.watches = [
+        api.changes(("ADDED", api.node("a", OURS)), ("BOOKMARK", {"metadata": {"resourceVersion": "7"}})),
+        api.changes(("ERROR", {"message": "too old resource version"})),
+        api.changes(("ADDED", api.node("a", OTHER)), ("DELETED", api.node("b", OURS))),
+    ]
+
+    assert [change.has_taint for change in taints.watch()] == [True]
+    with pytest.raises(TaintError, match="too old"):
+        list(taints.watch())
+    assert [change.has_taint for change in taints.watch()] == [False, False]
+    assert [query["resourceVersion"] for _, query in server.asked] == [["0"], ["7"], ["0"]]
 
 
 def test_outside_a_pod_the_command_fails_before_waiting():

@@ -1,0 +1,116 @@
+"""The members that remove overdue startup taints, against a scripted API server."""
+
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+import trio
+from prometheus_client import REGISTRY
+
+from fakes.reporting_members import ReportingMembers
+from integration.membership.discovery import api_server as api
+from spegel_gossip.membership.discovery import taint_watcher
+from spegel_gossip.membership.discovery.taint_watcher import WATCHERS, TaintWatcher, WatcherRanking
+from spegel_gossip.membership.discovery.taints import StartupTaint
+from spegel_gossip.swim.member import MemberState
+from spegel_gossip.util.findings import Level
+
+OURS = {"key": "ours", "effect": "NoSchedule"}
+TIMEOUT = 600
+
+
+@pytest.fixture
+def server():
+    with api.running(api.ApiServer()) as server:
+        yield server
+
+
+@pytest.fixture
+def watcher(server, monkeypatch):
+    monkeypatch.setattr(taint_watcher, "SWEEP_INTERVAL", 0.01)
+    connect = partial(StartupTaint, configure=lambda client: setattr(client, "host", server.url))
+    return TaintWatcher("ours", TIMEOUT, connect=connect)
+
+
+def existing(*nodes):
+    return api.changes(*(("ADDED", node) for node in nodes), then=api.hang)
+
+
+def finding(watcher):
+    (only,) = watcher.findings()
+    return only
+
+
+async def until(condition):
+    with trio.fail_after(20):
+        while not condition():  # noqa: ASYNC110 - the server runs in threads
+            await trio.sleep(0.01)
+
+
+async def test_only_a_node_older_than_the_timeout_loses_the_taint(server, watcher, nursery):
+    overdue = api.node("overdue", OURS, age=TIMEOUT)
+    server.watches = [existing(api.node("warming", OURS, age=300), api.node("old", age=9000), overdue)]
+    server.lists = [api.body(overdue)]
+
+    nursery.start_soon(watcher.watch)
+    await until(lambda: server.patches)
+
+    assert {path for path, _ in server.asked} == {"/api/v1/nodes", "/api/v1/nodes/overdue"}
+    assert finding(watcher).level is Level.OK
+    assert "warming" in finding(watcher).summary
+
+
+async def test_a_node_whose_taint_cannot_be_removed_is_named_until_it_can(server, watcher, nursery):
+    stuck = api.node("stuck", OURS, age=TIMEOUT)
+    server.watches, server.lists = [existing(stuck)], [api.body({}, 403)]
+    metric = partial(
+        REGISTRY.get_sample_value, "spegel_gossip_startup_taint_stuck", {"tainted_node": "stuck"}
+    )
+
+    nursery.start_soon(watcher.watch)
+    await until(metric)
+
+    assert (finding(watcher).level, finding(watcher).about) == (Level.FAIL, ("stuck",))
+    assert "`kubectl taint node stuck ours-`; the API server returned 403" in finding(watcher).remedy
+
+    server.lists = [api.body(stuck)]
+    await until(lambda: not metric())
+
+    assert finding(watcher).level is Level.OK
+
+
+@pytest.mark.parametrize("response", [api.body({}, 403), api.raw(b"<html>\n")])
+async def test_a_failing_watch_warns_until_it_recovers(server, watcher, nursery, response):
+    server.watches = [response]
+
+    nursery.start_soon(watcher.watch)
+    await until(lambda: finding(watcher).level is Level.WARN)
+    server.watches = [existing(api.node("new", OURS))]
+    await until(lambda: finding(watcher).level is Level.OK)
+
+    assert "is on new" in finding(watcher).summary
+
+
+async def test_three_of_the_members_with_the_setting_watch_and_others_replace_them():
+    with ExitStack() as stack:
+        async with trio.open_nursery() as nursery:
+            cluster = ReportingMembers(nursery, stack)
+            members = {f"node-{number}": await cluster.add(f"node-{number}") for number in range(16)}
+
+            def details():
+                return [member.detail() for member in members.values()]
+
+            rankings = {
+                one.name: WatcherRanking(one.name, details, one.client, one.server)
+                for one in cluster.members[::2]
+            }
+            counts = []
+            for _ in range(3):
+                watchers = [name for name, ranking in rankings.items() if await ranking.is_watcher()]
+                counts.append(len(watchers))
+                for name in watchers:
+                    members[name].state = MemberState.DEAD
+                    del rankings[name]
+            nursery.cancel_scope.cancel()
+
+    assert counts == [WATCHERS, WATCHERS, 2]
