@@ -86,6 +86,24 @@ metadata:
     helm.sh/chart: spegel-gossip-0.6.0
 automountServiceAccountToken: false
 ---
+# Source: spegel-gossip/templates/installed.yaml
+# A cleanup pod that finds this ConfigMap waits until the DaemonSet is gone. A real uninstall deletes it before the hooks
+# run, so their pods need no access to the API server.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: "spegel-gossip-installed"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: mirror
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: spegel-gossip-0.6.0
+data:
+  daemonset: "spegel-gossip/spegel-gossip"
+---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
 kind: Service

@@ -43,6 +43,10 @@ def named(objects: Objects, kind: str, name: str = "mirror-spegel-gossip") -> di
     )
 
 
+def is_hook(resource: dict[str, Any]) -> bool:
+    return "helm.sh/hook" in resource["metadata"].get("annotations", {})
+
+
 def pod_specs(objects: Objects) -> Iterator[dict[str, Any]]:
     for resource in objects:
         if resource["kind"] in {"DaemonSet", "Job"}:
@@ -167,7 +171,7 @@ def test_api_access_is_granted_only_as_needed(objects: Objects) -> None:
     rules = {
         resource["kind"]: resource["rules"]
         for resource in objects
-        if resource["kind"] in {"Role", "ClusterRole"}
+        if resource["kind"] in {"Role", "ClusterRole"} and not is_hook(resource)
     }
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     arguments = spec["containers"][0]["args"]

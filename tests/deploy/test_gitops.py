@@ -6,7 +6,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy.test_chart import CHART, NODES, ROOT, config_of, named
+from deploy.test_chart import CHART, NODES, ROOT, config_of, is_hook, named
 from spegel_gossip.version import __version__
 
 CLEANUP = "mirror-spegel-gossip-cleanup"
@@ -21,15 +21,22 @@ def cleanup_pod(objects):
 
 
 def awaited(objects):
-    variables = {one["name"]: one.get("value") for one in cleanup_pod(objects)["containers"][0]["env"]}
-    return variables.get("SPEGEL_GOSSIP_CLEANUP_AFTER")
+    """Return the DaemonSet that a cleanup pod waits for, if the kubelet starts it beside these objects."""
+    variables = {one["name"]: one for one in cleanup_pod(objects)["containers"][0]["env"]}
+    variable = variables.get("SPEGEL_GOSSIP_CLEANUP_AFTER", {})
+    if "valueFrom" not in variable:
+        return variable.get("value")
+    source = variable["valueFrom"]["configMapKeyRef"]
+    maps = {one["metadata"]["name"]: one["data"] for one in objects if one["kind"] == "ConfigMap"}
+    return None if source["optional"] and source["name"] not in maps else maps[source["name"]][source["key"]]
 
 
 @pytest.mark.parametrize(
-    ("values", "account"), [("create=true", CLEANUP), ("create=false,serviceAccount.name=mine", "mine")]
+    ("plain", "create", "account"),
+    [(True, "true", CLEANUP), (True, "false", "mine"), (False, "true", CLEANUP), (False, "false", "default")],
 )
-def test_a_plain_renders_cleanup_awaits_the_daemonset_and_may_read_only_that(render, values, account):
-    objects = render(f"--set=serviceAccount.{values}", plain=True)
+def test_an_applied_cleanup_awaits_the_daemonset_and_may_read_only_that(render, plain, create, account):
+    objects = render(f"--set=serviceAccount.create={create},serviceAccount.name=mine", plain=plain)
 
     assert awaited(objects) == "images/mirror-spegel-gossip"
     (rule,) = named(objects, "Role", CLEANUP)["rules"]
@@ -41,9 +48,11 @@ def test_a_plain_renders_cleanup_awaits_the_daemonset_and_may_read_only_that(ren
 
 
 def test_a_real_hook_and_a_cleanup_while_installed_need_no_api_server(render):
-    for objects in (render(), render("--set=cleanup.whileInstalled=true", plain=True)):
-        assert awaited(objects) is None
-        assert cleanup_pod(objects)["automountServiceAccountToken"] is False
+    while_installed = render("--set=cleanup.whileInstalled=true", plain=True)
+
+    assert awaited(list(filter(is_hook, render()))) is None
+    assert awaited(while_installed) is None
+    assert cleanup_pod(while_installed)["automountServiceAccountToken"] is False
 
 
 @pytest.mark.parametrize("name", ["mirror", "m" * 50])

@@ -25,7 +25,8 @@ def wait_logged(cluster, text):
     )
 
 
-def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, request):
+@pytest.mark.parametrize("options", [(), ("--validate", "--skip-tests")], ids=["offline", "validated"])
+def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, request, options):
     release, names = Release(cluster, IMAGE), [node.name for node in cluster.nodes]
     release.remember_hosts()
     cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
@@ -37,17 +38,21 @@ def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, req
         keepsake.parent.mkdir(exist_ok=True)
         keepsake.touch()
 
-    def apply(values):
-        at_once = "updateStrategy.rollingUpdate.maxUnavailable=100%"
-        rendered = release.render(f"--set=cleanup.removeState=true,{at_once},{values}")
+    # Render first, because --validate refuses objects that exist and do not belong to a Helm release.
+    values = "--set=cleanup.removeState=true,updateStrategy.rollingUpdate.maxUnavailable=100%"
+    first, changed = (
+        release.render(f"{values},resources.requests.memory={size}Mi", *options) for size in (96, 100)
+    )
+
+    def apply(rendered):
         cluster.kubectl("apply", "-f", "-", stdin=rendered)
         release.wait_ready(len(names))
 
-    apply("resources.requests.memory=96Mi")
+    apply(first)
     wait_logged(cluster, f"DaemonSet {NAMESPACE}/{NAME} exists: delete it")
-    apply("resources.requests.memory=96Mi")
+    apply(first)
     # This changes every Job, and leaves each node without a mirror for a moment.
-    apply("resources.requests.memory=100Mi")
+    apply(changed)
 
     assert release.changed_nodes() == names
     assert all(keepsake.exists() for keepsake in keepsakes)

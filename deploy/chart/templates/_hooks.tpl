@@ -1,6 +1,6 @@
 {{/*
 Whether this is a plain `helm template`, whose output may go to `kubectl apply`, which creates hooks like any other object.
-Helm, Flux and Argo CD run hooks at the right time. They are recognised because they pass the cluster's list of kinds.
+Helm, Flux and Argo CD pass the cluster's list of kinds. So does `helm template --validate`, so any render may be applied.
 */}}
 {{- define "spegel-gossip.isPlainRender" -}}
 {{- if not (.Capabilities.APIVersions.Has "v1/Pod") }}yes{{ end }}
@@ -28,11 +28,8 @@ annotations:
 {{- define "spegel-gossip.cleanupJob" }}
 {{- $spec := include "spegel-gossip.cleanupJobSpec" . }}
 {{- $name := printf "%s-cleanup-%s" (include "spegel-gossip.fullname" .root) .name }}
-{{- if include "spegel-gossip.isPlainRender" .root }}
-{{- /* A Job cannot be changed, so a changed one gets a new name, and the former one expires. */}}
+{{- /* `kubectl apply` cannot change a Job, so a changed one gets a new name, and the former one expires. */}}
 {{- $name = printf "%s-%s" (trunc 54 $name) (sha256sum $spec | trunc 8) }}
-{{- $spec = printf "ttlSecondsAfterFinished: 3600\n%s" $spec }}
-{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -48,6 +45,7 @@ metadata:
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
     {{- end }}
 spec:
+  ttlSecondsAfterFinished: 3600
   {{- $spec | nindent 2 }}
 {{- end }}
 

@@ -1,8 +1,11 @@
 {{- if .Values.cleanup.enabled }}
 {{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
-{{- $awaitsDeletion := and (include "spegel-gossip.isPlainRender" .) (not .Values.cleanup.whileInstalled) }}
-{{- $account := include "spegel-gossip.serviceAccountIsOurs" . | empty | ternary (include "spegel-gossip.serviceAccountName" .) $name }}
+{{- $awaitsDeletion := not .Values.cleanup.whileInstalled }}
+{{- $isPlain := include "spegel-gossip.isPlainRender" . | empty | not }}
+{{- /* Real hooks cannot rely on the user's ServiceAccount, which an umbrella chart has deleted by then. */}}
+{{- $existing := $isPlain | ternary (include "spegel-gossip.serviceAccountName" .) "default" }}
+{{- $account := include "spegel-gossip.serviceAccountIsOurs" . | empty | ternary $existing $name }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . (include "spegel-gossip.hostsHistory" .)) | fromYaml }}
 {{- $timeout := .Values.cleanup.timeoutSeconds | default 120 | int }}
 {{- $pullTimeout := 60 }}
@@ -131,7 +134,15 @@ spec:
               value: "true"
             {{- if $awaitsDeletion }}
             - name: SPEGEL_GOSSIP_CLEANUP_AFTER
+              {{- if $isPlain }}
               value: {{ printf "%s/%s" $namespace (include "spegel-gossip.fullname" .) | quote }}
+              {{- else }}
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ printf "%s-installed" (include "spegel-gossip.fullname" .) | quote }}
+                  key: daemonset
+                  optional: true
+              {{- end }}
             {{- end }}
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: {{ .Values.spegelGossip.containerdSock | quote }}
