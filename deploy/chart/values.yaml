@@ -1,4 +1,4 @@
-# Values that also exist in Spegel's chart have the same name and meaning.
+# Values that also exist in Spegel's chart have the same name and meaning. spegel-values.yaml covers the others.
 # A null value selects the program's default, listed in docs/reference.md.
 
 image:

@@ -227,6 +227,19 @@ def test_harmful_values_are_rejected_with_a_message(render: Render, setting: str
         render("--set", setting)
 
 
+@pytest.mark.parametrize("section", ["spegel", "spegelGossip"])
+def test_all_values_of_spegels_chart_get_their_advice_in_one_message(render: Render, section: str) -> None:
+    advice = yaml.safe_load((CHART / "spegel-values.yaml").read_text())
+    rename = advice.pop("spegel")
+    given = [f"--set={path.replace('spegelGossip', section)}=false" for path in advice]
+
+    with pytest.raises(ValueError, match="this is Spegel's image") as refusal:
+        render(*given, "--set=image.repository=example.com/spegel-org/spegel")
+
+    assert [path for path, text in advice.items() if f"- {path}: {text}" not in str(refusal.value)] == []
+    assert (rename in str(refusal.value)) == (section == "spegel")
+
+
 def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None:
     """Helm drops the defaults of a section that is present but empty."""
 
