@@ -1,56 +1,55 @@
-"""Simulates the changes that Spegel's init container and uninstall hook make to a node's certs.d."""
+"""Runs the real Spegel on a node, with the three commands that its chart runs, and their defaults.
 
-import shutil
+It is a process of the node, because in a pod Spegel accepts only its own base image, which the lab lacks.
+"""
+
+from contextlib import closing
 from pathlib import Path
 
 from kubelab.node import KubeNode
-from lab.registry import HOST
+from kubelab.programs import program
+from lab.process import wait_until
 
 BACKUP = "_backup"
-_PORT = 30020
+_PROGRAM = "/opt/spegel"
+_PORT, _CLEANUP_PORT = 5000, 8080
 
 
 class Spegel:
-    """Spegel's file changes on one node, with `prependExisting`. No Spegel process runs."""
-
-    def __init__(self, node: KubeNode) -> None:
+    def __init__(self, node: KubeNode, *, seed: KubeNode) -> None:
         self._node = node
-
-    @property
-    def _top(self) -> Path:
-        return self._node.machine.path(self._node.runtime.hosts)
+        self._seed = seed
+        self.url = f"http://{node.address}:{_PORT}"
+        node.machine.copy(program("spegel"), Path(_PROGRAM))
 
     def start(self) -> None:
-        """Simulate a pod start. Existing files are backed up the first time, and deleted after that."""
-        backup = self._top / BACKUP
-        if not backup.exists():
-            backup.mkdir()
-            for found in self._others():
-                found.rename(backup / found.name)
-        self._clear()
-        # Spegel appends the original file's hosts after its own.
-        existing = self.found().partition("\n\n")[2]
-        folder = self._top / HOST
-        folder.mkdir()
-        (folder / "hosts.toml").write_text(
-            f"server = 'https://{HOST}'\n\n[host.'http://{self._node.address}:{_PORT}']\n"
-            f"capabilities = ['pull', 'resolve']\ndial_timeout = '200ms'\n\n{existing}"
-        )
+        """Start or restart Spegel. It backs up the hosts files the first time, and later deletes them."""
+        self.stop()
+        self._node.machine.run(_PROGRAM, "configuration", "--mirror-targets", self.url)
+        bootstrap = ("--bootstrap-kind=dns", f"--dns-bootstrap-domain={self._seed.address}")
+        self._node.machine.start("spegel", _PROGRAM, "registry", "--data-dir=/var/lib/spegel", *bootstrap)
 
-    def found(self) -> str:
-        """Return the registry's original hosts.toml from Spegel's backup."""
-        return (self._top / BACKUP / HOST / "hosts.toml").read_text()
+    def wait_ready(self) -> None:
+        self._wait_ready(_PORT)
+
+    def stop(self) -> None:
+        self._node.machine.stop("spegel")
 
     def uninstall(self) -> None:
-        """Simulate the uninstall hook, which restores the backup."""
-        self._clear()
-        for saved in (self._top / BACKUP).iterdir():
-            saved.rename(self._top / saved.name)
-        (self._top / BACKUP).rmdir()
+        """Stop Spegel, and run its uninstall hook, which restores the backup."""
+        self.stop()
+        self._node.machine.start("spegel", _PROGRAM, "cleanup", f"--addr=:{_CLEANUP_PORT}")
+        self._wait_ready(_CLEANUP_PORT)
+        self.stop()
 
-    def _clear(self) -> None:
-        for entry in self._others():
-            shutil.rmtree(entry)
+    def _wait_ready(self, port: int) -> None:
+        def is_ready() -> bool:
+            try:
+                with closing(self._node.namespace.http("127.0.0.1", port)) as connection:
+                    connection.request("GET", "/readyz")
+                    return connection.getresponse().status == 200
+            except OSError:
+                return False
 
-    def _others(self) -> list[Path]:
-        return [one for one in self._top.iterdir() if one.name != BACKUP]
+        log = self._node.machine.directory / "spegel.log"
+        wait_until(is_ready, what=f"Spegel on {self._node.name}", timeout=120, logs=[log])

@@ -1,94 +1,115 @@
-"""Migration from Spegel as in docs/installation.md, on nodes whose certs.d Spegel manages."""
+"""The migration of docs/installation.md, from the real Spegel and back, while every node keeps pulling."""
 
-import shutil
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
 
 from kube.documents import code_block
 from kube.release import IMAGE, Release
 from kube.spegel import BACKUP, Spegel
 from kubelab.archives import program_image
-from kubelab.cluster import KubeCluster
-from kubelab.node import KubeNode
 from kubelab.programs import program
 from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
-from lab.registry import HOST
 
-CONTAINERD = "debian"
+CONTAINERD = "2.4.3"
 OURS = f"http://127.0.0.1:{MIRROR_PORT}"
+ORIGINAL = 'server = "https://other.lab"\n\n[host."https://cache.lab"]\ncapabilities = ["pull"]\n'
+SEEDS = itertools.count(4000)
 
 
-def registry_file(node: KubeNode) -> str:
-    return node.hosts_files().get(f"{HOST}/hosts.toml", b"").decode()
+def new_image(cluster):
+    seed = next(SEEDS)
+    image = program_image(program("pause"), layers={seed: MIB})
+    return image, cluster.push(image, f"team/step-{seed}", "v1")
 
 
-def has_spegel(node: KubeNode) -> bool:
-    return "dial_timeout = '200ms'" in registry_file(node)
+@contextmanager
+def pulling(cluster):
+    """Pull one new image after another on all nodes, without retries. A failed pull fails the block."""
+    done = threading.Event()
+
+    def pull():
+        while not done.wait(0.5):
+            _, reference = new_image(cluster)
+            for node in cluster.nodes:
+                node.pull(reference)
+
+    with ThreadPoolExecutor() as pool:
+        puller = pool.submit(pull)
+        try:
+            yield
+        finally:
+            done.set()
+        puller.result()
 
 
-def wait_ours(nodes: list[KubeNode]) -> None:
-    wait_until(
-        lambda: all(OURS in registry_file(node) for node in nodes),
-        what="our mirror to be in the hosts files again",
-    )
+def is_shared(cluster):
+    """Whether a new image that one node has pulled reaches the others without the registry's blobs."""
+    image, reference = new_image(cluster)
+    first, *others = cluster.nodes
+    first.pull(reference)
+    before = cluster.registry.blob_bytes(image)
+    for node in others:
+        node.pull(reference)
+    return cluster.registry.blob_bytes(image) == before
 
 
-def test_pulls_work_throughout_the_migration_from_spegel_and_no_files_are_left(
-    cluster: KubeCluster,
-) -> None:
-    # An operator's own file, which Spegel moves into its backup.
-    for node in cluster.nodes:
-        original = f'server = "https://{HOST}"\n\n[host."https://{HOST}"]\n'
-        node.machine.write(node.runtime.hosts / HOST / "hosts.toml", original)
+@pytest.fixture
+def spegels(cluster):
+    nodes = cluster.nodes
+    for node in nodes:
+        node.machine.write(node.runtime.hosts / "other.lab/hosts.toml", ORIGINAL)
+    spegels = {node: Spegel(node, seed=nodes[number - 1]) for number, node in enumerate(nodes)}
+    yield spegels
+    for spegel in spegels.values():
+        spegel.stop()
+
+
+def test_no_pull_fails_on_the_way_from_spegel_and_back(cluster, spegels):
     release = Release(cluster, IMAGE)
     release.remember_hosts()
-    spegels = {node.name: Spegel(node) for node in cluster.nodes}
-    for spegel in spegels.values():
-        spegel.start()
-    images = [program_image(program("pause"), layers={40 + one: MIB}) for one in range(3)]
-    references = [cluster.push(image, f"team/step-{step}", "v1") for step, image in enumerate(images)]
     first, *others = cluster.nodes
 
-    def pull_everywhere(reference: str) -> None:
-        # The first node pulls from the registry, and the others pull from the first node.
-        cluster.registry.start()
-        first.pull(reference)
+    def mirrors(node):
+        text = node.hosts_files().get("_default/hosts.toml", b"").decode()
+        return sorted((url for url in (OURS, spegels[node].url) if url in text), key=text.index)
+
+    def install_spegel():
+        for spegel in spegels.values():
+            spegel.start()
+        for spegel in spegels.values():
+            spegel.wait_ready()
+        wait_until(lambda: is_shared(cluster), what="Spegel to share an image")
+
+    install_spegel()
+    with pulling(cluster):
+        release.install()
+        spegels[first].start()  # A restart deletes our entry.
+        wait_until(
+            lambda: all(mirrors(node) == [OURS, spegel.url] for node, spegel in spegels.items()),
+            what="our mirror to come before Spegel",
+        )
+        assert "uninstall Spegel" in " ".join(release.command(first, "hosts", "show").split())
+        assert is_shared(cluster)
+        release.command(first, "doctor", "--cluster")
+
         for node in others:
-            release.wait_holder(node, reference, first.name)
-        cluster.registry.stop()
-        for node in others:
-            node.pull(reference)
-        cluster.registry.start()
+            spegels[node].uninstall()
+        spegels[first].stop()  # On this node, Spegel is removed without its hook.
+        first.machine.run("sh", "-ec", code_block("docs/installation.md", "mv _backup"))
+        wait_until(lambda: all(mirrors(node) == [OURS] for node in spegels), what="only our mirror to remain")
+        assert not any(node.machine.path(node.runtime.hosts / BACKUP).exists() for node in spegels)
+        assert is_shared(cluster)
 
-    # 1: both are installed, and this mirror is listed first.
-    release.install()
-    for node in cluster.nodes:
-        text = registry_file(node)
-        assert has_spegel(node)
-        assert text.index(OURS) < text.index("dial_timeout = '200ms'")
-        assert "uninstall Spegel" in " ".join(release.command(node, "hosts", "show").split())
-    pull_everywhere(references[0])
+        release.uninstall()
+        assert release.changed_nodes() == []
+        install_spegel()
 
-    # 2: Spegel restarts on one node and is uninstalled on the others. Both remove the mirror's entry,
-    # although the mirror may restore it before the test can see that.
-    assert not any(OURS in spegel.found() for spegel in spegels.values())
-    spegels[first.name].start()
-    for node in others:
-        spegels[node.name].uninstall()
-    wait_ours(cluster.nodes)
-    assert [node.name for node in cluster.nodes if has_spegel(node)] == [first.name]
-    pull_everywhere(references[1])
-
-    # 3: on the remaining node, Spegel is removed without its hook.
-    first.machine.run("sh", "-ec", code_block("docs/installation.md", "mv _backup"))
-    wait_ours([first])
-    for node in cluster.nodes:
-        assert not has_spegel(node)
-        assert not node.machine.path(node.runtime.hosts / BACKUP).exists()
-        assert "Spegel" not in release.command(node, "hosts", "show")
-    pull_everywhere(references[2])
-
-    release.uninstall()
+    for spegel in spegels.values():
+        spegel.uninstall()
     assert release.changed_nodes() == []
-    for node in cluster.nodes:
-        shutil.rmtree(node.machine.path(node.runtime.hosts / HOST))

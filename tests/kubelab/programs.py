@@ -8,6 +8,7 @@ from lab.containerd import TOOLS
 K3S = "1.35.1"
 COREDNS = "1.12.3"
 HELM = "3.18.4"
+SPEGEL = "0.8.1"
 
 _BUILT = {
     "k3s": f"k3s-{K3S}",
@@ -16,6 +17,7 @@ _BUILT = {
     "coredns": f"lab-coredns-{COREDNS}",
     "helm": f"helm-{HELM}",
     "pause": "pause",
+    "spegel": f"spegel-{SPEGEL}",
 }
 _DEBIAN = {"ctr": "containerd"}
 _CNI_DIRECTORIES = (Path("/opt/cni/bin"), Path("/usr/lib/cni"))
@@ -35,7 +37,7 @@ def program(name: str) -> Path:
         path = TOOLS / _BUILT[name] / name
         if path.exists():
             return path
-        script = "build-helm" if name == "helm" else "build-k3s"
+        script = f"build-{name}" if name in {"helm", "spegel"} else "build-k3s"
         raise ProgramMissingError(f"{name} is not in .tools/: scripts/{script} builds it")
     found = shutil.which(name)
     if found is None:
