@@ -244,6 +244,8 @@ async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSock
     )
     selector.members = gossip.addresses_of_others
     moved.connect(lambda addresses: gossip.change_record(replace(gossip.own.record, addresses=addresses)))
+    if config.discovers_all_nodes:
+        seeds.on_listed = lambda addresses: gossip.roster.update(addresses, gossip.members())
     clock = ClusterClock(machine.wall_clock)
     clock.members = gossip.details
     return _Membership(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
@@ -30,6 +32,7 @@ class Reporter:
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self.inventory = ImageInventory(parts.store, parts.config.content_filter)
+        self.early_bytes: Callable[[], int] = lambda: 0
         self.traffic = Traffic(
             parts.config.node_name,
             parts.ledger,
@@ -56,6 +59,7 @@ class Reporter:
             timed_pulls=self._times.report(now),
             witnessed_pulls=self.traffic.orphaned_pulls(live, now),
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
+            early_bytes=self.early_bytes(),
         )
         return encode(report)
 
@@ -83,7 +87,13 @@ def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
         parts.peer_server,
         {STATUS_PATH: reporter.status, CHECKUP_PATH: reporter.checkup, IMAGES_PATH: reporter.images},
     )
-    return ClusterView(parts.config, collector, members=parts.gossip.details, find_seeds=parts.seeds)
+    return ClusterView(
+        parts.config,
+        collector,
+        members=parts.gossip.details,
+        find_seeds=parts.seeds,
+        is_removed=parts.gossip.roster.is_removed,
+    )
 
 
 def _reported(finding: Finding) -> ReportedFinding:

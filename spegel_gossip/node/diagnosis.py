@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.cluster.early_pulls import EarlyPulls
 from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.node.assembly import Parts
@@ -28,6 +29,25 @@ def make_pull_log(parts: Parts) -> PullLog:
         store=parts.store,
         is_pulled=is_pulled,
         has_complete_copy=has_complete_copy,
+        wall_clock=parts.machine.wall_clock,
+    )
+
+
+def make_early_pulls(parts: Parts, pulls: PullLog) -> EarlyPulls | None:
+    """Return None if containerd is not running, because it then cannot have pulled before the mirror."""
+    if (store := parts.containerd) is None:
+        return None
+    try:
+        booted_at = parts.config.containerd.address.stat().st_mtime  # containerd binds a new socket each time
+    except OSError:
+        return None
+    return EarlyPulls(
+        ledger=parts.ledger,
+        store=store,
+        booted_at=booted_at,
+        stored_at=lambda digest: store.link.call(lambda service: service.blob_created_at(digest)),
+        is_pulled=pulls.is_pulled,
+        members=parts.gossip.details,
         wall_clock=parts.machine.wall_clock,
     )
 

@@ -35,7 +35,7 @@ from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
+from spegel_gossip.node.diagnosis import follow_configuration, make_early_pulls, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.resolution import make_prober
@@ -202,6 +202,11 @@ def _start_diagnostics(
         tasks.start_soon("pull-log", pulls.run)
         tasks.start_soon("mirror-use", use.run)
         parts.diagnosis.add(use.findings, refresh=use.refresh)
+    # Saved totals show that a mirror has run here before, and has counted the early pulls.
+    if not reporter.traffic.own.version and (early := make_early_pulls(parts, pulls)) is not None:
+        tasks.subscribe("early-pulls", early.on_content)
+        tasks.start_soon("early-pulls", early.run)
+        reporter.early_bytes = early.recent_bytes
     tasks.subscribe("cluster-view", reporter.inventory.on_content)
     tasks.start_soon("cluster-view", cluster.run)
     tasks.start_soon("traffic", reporter.traffic.run, parts.peer_client, cluster.other_members)

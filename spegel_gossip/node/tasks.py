@@ -72,6 +72,7 @@ TASKS: Final = {
     "member-log": Task("logs changes of membership"),
     "pull-errors": Task("finds out why pulls fail"),
     "pull-log": Task("records pulls"),
+    "early-pulls": Task("counts the pulls from before the mirror ran"),
     "mirror-use": Task("checks that containerd uses the mirror"),
     "containerd-config": Task("reads containerd's configuration"),
     "traffic": Task("saves and shares traffic totals"),

@@ -13,6 +13,7 @@ from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PAT
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.membership.gossip.roster import Roster
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring
@@ -87,8 +88,10 @@ class ReportingMembers:
 
     def view(self, **settings) -> ClusterView:
         """Return the first member's running view."""
+        roster = Roster()
 
         async def find_seeds():
+            roster.update(self.seeds, [member.detail().member for member in self.members])
             return self.seeds
 
         view = ClusterView(
@@ -96,6 +99,7 @@ class ReportingMembers:
             self.members[0].collector,
             members=lambda: [member.detail() for member in self.members],
             find_seeds=find_seeds,
+            is_removed=roster.is_removed,
         )
         self._nursery.start_soon(view.run)
         return view

@@ -199,6 +199,10 @@ class Release:
         """The fetch leases that each node reports having granted."""
         return [self._admin(node, "/leases") for node in self._cluster.nodes]
 
+    def health(self, node: KubeNode) -> dict[str, Any]:
+        """The result of `doctor --cluster` on a node."""
+        return self._admin(node, "/cluster/findings")
+
     def alive(self, node: KubeNode) -> int:
         """How many members a node counts as alive; 0 while it does not answer."""
         members = self._admin(node, "/members").get("members", [])

@@ -297,6 +297,7 @@ class SimulatedNode:
                     listener.accept()[0].close()
 
         listener.bind(f"{self._directory}/containerd.sock")
+        os.utime(listener.getsockname(), (0, 0))  # A mirror takes this for the time of containerd's start.
         os.utime(listener.getsockname(), (self._wall_clock(),) * 2)  # containerd's start time
         listener.listen()
         listener.setblocking(False)

@@ -161,8 +161,8 @@ groups:
         annotations:
           summary: "{{ $labels.member }} has been dead for more than an hour."
           description: >-
-            Images that only this node held now come from registries. Check the node. If it was removed on purpose, the alert
-            resolves within an hour.
+            Images that only this node held now come from registries. Check the node. If it will not return, delete its Node, which
+            resolves the alert.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#members
       - alert: SpegelGossipNodeTainted
         expr: max by (job, tainted_node) (spegel_gossip_startup_taint_stuck) > 0

@@ -4,6 +4,7 @@ reports     what a member reports about itself, and the wire format
 inventory   lists this node's images for its report
 progress    lists this node's pulls for its report
 traffic     keeps the byte totals across restarts and departures
+early_pulls counts what a new node pulled before its mirror ran
 collector   serves this node's reports and requests those of other members
 health      merges the members' health checks into one result
 catalog     merges the members' image lists

@@ -8,12 +8,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec.structs import replace
+
 from spegel_gossip.diagnostics.cluster.collector import MissingReports
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
 from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape, SpeedShape
-from spegel_gossip.util.findings import format_count, format_names
+from spegel_gossip.util.findings import Check, format_count, format_names
 
 DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
+
+MANY_EARLY_BYTES: Final = 100_000_000
+"""Early bytes per new node that are worth a warning. The mirror's own image is always early."""
 
 _SEVERITY: Final = {"ok": 0, "warn": 1, "fail": 2}
 _QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
@@ -34,6 +39,9 @@ class SeedCheck:
 
     is_complete: bool = True
 
+    removed: frozenset[str] = frozenset()
+    """The former members that discovery no longer lists. Other members may not know that yet."""
+
 
 class HealthSummary:
     """Collects health check results from each node, and groups identical problems."""
@@ -41,17 +49,30 @@ class HealthSummary:
     def __init__(self) -> None:
         self._levels: defaultdict[str, dict[str, str]] = defaultdict(dict)
         self._groups: defaultdict[tuple[str, ...], dict[str, ReportedFinding]] = defaultdict(dict)
+        self._deaths: dict[str, ReportedFinding] = {}
+        """The finding about dead members of each node that sees some."""
 
     def add(self, node: str, findings: Iterable[ReportedFinding]) -> None:
         for finding in findings:
-            levels = self._levels[finding.check]
-            levels.setdefault(node, "ok")
-            for affected in finding.about or [node]:
-                levels[affected] = _worst([levels.get(affected, "ok"), finding.level])
-            if finding.level != "ok":
-                # Counts and ages differ between nodes that have the same problem.
-                cause = finding.cause or _QUANTITY.sub("#", finding.summary)
-                self._groups[finding.check, finding.level, cause].setdefault(node, finding)
+            self._levels[finding.check].setdefault(node, "ok")
+            if finding.check == Check.MEMBERS and finding.about:
+                self._deaths[node] = finding
+            else:
+                self._record(node, finding)
+
+    def add_new_nodes(self, reports: Mapping[str, StatusReport]) -> None:
+        """Warn if new nodes pulled much before their mirrors ran, and more than peers sent them since."""
+        new = {name: report for name, report in reports.items() if report.early_bytes}
+        early = sum(report.early_bytes for report in new.values())
+        from_peers = sum(report.peer_bytes for report in new.values())
+        level = "warn" if early > max(from_peers, MANY_EARLY_BYTES * len(new)) else "ok"
+        summary = f"new nodes pulled {early / 1e6:,.0f} MB from registries before their mirrors ran"
+        remedy = (
+            "hold workloads back with the startup taint (startupTaint.enabled), or start the mirror before "
+            f"the kubelet: {DOCS}/installation.md#new-nodes"
+        )
+        for name in new:
+            self.add(name, [ReportedFinding("new-nodes", level, "", summary, remedy)])
 
     def finish(
         self,
@@ -68,12 +89,11 @@ class HealthSummary:
         `versions` maps each live member to its release.
         """
         newest = max(versions.values(), key=natural_order, default="")
+        unreachable = [(name, _responding(gaps.failed.get(name), node)) for name in versions]
+        self._add_absences([*unreachable, *_not_joined(seed_check, node)], seed_check.removed)
         for name, version in versions.items():
-            self.add(name, [_responding(gaps.failed.get(name), node)])
             self.add(name, [_version(version, newest, is_supported=name not in gaps.unsupported)])
             self.add(name, [ReportedFinding("joined", "ok")])
-        for name, finding in _not_joined(seed_check, node):
-            self.add(name, [finding])
         dead = {name for group in self._groups.values() for one in group.values() for name in one.about}
         failed = {name for levels in self._levels.values() for name in levels if levels[name] == "fail"}
         total = len({*versions, *seed_check.absent, *dead})
@@ -94,6 +114,31 @@ class HealthSummary:
             "findings": problems,
             "speed": speed,
         }
+
+    def _add_absences(self, findings: Iterable[tuple[str, ReportedFinding]], removed: frozenset[str]) -> None:
+        """Add findings about whether nodes respond. Dead members are one problem, at its worst level."""
+        dead = {name for finding in self._deaths.values() for name in finding.about} - removed
+        level = "warn"
+        for name, finding in findings:
+            if name in dead:
+                self._levels[finding.check][name] = finding.level
+                level = _worst([level, finding.level])
+            else:
+                self.add(name, [finding])
+        names = tuple(sorted(dead, key=natural_order))
+        summary = f"{format_names(names)} stopped responding"
+        for observer, finding in self._deaths.items():
+            if about := tuple(name for name in finding.about if name in dead):
+                self._record(observer, replace(finding, level=level, summary=summary, about=about))
+
+    def _record(self, node: str, finding: ReportedFinding) -> None:
+        levels = self._levels[finding.check]
+        for affected in finding.about or [node]:
+            levels[affected] = _worst([levels.get(affected, "ok"), finding.level])
+        if finding.level != "ok":
+            # Counts and ages differ between nodes that have the same problem.
+            cause = finding.cause or _QUANTITY.sub("#", finding.summary)
+            self._groups[finding.check, finding.level, cause].setdefault(node, finding)
 
 
 def natural_order(text: str) -> str:

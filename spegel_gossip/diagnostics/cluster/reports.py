@@ -118,6 +118,9 @@ class StatusReport(WireStruct, frozen=True):
     probe_age_ms: Unsigned | None = None
     """The time since the member last probed a registry."""
 
+    early_bytes: Unsigned = 0
+    """The part of `registry_bytes` that a recently added node pulled before its mirror ran."""
+
 
 class ReportedImage(WireStruct, frozen=True):
     repository: str

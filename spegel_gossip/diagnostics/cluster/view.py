@@ -35,7 +35,7 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
-from spegel_gossip.swim.member import MemberState
+from spegel_gossip.swim.member import Member, MemberState
 
 log = structlog.get_logger(__name__)
 
@@ -49,10 +49,10 @@ SLOW_POLL_FACTOR: Final = 10
 
 DISCOVERY_TIMEOUT: Final = 1.5
 
-DEPARTURE_GRACE: Final = 60.0
+DEPARTURE_GRACE: Final = 120.0
 """Seconds after a member leaves the cluster before its address can be reported as a non-member.
 
-The seed DNS name may still resolve to that address for a while.
+Kubernetes keeps the pod of a deleted Node for about a minute, and DNS caches its address for 30 s more.
 """
 
 MAX_ROLLOUTS: Final = 6
@@ -106,11 +106,13 @@ class ClusterView:
         *,
         members: Callable[[], Sequence[MemberDetail]],
         find_seeds: Callable[[], Awaitable[Sequence[Address]]],
+        is_removed: Callable[[Member], bool],
     ) -> None:
         self._config = config
         self._collector = collector
         self._members = members
         self._find_seeds = find_seeds
+        self._is_removed = is_removed
         self._overview = SharedPoll(self._poll_overview, self._interval)
         self._catalog = SharedPoll(self._poll_images, lambda: SLOW_POLL_FACTOR * self._interval())
         self._seed_check = SharedPoll(self._check_seeds, lambda: SLOW_POLL_FACTOR * self._interval())
@@ -170,6 +172,7 @@ class ClusterView:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(compare_seeds)
             gaps = await self._collector.collect(list(map(Peer.of, live)), path, accept)
+        summary.add_new_nodes(reports)
         health = summary.finish(
             cluster=self._config.cluster_name,
             node=self._config.node_name,
@@ -267,6 +270,7 @@ class ClusterView:
         return SeedCheck(
             absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
             lists_all_nodes=self._config.discovers_all_nodes,
+            removed=frozenset(detail.member.name for detail in members if self._is_removed(detail.member)),
         )
 
 

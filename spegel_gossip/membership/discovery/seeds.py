@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextvars
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from math import inf
@@ -125,6 +125,8 @@ class Seeds:
         self._sources = tuple(sources)
         self._failures: dict[str, str] = {}
         self._timeouts = dict.fromkeys((source.name for source in self._sources), INITIAL_TIMEOUT)
+        self.on_listed: Callable[[Sequence[Address]], None] = lambda _addresses: None
+        """Called with the result of each lookup that all sources have answered."""
 
     @property
     def failures(self) -> dict[str, str]:
@@ -148,6 +150,8 @@ class Seeds:
         addresses = [address for source in self._sources for address in found.get(source.name, ())]
         unique = tuple(dict.fromkeys(addresses))
         SEEDS.set(len(unique))
+        if len(found) == len(self._timeouts):
+            self.on_listed(unique)
         return unique
 
     async def _query(self, source: SeedSource, found: dict[str, Sequence[Address]]) -> None:

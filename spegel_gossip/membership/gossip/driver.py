@@ -27,6 +27,7 @@ from spegel_gossip.membership.gossip.inbound import (
 )
 from spegel_gossip.membership.gossip.joining import FindSeeds, Joiner, MemberCache, SeedFailure
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
+from spegel_gossip.membership.gossip.roster import Roster
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH, Streams
 from spegel_gossip.membership.gossip.tcp_watch import (
     MAX_SAMPLE,
@@ -116,6 +117,7 @@ class Gossip:
         self._sleeps_until = inf
         self._wake = trio.Event()
         self._left = trio.Event()
+        self.roster = Roster()
         self._streams = Streams(self._engine, client, self._flush)
         self._tcp_watch = TcpWatch(
             self._probe,
@@ -262,7 +264,7 @@ class Gossip:
     def findings(self) -> list[Finding]:
         return [
             *membership_findings(
-                self.own.name, self.details(), self._tcp_watch.failures(), self._engine.conflicts
+                self.own.name, self._expected(), self._tcp_watch.failures(), self._engine.conflicts
             ),
             *self._inbound.findings(self.own.record.addresses),
             *rejection_findings(self._credentials.rejected_peers),
@@ -270,13 +272,16 @@ class Gossip:
 
     def status(self) -> GossipStatus:
         return GossipStatus(
-            members=self.details(),
+            members=self._expected(),
             tcp_blocked=len(self._tcp_watch.failures()),
             local_health=self._engine.local_health,
             queue_length=self._engine.queue_length,
             streams_open=self._streams.open_count,
             counters=replace(self._engine.counters),
         )
+
+    def _expected(self) -> list[MemberDetail]:
+        return [detail for detail in self.details() if not self.roster.is_removed(detail.member)]
 
     def _receive(self, body: bytes, sender: Sender) -> None:
         self._source_hosts[sender.name] = sender.address.host

@@ -54,7 +54,7 @@ class GossipStatus:
     """A snapshot of the membership."""
 
     members: Sequence[MemberDetail]
-    """All members, including this node and members that died or left."""
+    """All members, including this node and members that died or left, unless discovery has dropped them."""
 
     tcp_blocked: int
     """Number of live members that are unreachable over TCP."""

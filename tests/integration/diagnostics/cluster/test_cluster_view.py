@@ -89,6 +89,44 @@ async def test_the_verdict_adds_up_the_pulls_of_all_members(cluster, cli):
     assert "peers ran at 400 MB/s (4 pulls), and from the registry at 2.5 MB/s (4 pulls)." in out
 
 
+async def test_dead_nodes_are_one_problem_until_discovery_drops_them(cluster):
+    for name, dead in (("n2", ("n8",)), ("n3", ("n8", "n9"))):
+        finding = ReportedFinding("members", "warn", "", f"{dead} stopped responding", "fix it", about=dead)
+        await cluster.add(name, status=encode(StatusReport((finding,))))
+    for name in ("n8", "n9"):
+        await cluster.add(name, state=MemberState.DEAD)
+    view = cluster.view(seed_dns="peers.example")
+
+    async def verdict(listed):
+        cluster.seeds = [member.address for member in cluster.members[:listed]]
+        health = await view.findings({})
+        return (
+            health["level"],
+            health["nodes"],
+            health["failing"],
+            [one["title"] for one in health["findings"]],
+        )
+
+    assert await verdict(5) == ("fail", 5, 2, ["n8 and n9 stopped responding (seen by 2 nodes)"])
+    assert await verdict(4) == ("fail", 4, 1, ["n8 stopped responding (seen by 2 nodes)"])
+    assert await verdict(3) == ("ok", 3, 0, [])
+
+
+@pytest.mark.parametrize(
+    ("early", "from_peers", "warns"), [(300, 0, True), (60, 0, False), (300, 900, False)]
+)
+async def test_new_nodes_that_pull_most_bytes_before_their_mirrors_warn(
+    cluster, cli, early, from_peers, warns
+):
+    report = StatusReport(early_bytes=early * 10**6, peer_bytes=from_peers * 10**6)
+    for name in ("n2", "n3"):
+        await cluster.add(name, status=encode(report))
+
+    _, out, _ = await cli("doctor", "--cluster")
+
+    assert (f"new nodes pulled {2 * early} MB" in out) == ("startupTaint.enabled" in out) == warns
+
+
 async def test_findings_that_differ_only_in_quantities_are_grouped(cluster):
     for name, registry, age in [("n2", "10.0.0.1", 3), ("n3", "10.0.0.1", 41), ("n4", "10.0.0.2", 3)]:
         await cluster.add(name, status=reporting("registry", "warn", f"{registry} is down ({age} s ago)"))

@@ -27,6 +27,7 @@ STATUS = reports.StatusReport(
     timed_pulls=(reports.TimedPulls(source="peers", size="1GB+", pulls=13, received=14, duration_ms=15),),
     witnessed_pulls=(("c", PULL),),
     probe_age_ms=16,
+    early_bytes=17,
 )
 IMAGES = [
     reports.ReportedImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))
@@ -45,6 +46,7 @@ def wire_forms(*extra):
         [["peers", "1GB+", 13, 14, 15, *extra]],
         [["c", pull]],
         16,
+        17,
         *extra,
     ]
     return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], False, *extra]])
