@@ -1,6 +1,5 @@
 """What `doctor --cluster` says while a node comes, fails and is deleted."""
 
-
 import pytest
 
 from kube.release import ROLLED_OUT_TIMEOUT
