@@ -72,7 +72,8 @@ _BLOCK: Final = re.compile(
     rf"[^\n]*\n(?P<body>.*?)^{_END}\r?(?:\n|\Z)",
     re.MULTILINE | re.DOTALL,
 )
-_MARK: Final = re.compile(rf"^(?:{_BEGIN}|{_END}|{_DEFAULT_SERVER})[^\n]*(?:\n|\Z)", re.MULTILINE)
+_MARK: Final = re.compile(rf"^(?:{_BEGIN}|{_END})[^\n]*(?:\n|\Z)", re.MULTILINE)
+_OUR_SERVER: Final = re.compile(rf"^{_DEFAULT_SERVER}[^\n]*(?:\n|\Z)", re.MULTILINE)
 _OUR_HEADER: Final = re.compile(r"^[ \t]*\[host\.[\"']([^\"'\n]+)[\"']\]", re.MULTILINE)
 _HOST_HEADER: Final = re.compile(r"^[ \t]*\[[ \t]*[\"']?host[\"']?[ \t]*\.", re.MULTILINE)
 """containerd 2.x finds hosts only by their table headers, and ignores inline ones."""
@@ -151,7 +152,7 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
     text, created = _strip_block(_decoded(content[len(mark) :], encoding), mirror)
     if created is None and _hosts_in(_parsed(text)).get(mirror) == _TABLE:
         # A program rewrote the file and dropped the marker comments.
-        text, created = _without_host(text, mirror), CreatedFor.TABLE
+        text, created = _OUR_SERVER.sub("", _without_host(text, mirror)), CreatedFor.TABLE
     return (mark + text.encode(encoding) if text or created is None else b""), created
 
 
@@ -220,7 +221,7 @@ def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
     ours = {mirror} if block is None else {mirror, *_OUR_HEADER.findall(block["body"])[:1]}
     for url in ours:
         rest = _without_host(rest, url)
-    return rest, CreatedFor.TABLE if block is None else CreatedFor(block["made"])
+    return _OUR_SERVER.sub("", rest), CreatedFor.TABLE if block is None else CreatedFor(block["made"])
 
 
 def _without_host(text: str, url: str) -> str:
