@@ -24,6 +24,7 @@ from spegel_gossip.ledger.pulls import Bypass, Ledger
 from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
+from spegel_gossip.util.resources import run_in_thread
 
 CHECK_INTERVAL: Final = 30.0
 
@@ -58,7 +59,7 @@ class MirrorUse:
     async def refresh(self) -> None:
         bypasses = self._pulls.bypasses(trio.current_time())
         self._explained.intersection_update(bypasses)
-        self._problems = await trio.to_thread.run_sync(
+        self._problems = await run_in_thread(
             self._inspect, [bypass.name.registry for bypass in bypasses], limiter=self._limiter
         )
         if self._problems or self._configuration_problem():
@@ -83,7 +84,7 @@ class MirrorUse:
 
     async def bypass_cause(self, registry: str) -> Finding | None:
         """Return the known problem, if any, that makes the runtime bypass the mirror for a registry."""
-        found = self._configuration_problem() or await trio.to_thread.run_sync(
+        found = self._configuration_problem() or await run_in_thread(
             lambda: self._check_node() or self._check_files(registry), limiter=self._limiter
         )
         unexplained = [bypass for bypass in self._unexplained() if bypass.name.registry == registry]

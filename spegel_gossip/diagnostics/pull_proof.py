@@ -29,6 +29,7 @@ from spegel_gossip.registry.resolve.probe import Outcome, Probe
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.resources import run_in_thread
 
 PULL_TIMEOUT: Final = 15.0
 PROBE_TIMEOUT: Final = 8.0
@@ -114,7 +115,7 @@ class PullProof:
             address = Address(host, listener.socket.getsockname()[1])
             was_requested, error = await self._pull(Reference(str(address), "spegel-gossip", "test", None))
             was_reached = connected.is_set()
-            doubt = await trio.to_thread.run_sync(self._obstacle, address)
+            doubt = await run_in_thread(self._obstacle, address)
             nursery.cancel_scope.cancel()
         if was_requested and was_reached:
             evidence.reached.add(DEFAULT_FOLDER)

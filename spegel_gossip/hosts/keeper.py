@@ -18,6 +18,7 @@ from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.inotify import Inotify, Mask
+from spegel_gossip.util.resources import run_in_thread
 
 CHANGES = Counter(
     "spegel_gossip_hosts_changes",
@@ -77,7 +78,7 @@ class HostsKeeper:
 
     async def _remove(self) -> None:
         try:
-            changes, _ = await trio.to_thread.run_sync(partial(remove_hosts, self._config, marked_only=True))
+            changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
         except ConfigError as exc:
             log.warning("cannot remove the mirror from hosts.toml", reason=str(exc))
         else:
@@ -105,12 +106,12 @@ class HostsKeeper:
     async def _repair(self, watch: Watch) -> bool:
         """Add the mirror to every hosts.toml that lacks it, and return whether any file changed."""
         # Watch before reading, so that no change is missed.
-        await trio.to_thread.run_sync(watch.renew, self._config.hosts_dir.directories)
+        await run_in_thread(watch.renew, self._config.hosts_dir.directories)
         if watch.error and not self._watch_error:
             log.warning("cannot watch hosts.toml with inotify; polling instead", reason=watch.error)
         self._watch_error = watch.error
         try:
-            changes, self._entries = await trio.to_thread.run_sync(write_hosts, self._config)
+            changes, self._entries = await run_in_thread(write_hosts, self._config)
         except ConfigError as exc:
             FAILURES.inc()
             if self._write_error != str(exc):

@@ -22,7 +22,6 @@ from typing import Any, Final
 from urllib.parse import quote
 
 import structlog
-import trio
 import urllib3
 from kubernetes.client import ApiClient, ApiException, Configuration, DiscoveryV1Api
 from kubernetes.config import ConfigException, load_incluster_config
@@ -31,6 +30,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import DiscoveryError
 from spegel_gossip.net.proxies import Proxies
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -149,10 +149,14 @@ class KubernetesSeeds:
         """
         if self._thread is None:
             # A daemon thread, so that a hung read cannot block process exit.
-            self._thread = threading.Thread(target=self._run, name="endpoint-slices", daemon=True)
-            self._thread.start()
+            thread = threading.Thread(target=self._run, name="endpoint-slices", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as exc:
+                raise DiscoveryError(f"cannot watch the endpoints ({exc})") from exc
+            self._thread = thread
         if not self._attempted.is_set():
-            await trio.to_thread.run_sync(self._attempted.wait, FIRST_LIST_TIMEOUT, abandon_on_cancel=True)
+            await run_in_thread(self._attempted.wait, FIRST_LIST_TIMEOUT, abandon_on_cancel=True)
         if self._known is None:
             raise DiscoveryError(self._problem)
         return self._known
@@ -344,7 +348,7 @@ async def read_node_zone(
     Raises:
         DiscoveryError: the request failed or timed out.
     """
-    return await trio.to_thread.run_sync(_read_zone, node, configure, abandon_on_cancel=True)
+    return await run_in_thread(_read_zone, node, configure, abandon_on_cancel=True)
 
 
 def _get_node(node: str, configuration: Any) -> bytes:  # noqa: ANN401 - the client is only partly typed

@@ -29,6 +29,7 @@ from spegel_gossip.swim.member import MemberRecord
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.findings import MAX_ABOUT, Check, Finding, format_names
+from spegel_gossip.util.resources import run_in_thread
 
 if TYPE_CHECKING:
     from spegel_gossip.membership.discovery.taints import StartupTaint
@@ -148,7 +149,7 @@ class TaintWatcher:
         """Remove overdue taints, until cancelled."""
         while True:
             try:
-                taint = await trio.to_thread.run_sync(self._connect, self._key, abandon_on_cancel=True)
+                taint = await run_in_thread(self._connect, self._key, abandon_on_cancel=True)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._sweep, taint)
                     await self._follow(taint)
@@ -184,7 +185,7 @@ class TaintWatcher:
     async def _follow(self, taint: StartupTaint) -> None:
         while True:
             changes = taint.watch()
-            while node := await trio.to_thread.run_sync(next, changes, None, abandon_on_cancel=True):
+            while node := await run_in_thread(next, changes, None, abandon_on_cancel=True):
                 self._watches = _Attempts()
                 if node.has_taint:
                     due_at = trio.current_time() - node.age + self._timeout
@@ -206,7 +207,7 @@ class TaintWatcher:
 
     async def _remove(self, taint: StartupTaint, name: str, removal: _Attempts) -> None:
         try:
-            if await trio.to_thread.run_sync(taint.remove, name, abandon_on_cancel=True):
+            if await run_in_thread(taint.remove, name, abandon_on_cancel=True):
                 log.warning("removed an overdue startup taint; check the mirror's pod there", node=name)
         except SpegelGossipError as exc:
             removal.failed(exc)

@@ -158,8 +158,8 @@ class Gossip:
                     supervise, "member-cache", self._member_cache.run, self.addresses_of_others, self._rng
                 )
                 nursery.start_soon(supervise, "tcp-watch", self._tcp_watch.run)
-                nursery.start_soon(self._inbound.run, self._rng)
-                nursery.start_soon(self.joiner.run)
+                nursery.start_soon(supervise, "inbound-check", self._inbound.run, self._rng)
+                nursery.start_soon(supervise, "joiner", self.joiner.run)
                 task_status.started()
                 await self._run_timer()
 

@@ -23,6 +23,7 @@ from spegel_gossip.net.wire.response import PeerRefusedError, WireError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import INCARNATION_LIMIT
 from spegel_gossip.util.durable import StateFile
+from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -116,7 +117,7 @@ class MemberCache:
             if not known:
                 continue  # stale addresses are better than none
             chosen = rng.sample(known, min(MAX_CACHED_ADDRESSES, len(known)))
-            await trio.to_thread.run_sync(self.save_addresses, chosen, abandon_on_cancel=True)
+            await run_in_thread(self.save_addresses, chosen, abandon_on_cancel=True)
             await trio.sleep(SAVE_INTERVAL)
 
     def _write(self) -> None:
@@ -215,7 +216,7 @@ class Joiner:
         if trio.current_time() >= self._started_at + NEW_NODE_PERIOD or self._membership.is_only_seed:
             return
         with trio.move_on_after(URGENT_INTERVAL):
-            while self._is_alone and self._is_attempting:  # noqa: ASYNC110 - several tasks end an attempt
+            while self._is_attempting and self._is_alone:  # noqa: ASYNC110 - several tasks end an attempt
                 await trio.sleep(POLL_INTERVAL)
 
     @property

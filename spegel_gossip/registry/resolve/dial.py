@@ -19,6 +19,7 @@ import trio
 
 from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.util.resources import run_in_thread
 
 CONNECT_TIMEOUT: Final = 3.5
 """Seconds for a TCP connection. The kernel sends at least three SYNs in this time."""
@@ -167,7 +168,7 @@ async def _look_up(host: str, root: Path) -> list[str]:
     except socket.gaierror:
         pass  # not an address
     if root != OWN_ROOT and (
-        addresses := await trio.to_thread.run_sync(_look_up_on_node, host, root, abandon_on_cancel=True)
+        addresses := await run_in_thread(_look_up_on_node, host, root, abandon_on_cancel=True)
     ):
         return addresses
     found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)

@@ -42,6 +42,7 @@ from spegel_gossip.registry.resolve.probe import (
     ProbeResult,
     query_for,
 )
+from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.version import __version__
 
 NEXT_ENDPOINT_AFTER: Final = 0.5
@@ -92,7 +93,7 @@ class Prober:
             return ()
 
     async def _view(self, registry: str) -> RuntimeView:
-        return await trio.to_thread.run_sync(self._view_of, registry, abandon_on_cancel=True)
+        return await run_in_thread(self._view_of, registry, abandon_on_cancel=True)
 
     async def probe(
         self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False
@@ -388,7 +389,7 @@ class _Exchange:
         if key not in self._pools:
             load = partial(self._view.tls_context, self._endpoint, verify=self._verify)
             try:
-                tls = await trio.to_thread.run_sync(load) if scheme == "https" else None
+                tls = await run_in_thread(load) if scheme == "https" else None
             except OSError as exc:
                 raise _UnusableSettingsError(exc) from exc
             self._pools[key] = httpcore.AsyncConnectionPool(
