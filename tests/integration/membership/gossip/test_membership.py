@@ -194,14 +194,14 @@ async def test_a_restarted_node_rejoins_with_a_new_boot(nodes: Nodes) -> None:
 
 
 async def test_a_restarted_node_finds_the_others_without_any_seed(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, tmp_path
 ) -> None:
     monkeypatch.setattr(joining, "SAVE_DELAY", 0.0)
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
     with trio.fail_after(5):
-        while b.member_cache.addresses != (a.address,):
+        while joining.MemberCache(tmp_path / "b").addresses != (a.address,):
             await trio.lowlevel.checkpoint()
     await b.stop()
 
