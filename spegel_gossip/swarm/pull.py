@@ -213,7 +213,7 @@ class Pull:
     def waits_for(self, source: str, now: float) -> bool:
         """Return whether to try a failed source again, when the only alternative is the registry."""
         may_have_paused = self._failures.get(source) is Failure.SILENT
-        return self.fallback is Fallback.LAST_RESORT or (may_have_paused and self._spare(now) > 0)
+        return self.fallback is Fallback.LAST_RESORT or (may_have_paused and self._spare(now) >= SLACK)
 
     def report(self, report_id: int, now: float) -> PullReport:
         registry, repository, _ = self.upstream
