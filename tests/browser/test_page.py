@@ -136,13 +136,26 @@ def test_a_roll_out_is_drawn_live_with_a_row_for_each_node(stage: Stage) -> None
     assert [stage.text(id_) for id_ in ("down", "down-note")] == ["unknown", "none has been checked"]
     assert "single copy, on node-2" in stage.text("images")
     assert [stage.text(id_) for id_ in ("verdict", "healthy", "saved")] == ["healthy", "5 of 5", "2.1 GB"]
-    stage.browser.run("document.querySelector('#rollouts summary').click()")
+    stage.browser.run("document.querySelector('#rollouts details:not([open]) summary').click()")
     before = stage.text("rollouts")
     wait_until(
         lambda: stage.text("rollouts") != before, what="progress without a reload", timeout=WAIT_TIMEOUT
     )
     assert "done, 1.0 MB" in stage.text("rollouts"), "a finished roll-out stays expanded"
     assert stage.browser.console_messages() == []
+
+
+def test_a_long_node_name_takes_one_line(stage: Stage) -> None:
+    stage.show("empty")
+    draw = """
+    const row = by("rollouts").appendChild(drawPull({name: "%s", state: "warm"}));
+    return [row.firstChild.textContent, row.firstChild.offsetHeight];
+    """
+    _, line = stage.browser.run(draw % "a")
+
+    assert stage.browser.run(draw % "ip-10-0-12-34.eu-west-1.compute.internal") == ["ip-10-0-12-34", line]
+    for name in ("10.0.12.34", "node-1.another.site", "a-long-pool-" * 9):
+        assert stage.browser.run(draw % name) == [name, line]
 
 
 def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) -> None:
