@@ -12,7 +12,6 @@ from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import (
     INDENT,
     Cell,
-    human_bytes,
     print_json,
     print_level,
     print_line,
@@ -27,7 +26,7 @@ from spegel_gossip.diagnostics.cluster.shapes import (
     HealthShape,
     ProblemShape,
 )
-from spegel_gossip.util.findings import format_count, format_names
+from spegel_gossip.util.findings import format_bytes, format_count, format_names
 
 MAX_DETAILED = 4
 """Maximum number of problems for which `doctor --cluster` prints a remedy as well as a title."""
@@ -154,7 +153,7 @@ def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
     return (
         image["name"].partition("@")[0],
         short_digest(image["digest"]),
-        human_bytes(image["size"]),
+        format_bytes(image["size"]),
         ",".join(image["platforms"]) or "-",
         image["copies"],
         ",".join(image["zones"]) or "-",

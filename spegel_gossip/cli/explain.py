@@ -9,12 +9,7 @@ from pathlib import Path
 import click
 
 from spegel_gossip.cli.inspect import admin_options, key_argument
-from spegel_gossip.cli.output import (
-    human_bytes,
-    human_seconds,
-    print_json,
-    print_line,
-)
+from spegel_gossip.cli.output import human_seconds, print_json, print_line
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedHolderShape,
@@ -26,6 +21,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
 from spegel_gossip.diagnostics.doctor.image import summarize
 from spegel_gossip.oci.reference import Reference, TagName, without_transport
+from spegel_gossip.util.findings import format_bytes
 
 SUGGESTION_TIMEOUT = 5.0
 """Seconds to wait for the cluster's image list, which an unreachable member delays."""
@@ -104,7 +100,7 @@ def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
     """
     decision = part["decision"]
     name = f"{part['role']} {part['platform']}".strip()
-    size = f"  {human_bytes(part['size'])}" if part["size"] else ""
+    size = f"  {format_bytes(part['size'])}" if part["size"] else ""
     print_line(f"{name} {part['digest']}{size}")
     source = _abbreviate(decision["members"]) if decision["members"] else decision["source"]
     print_line(f"  from {source}: {'see the tag above for why' if has_tag_decision else decision['why']}")
@@ -116,9 +112,9 @@ def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
     ages = {lease["holder"]: lease["age"] for lease in part["leases"]}
     for download in part["partials"]:
         node = _node(download["name"], download["zone"], download["state"])
-        progress = human_bytes(download["offset"])
+        progress = format_bytes(download["offset"])
         if download["total"]:
-            progress += f" of {human_bytes(download['total'])}"
+            progress += f" of {format_bytes(download['total'])}"
         reads_from = download["reads_from"] or "no source yet"
         if download["name"] in ages:
             reads_from = f"the registry (fetch lease held for {ages[download['name']]:.1f} s)"

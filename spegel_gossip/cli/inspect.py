@@ -14,7 +14,6 @@ import click
 
 from spegel_gossip.cli.output import (
     Cell,
-    human_bytes,
     human_seconds,
     json_option,
     print_fields,
@@ -40,6 +39,7 @@ from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
 from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import without_transport
+from spegel_gossip.util.findings import format_bytes
 
 _Command = Callable[..., None]
 
@@ -106,7 +106,7 @@ def _print_status(response: StatusShape) -> None:
             "members": _counts(response["members"]),
             "records": _counts(response["records"]),
             "listens": ", ".join(f"{name} {address}" for name, address in response["listen"].items()),
-            "memory": human_bytes(response["resident_bytes"]),
+            "memory": format_bytes(response["resident_bytes"]),
             "zero copy": "yes" if response["zero_copy"] else "no (blobs are copied in user space)",
         }
     )
@@ -240,7 +240,12 @@ def holders(key: str, as_json: bool, socket: Path) -> None:
     print_table(
         ("HOLDER", "ZONE", "KIND", "MANIFEST SIZE" if "digest" in response and not image_size else "SIZE"),
         [
-            (holder["name"], holder["zone"] or "-", holder["kind"], human_bytes(image_size or holder["size"]))
+            (
+                holder["name"],
+                holder["zone"] or "-",
+                holder["kind"],
+                format_bytes(image_size or holder["size"]),
+            )
             for holder in response["holders"]
         ],
     )
@@ -284,8 +289,8 @@ def leases(as_json: bool, socket: Path) -> None:
                 (
                     lease["digest"],
                     lease["holder"],
-                    human_bytes(lease["offset"]),
-                    human_bytes(lease["total"]),
+                    format_bytes(lease["offset"]),
+                    format_bytes(lease["total"]),
                     f"{lease['age']:.1f} s",
                     lease["receivers"],
                 )
@@ -305,10 +310,10 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
         "referred to peers": f"{counts['attached']}",
         "requests waiting": f"{held['now']} now, {held['total']} in total; "
         f"{response['yields']} ended early to let containerd start another download",
-        "from the registry": human_bytes(received["upstream"]),
-        "from peers": f"{human_bytes(received['complete'])} from peers that had the whole blob, "
-        f"{human_bytes(received['partial'])} from peers that were still downloading it",
-        "traffic saved": f"{human_bytes(received['saved'])}{share}",
+        "from the registry": format_bytes(received["upstream"]),
+        "from peers": f"{format_bytes(received['complete'])} from peers that had the whole blob, "
+        f"{format_bytes(received['partial'])} from peers that were still downloading it",
+        "traffic saved": f"{format_bytes(received['saved'])}{share}",
     }
 
 

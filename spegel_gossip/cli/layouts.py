@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.output import Duration, human_bytes, json_option, print_json, print_line
+from spegel_gossip.cli.output import Duration, json_option, print_json, print_line
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -20,6 +20,7 @@ from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.stores.layout.collection import DEFAULT_GRACE
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
+from spegel_gossip.util.findings import format_bytes
 
 STANDARD_INPUT = Path("/dev/stdin")
 
@@ -201,6 +202,6 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
         )
     else:
         print_line(
-            f"{layout}: removed {len(collected.blobs)} blobs ({human_bytes(collected.bytes)}) and "
+            f"{layout}: removed {len(collected.blobs)} blobs ({format_bytes(collected.bytes)}) and "
             f"{len(collected.ingests)} interrupted downloads"
         )

@@ -106,16 +106,6 @@ def short_digest(digest: str) -> str:
     return digest.rpartition(":")[2][:_SHOWN_HEX]
 
 
-def human_bytes(count: int) -> str:
-    """Format a size in decimal units, as the status page and the logs do."""
-    size = float(count)
-    for unit in ("B", "kB", "MB", "GB"):
-        if round(size, 1) < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} TB"
-
-
 def human_seconds(seconds: float) -> str:
     """Format a duration with its two largest units, such as `1h30m`."""
     whole = int(seconds)

@@ -9,10 +9,11 @@ from typing import Final
 import click
 
 from spegel_gossip.cli.inspect import admin_options
-from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, view
+from spegel_gossip.cli.output import ProgressView, print_json, print_line, view
 from spegel_gossip.cli.pull_push import reference_argument
 from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
+from spegel_gossip.util.findings import format_bytes
 
 POLL_INTERVAL: Final = 0.5
 """Seconds between progress updates."""
@@ -83,7 +84,7 @@ def _summarize(response: PrefetchShape, failed: list[PrefetchNodeShape]) -> None
     upstream, peers = (sum(node[origin] for node in nodes) for origin in ("upstream", "peers"))
     print_line(
         f"{response['image']}: {len(nodes) - len(failed)} of {len(nodes)} nodes have it; "
-        f"{human_bytes(upstream)} from the registry, {human_bytes(peers)} from other nodes"
+        f"{format_bytes(upstream)} from the registry, {format_bytes(peers)} from other nodes"
     )
     if any(node["problem"] == "unauthorised" for node in failed):
         print_line(_CREDENTIALS, err=True)
@@ -118,9 +119,8 @@ def describe(node: PrefetchNodeShape) -> str:
         case "done" if not node["total"]:
             return "already present"
         case "done":
-            sources = (
-                f"{human_bytes(node['upstream'])} from the registry, {human_bytes(node['peers'])} from nodes"
-            )
-            return f"{human_bytes(node['total'])} in {node['seconds']:.1f} s, {sources}"
+            upstream, peers = format_bytes(node["upstream"]), format_bytes(node["peers"])
+            sources = f"{upstream} from the registry, {peers} from nodes"
+            return f"{format_bytes(node['total'])} in {node['seconds']:.1f} s, {sources}"
         case state:
             return state

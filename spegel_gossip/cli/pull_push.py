@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from spegel_gossip.cli.layouts import find_image, mount_candidates, opened_layout
-from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, short_digest, view
+from spegel_gossip.cli.output import ProgressView, print_json, print_line, short_digest, view
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, without_transport
+from spegel_gossip.util.findings import format_bytes
 from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 if TYPE_CHECKING:
@@ -205,7 +206,7 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
 
     def interrupt_message(progress: TransferProgress) -> str:
         return (
-            f"interrupted: {human_bytes(progress.unfinished)} of unfinished blobs are saved in "
+            f"interrupted: {format_bytes(progress.unfinished)} of unfinished blobs are saved in "
             f"{layout / 'ingest'}; run the same command to resume"
         )
 
@@ -364,13 +365,13 @@ class TransferProgress:
         """Return one line with the bytes transferred, the time taken and each server's share of the bytes."""
         transferred = self.by_source.total()
         rate = transferred / max(self.seconds, 0.001)
-        parts = [f"{human_bytes(transferred)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
+        parts = [f"{format_bytes(transferred)} in {self.seconds:.1f} s ({format_bytes(int(rate))}/s)"]
         parts += [
-            f"{human_bytes(count)} {self._preposition} {source}" for source, count in self.by_source.items()
+            f"{format_bytes(count)} {self._preposition} {source}" for source, count in self.by_source.items()
         ]
         resumed = sum(progress.resumed_at for progress in self.blobs.values())
         if resumed:
-            parts.append(f"{human_bytes(resumed)} from an earlier run")
+            parts.append(f"{format_bytes(resumed)} from an earlier run")
         for outcome, detail in _OUTCOME_LABELS.items():
             count = sum(progress.outcome == outcome for progress in self.blobs.values())
             if count:
@@ -406,7 +407,7 @@ class TransferProgress:
         detail = f"{self._preposition} {progress.source}" if progress.source else ""
         if outcome is not None:
             detail = (
-                f"{human_bytes(blob.size)} {_OUTCOME_LABELS.get(outcome) or detail or 'from an earlier run'}"
+                f"{format_bytes(blob.size)} {_OUTCOME_LABELS.get(outcome) or detail or 'from an earlier run'}"
             )
         name = f"{progress.role.value} {short_digest(str(blob.digest))}"
         self._view.update(

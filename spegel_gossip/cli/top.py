@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 import click
 
 from spegel_gossip.cli.inspect import socket_options
-from spegel_gossip.cli.output import human_bytes, human_seconds, printable, short_digest
+from spegel_gossip.cli.output import human_seconds, printable, short_digest
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape, TransferShape
+from spegel_gossip.util.findings import format_bytes
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -85,8 +86,8 @@ class Frame:
         lines.append(
             Text(
                 f"received in the last {human_seconds(saved['seconds'])}: "
-                f"{human_bytes(saved['peers'])} from peers, "
-                f"{human_bytes(saved['upstream'])} from registries"
+                f"{format_bytes(saved['peers'])} from peers, "
+                f"{format_bytes(saved['upstream'])} from registries"
             )
         )
         table = Table(box=None, pad_edge=False, header_style="bold")
@@ -109,11 +110,11 @@ class Frame:
         digest = short_digest(transfer["digest"])
         source = transfer["source"] or transfer["origin"]
         if offset is None:
-            return digest, source, transfer["target"], f"of {human_bytes(total)}", "", ""
-        progress = human_bytes(offset) + (f" of {human_bytes(total)}" if total else "")
+            return digest, source, transfer["target"], f"of {format_bytes(total)}", "", ""
+        progress = format_bytes(offset) + (f" of {format_bytes(total)}" if total else "")
         done = int(_BAR_WIDTH * offset / total) if total else 0
         seen_at, before = self._offsets.get((transfer["digest"], transfer["target"]), (now, offset))
-        rate = f"{human_bytes(int((offset - before) / (now - seen_at)))}/s" if now > seen_at else ""
+        rate = f"{format_bytes(int((offset - before) / (now - seen_at)))}/s" if now > seen_at else ""
         return (
             digest,
             source,

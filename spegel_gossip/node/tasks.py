@@ -79,6 +79,7 @@ TASKS: Final = {
     "containerd-config": Task("reads containerd's configuration"),
     "traffic": Task("saves and shares traffic totals"),
     "cluster-view": Task("reports on the whole cluster"),
+    "speed": Task("exports how fast peers are beside the registry"),
 }
 
 FAILURES = Counter(

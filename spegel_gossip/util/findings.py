@@ -206,6 +206,16 @@ def format_count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def format_bytes(count: int) -> str:
+    """Format a size in decimal units, as the status page and the logs do."""
+    size = float(count)
+    for unit in ("B", "kB", "MB", "GB"):
+        if round(size, 1) < 1000:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1000
+    return f"{size:.1f} TB"
+
+
 def format_names(names: Sequence[str], *, shown: int = 3) -> str:
     """Format names as "a, b and c", or as "a, b, c and 5 more" if the list is long."""
     if len(names) <= shown + 1:

@@ -14,6 +14,7 @@ import trio
 
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.cluster.reports import (
+    NodeTraffic,
     PullProgress,
     ReportedFinding,
     SourceProgress,
@@ -115,7 +116,8 @@ async def roll_out(cluster: ReportingMembers) -> None:
     while True:
         for number, node in enumerate(cluster.members, start=1):
             pulls = (pull(number, time.monotonic() - began_at), FINISHED)
-            node.status = encode(StatusReport(registry_bytes=60 * MB, peer_bytes=420 * MB, pulls=pulls))
+            traffic = NodeTraffic(node.name, 0, upstream=60 * MB, peers=420 * MB)
+            node.status = encode(StatusReport(traffic=(traffic,), pulls=pulls))
         await trio.sleep(0.5)
 
 

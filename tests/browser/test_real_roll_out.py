@@ -88,7 +88,7 @@ def warm_a_node(lab, page):
     wait_for(page, "crossed", megabytes(crossed))
     wait_for(page, "saved", megabytes(2 * crossed))
     wait_for(page, "speed", "on average (3 pulls)")
-    assert page.text("speed").count("MB/s (3 pulls)") == 2
+    assert "MB/s (3 pairs of pulls)" in page.text("speed")
     assert last.metrics()["spegel_gossip_pull_bytes_total"] == crossed
 
 
@@ -110,10 +110,11 @@ def roll_out(lab, page, reference):
         lab.registry.namespace.lift_bandwidth_limit()
     assert all(pull.result().image_id for pull in pulls)
     wait_for(page, "rollouts", "5 of 5 nodes done")
+    assert page.run('return document.querySelector(".rollout details").open'), "it collapsed as it finished"
 
 
 def test_the_page_shows_what_happened_on_the_wire(lab, page):
-    wait_for(page, "speed", "Too few pulls")
+    wait_for(page, "speed", "Speed is unknown")
     lab.registry.namespace.limit_bandwidth(100)
     warm_a_node(lab, page)
     image = images.image(5520, [16 * MIB, 10 * MIB, 6 * MIB])

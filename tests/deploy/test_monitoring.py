@@ -74,11 +74,11 @@ def test_the_panel_queries_are_valid(
 A, B = {"node": "a", "instance": "a"}, {"node": "b", "instance": "b"}
 
 
-def pulls(source: str, size: str, *, seconds: int, every: int = 1) -> list[tuple[str, str, dict[str, str]]]:
-    """Return the series of one pull of 100 bytes every few minutes."""
+def pulls(source: str, size: str, *, seconds: int) -> list[tuple[str, str, dict[str, str]]]:
+    """Return the series of one pull of 100 bytes every minute."""
     steps = {"duration_seconds_count": 1, "duration_seconds_sum": seconds, "bytes_total": 100}
     labels = {**A, "source": source, "size": size}
-    return [(f"spegel_gossip_pull_{name}", f"0+{step / every}x300", labels) for name, step in steps.items()]
+    return [(f"spegel_gossip_pull_{name}", f"0+{step}x300", labels) for name, step in steps.items()]
 
 
 # For each alert, series that fire it for node a but not node b. An alert without a node label covers both.
@@ -121,15 +121,12 @@ SERIES = {
         ("spegel_gossip_under_replicated_images", "0x300", B),
     ],
     "SpegelGossipPeersSlower": [
-        *pulls("peers", "1GB+", seconds=20),
-        *pulls("registry", "1GB+", seconds=10, every=10),
-        # Within the margin, too few pulls from the registry, and too small:
-        *pulls("peers", "100MB-1GB", seconds=13),
-        *pulls("registry", "100MB-1GB", seconds=10),
+        ("spegel_gossip_peer_pull_time_ratio", "2x300", {**A, "size": "1GB+"}),
+        # Within the margin, too small, and different images:
+        ("spegel_gossip_peer_pull_time_ratio", "1.3x300", {**A, "size": "100MB-1GB"}),
+        ("spegel_gossip_peer_pull_time_ratio", "20x300", {**A, "size": "0-10MB"}),
         *pulls("peers", "10MB-100MB", seconds=20),
-        *pulls("registry", "10MB-100MB", seconds=1, every=200),
-        *pulls("peers", "0-10MB", seconds=20),
-        *pulls("registry", "0-10MB", seconds=1),
+        *pulls("registry", "10MB-100MB", seconds=1),
     ],
     "SpegelGossipSlow": [
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+9x300", {**A, "le": "0.5"}),

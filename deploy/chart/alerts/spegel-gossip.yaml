@@ -228,17 +228,8 @@ groups:
             Free disk space on other nodes, or raise spegelGossip.spareBudget.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#copies
       - alert: SpegelGossipPeersSlower
-        # Nodes that pull together wait for the one that reads from the registry, so peers get a margin.
-        # The smallest pulls mostly wait for round trips, and a few pulls prove nothing.
-        expr: >-
-          sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_sum{source="peers",size!="0-10MB"}[6h]))
-            / sum by (job, size) (increase(spegel_gossip_pull_bytes_total{source="peers"}[6h]))
-            / (
-              sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_sum{source="registry"}[6h]))
-              / sum by (job, size) (increase(spegel_gossip_pull_bytes_total{source="registry"}[6h]))
-            ) > 1.5
-          and sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_count{source="peers"}[6h])) >= 3
-          and sum by (job, size) (increase(spegel_gossip_pull_duration_seconds_count{source="registry"}[6h])) >= 3
+        # The smallest pulls mostly wait for round trips.
+        expr: max by (job, size) (spegel_gossip_peer_pull_time_ratio{size!="0-10MB"}) > 1.5
         for: 1h
         labels:
           severity: warning

@@ -50,7 +50,7 @@ class PullProgress(WireStruct, frozen=True):
     links: tuple[SourceProgress, ...]
 
     age_ms: Unsigned = 0
-    """The time since the pull began. Releases before 0.5.0 send no times."""
+    """The time since the pull began."""
 
     download_ms: Unsigned = 0
     duration_ms: Unsigned | None = None
@@ -69,13 +69,21 @@ class PullProgress(WireStruct, frozen=True):
 
 
 class TimedPulls(WireStruct, frozen=True):
-    """The totals of a node's recent pulls that have one main source and size class."""
+    """One recent pull. Release 0.5.0 sends the totals of a main source and size class, without an image."""
 
     source: str
     size: str
     pulls: Unsigned
     received: Unsigned
     duration_ms: Unsigned
+
+    image: str = ""
+    """The beginning of the image's digest."""
+
+    ended_ms: Unsigned = 0
+    """A Unix time."""
+
+    from_registry: Unsigned = 0
 
 
 class NodeTraffic(WireStruct, frozen=True):
@@ -109,7 +117,7 @@ class StatusReport(WireStruct, frozen=True):
     registries_down: tuple[str, ...] = ()
     pulls: tuple[PullProgress, ...] = ()
     traffic: tuple[NodeTraffic, ...] = ()
-    """See `traffic.py`. Releases before 0.4.0 send only `registry_bytes` and `peer_bytes`."""
+    """See `traffic.py`."""
 
     timed_pulls: tuple[TimedPulls, ...] = ()
     witnessed_pulls: tuple[tuple[str, PullProgress], ...] = ()

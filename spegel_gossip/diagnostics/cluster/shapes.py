@@ -42,7 +42,7 @@ class SpeedShape(TypedDict):
 
     verdict: str
     measured: bool
-    """Whether there are enough pulls to compare. `peers` and `registry` then have only the compared ones."""
+    """Whether any pulls can be compared. `peers` and `registry` then have only the compared ones."""
 
     peers: TimedPullsShape
     registry: TimedPullsShape

@@ -1,32 +1,40 @@
 """Answers "is it faster?" from the durations of this cluster's own pulls.
 
-A pull lasts from the runtime's first request until the image is stored, so it includes unpacking. Small pulls
-mostly wait for round trips, so sources are compared only within a size class.
+A pull lasts from the runtime's first request until the image is stored, so it includes unpacking. That
+differs between images, so only pulls of the same image and about the same new bytes are compared. A herd
+follows its lease holder's pace, so pulls that overlap a pull from the registry are left out.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections import deque
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
-from prometheus_client import Counter, Histogram
+from prometheus_client import Counter, Gauge, Histogram
 
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls, milliseconds
 from spegel_gossip.diagnostics.cluster.shapes import SpeedShape, TimedPullsShape
+from spegel_gossip.ledger.downloads import REGISTRY
 from spegel_gossip.ledger.pulls import MainSource, Pull
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.util.findings import format_count
+from spegel_gossip.util.findings import format_bytes, format_count
 
 SIZE_CLASSES: Final = {"0-10MB": 10**7, "10MB-100MB": 10**8, "100MB-1GB": 10**9, "1GB+": math.inf}
 """Each class of pulls, with the number of new bytes at which the next begins."""
 
-MAX_PULLS: Final = 256
+MAX_PULLS: Final = 64
+MAX_PAIRS_PER_IMAGE: Final = 8
 PULL_TTL: Final = 7 * 86_400.0
 
-MIN_PULLS: Final = 3
-"""Number of pulls from each source below which no rates are compared."""
+TOLERANCE: Final = 0.1
+"""The share by which two byte counts can differ and be about the same."""
+
+RATIO_WINDOW: Final = 6 * 3_600.0
+MIN_RATIO_PAIRS: Final = 3
+"""The metric feeds an alert, so it needs several pairs, with recent pulls from peers."""
 
 PULL_SECONDS = Histogram(
     "spegel_gossip_pull_duration_seconds",
@@ -39,6 +47,11 @@ PULL_BYTES = Counter(
     "New bytes of the pulls in spegel_gossip_pull_duration_seconds. Divide by its sum to get their rate.",
     ["source", "size"],
 )
+TIME_RATIO = Gauge(
+    "spegel_gossip_peer_pull_time_ratio",
+    "Time of pulls from peers, divided by that of the same images from the registry. One node exports it.",
+    ["size"],
+)
 
 # Create the series now, or Prometheus would miss the first pull of each.
 for _source in MainSource:
@@ -50,77 +63,120 @@ for _source in MainSource:
 class PullTimes:
     """The durations of this node's recent pulls."""
 
-    def __init__(self) -> None:
+    def __init__(self, wall_clock: Callable[[], float]) -> None:
+        self._wall_clock = wall_clock
         self._pulls: deque[tuple[float, TimedPulls]] = deque(maxlen=MAX_PULLS)
 
     def add(self, _name: Reference, pull: Pull, layers: int) -> None:
-        if pull.stored_at is None or not pull.is_timed or not (layers or pull.copied):
+        if pull.stored_at is None or pull.root is None or not pull.is_timed or not (layers or pull.copied):
             return
         source, seconds = pull.main_source, pull.stored_at - pull.started_at
         count = pull.sources.total() + pull.copied.total()
         size = next(name for name, limit in SIZE_CLASSES.items() if count < limit)
         PULL_SECONDS.labels(source, size).observe(seconds)
         PULL_BYTES.labels(source, size).inc(count)
-        self._pulls.append((pull.stored_at, TimedPulls(source, size, 1, count, milliseconds(seconds))))
+        timed = TimedPulls(
+            source,
+            size,
+            pulls=1,
+            received=count,
+            duration_ms=milliseconds(seconds),
+            image=pull.root.hex[:12],
+            ended_ms=milliseconds(self._wall_clock()),
+            from_registry=pull.sources[REGISTRY],
+        )
+        self._pulls.append((pull.stored_at, timed))
 
     def report(self, now: float) -> tuple[TimedPulls, ...]:
-        recent = [pull for stored_at, pull in self._pulls if now - stored_at < PULL_TTL]
-        return tuple(
-            TimedPulls(
-                source, size, *_totals([one for one in recent if (one.source, one.size) == (source, size)])
-            )
-            for source, size in sorted({(pull.source, pull.size) for pull in recent})
-        )
+        return tuple(pull for stored_at, pull in self._pulls if now - stored_at < PULL_TTL)
 
 
-def speed(reported: Iterable[TimedPulls]) -> SpeedShape:
-    """Compare the pulls from peers with those from registries, in the size classes that have both."""
-    groups = list(reported)
+class Pair(NamedTuple):
+    peers: TimedPulls
+    registry: TimedPulls
+
+
+def speed(pulls: Sequence[TimedPulls], *, saved: int) -> SpeedShape:
+    """Compare the pulls that can be compared. `saved` is the cluster's total of bytes from peers."""
     peers, registry, warm = (
-        [group for group in groups if group.source == source]
+        _shape([pull for pull in pulls if pull.source == source])
         for source in (MainSource.PEERS, MainSource.REGISTRY, MainSource.WARM)
     )
-    shared = {group.size for group in peers} & {group.size for group in registry}
-    compared = [_shape([group for group in side if group.size in shared]) for side in (peers, registry)]
-    is_measured = all(side["pulls"] >= MIN_PULLS for side in compared)
-    from_peers, from_registry = compared if is_measured else (_shape(peers), _shape(registry))
-    if is_measured:
+    if pairs := _pairs(pulls):
+        peers, registry = _sides(pairs)
         verdict = (
-            f"Pulls from peers ran at {_rate(from_peers)}, and from the registry at {_rate(from_registry)}."
+            f"The same images came from peers at {_rate(peers)}, and from the registry at {_rate(registry)} "
+            f"({format_count(len(pairs), 'pair')} of pulls)."
         )
     else:
         verdict = (
-            f"Too few pulls to compare speeds: {from_peers['pulls']:,} from peers and "
-            f"{from_registry['pulls']:,} from the registry. "
-            f"It takes {MIN_PULLS} of similar size from each."
+            f"Peers saved {format_bytes(saved)} of registry traffic. Speed is unknown: "
+            "no image was pulled from the registry and, at another time, from peers."
         )
-    if (warmed := _shape(warm))["pulls"]:
-        mean = warmed["seconds"] / warmed["pulls"]
-        verdict += (
-            f" Warm images were ready in {mean:.1f} s on average ({format_count(warmed['pulls'], 'pull')})."
-        )
+    if warm["pulls"]:
+        mean, count = warm["seconds"] / warm["pulls"], format_count(warm["pulls"], "pull")
+        verdict += f" Warm images were ready in {mean:.1f} s on average ({count})."
+    return {"verdict": verdict, "measured": bool(pairs), "peers": peers, "registry": registry, "warm": warm}
+
+
+def export_time_ratios(pulls: Sequence[TimedPulls], now: float) -> None:
+    """Replace the series of `TIME_RATIO`. `now` is the Unix time."""
+    since_ms = milliseconds(now - RATIO_WINDOW)
+    pairs = _pairs([one for one in pulls if one.source == MainSource.REGISTRY or one.ended_ms >= since_ms])
+    TIME_RATIO.clear()
+    for size in SIZE_CLASSES:
+        peers, registry = _sides([pair for pair in pairs if pair.registry.size == size])
+        if registry["pulls"] >= MIN_RATIO_PAIRS and registry["seconds"]:
+            TIME_RATIO.labels(size).set(peers["seconds"] / registry["seconds"])
+
+
+def _pairs(pulls: Sequence[TimedPulls]) -> list[Pair]:
+    by_image = defaultdict(list)
+    for pull in pulls:
+        by_image[pull.image].append(pull)
+    return [pair for image, group in by_image.items() if image for pair in _pairs_of_one_image(group)]
+
+
+def _pairs_of_one_image(pulls: Sequence[TimedPulls]) -> Iterator[Pair]:
+    """Pair each pull from the registry with the median of the like pulls from peers.
+
+    Pairs give both sides the same mix of images, however many nodes run each.
+    """
+    upstream = [pull for pull in pulls if pull.source == MainSource.REGISTRY]
+    upstream = heapq.nlargest(MAX_PAIRS_PER_IMAGE, upstream, key=lambda pull: pull.ended_ms)
+    unpaired = [
+        pull
+        for pull in sorted(pulls, key=lambda pull: pull.duration_ms)
+        if pull.source == MainSource.PEERS and not any(_overlap(pull, other) for other in upstream)
+    ]
+    for baseline in upstream:
+        alike = [pull for pull in unpaired if _is_about(pull.received, baseline.received)]
+        if alike and _is_about(baseline.from_registry, baseline.received):
+            median = alike[len(alike) // 2]
+            unpaired.remove(median)
+            yield Pair(median, baseline)
+
+
+def _overlap(one: TimedPulls, other: TimedPulls) -> bool:
+    return -other.duration_ms < one.ended_ms - other.ended_ms < one.duration_ms
+
+
+def _is_about(count: int, other: int) -> bool:
+    return math.isclose(count, other, rel_tol=TOLERANCE)
+
+
+def _sides(pairs: Sequence[Pair]) -> tuple[TimedPullsShape, TimedPullsShape]:
+    return _shape([pair.peers for pair in pairs]), _shape([pair.registry for pair in pairs])
+
+
+def _shape(pulls: Sequence[TimedPulls]) -> TimedPullsShape:
     return {
-        "verdict": verdict,
-        "measured": is_measured,
-        "peers": from_peers,
-        "registry": from_registry,
-        "warm": warmed,
+        "pulls": sum(pull.pulls for pull in pulls),
+        "bytes": sum(pull.received for pull in pulls),
+        "seconds": sum(pull.duration_ms for pull in pulls) / 1000,
     }
-
-
-def _totals(groups: Sequence[TimedPulls]) -> tuple[int, int, int]:
-    return (
-        sum(group.pulls for group in groups),
-        sum(group.received for group in groups),
-        sum(group.duration_ms for group in groups),
-    )
-
-
-def _shape(groups: Sequence[TimedPulls]) -> TimedPullsShape:
-    pulls, received, duration_ms = _totals(groups)
-    return {"pulls": pulls, "bytes": received, "seconds": duration_ms / 1000}
 
 
 def _rate(side: TimedPullsShape) -> str:
     rate = side["bytes"] / max(side["seconds"], 0.001) / 1e6
-    return f"{rate:{',.0f' if rate >= 10 else '.2g'}} MB/s ({format_count(side['pulls'], 'pull')})"
+    return f"{rate:{',.0f' if rate >= 10 else '.2g'}} MB/s"

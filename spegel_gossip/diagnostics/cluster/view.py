@@ -1,7 +1,7 @@
 """Polls all members for the data shown by `doctor --cluster`, `images` and the status page.
 
-Members are polled only on demand. A command on the admin socket always starts a new poll. Requests on the
-unauthenticated status port share one rate-limited poll.
+A command on the admin socket always starts a new poll. Requests on the unauthenticated status port share one
+rate-limited poll. Without such demand, only the first member by name polls, to export the verdict on speed.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
 from spegel_gossip.diagnostics.cluster.reports import (
-    NodeTraffic,
     PullProgress,
     StatusReport,
+    TimedPulls,
     decode_images_untrusted,
     decode_status_untrusted,
 )
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
-from spegel_gossip.diagnostics.cluster.speed import speed
+from spegel_gossip.diagnostics.cluster.speed import export_time_ratios, speed
 from spegel_gossip.diagnostics.cluster.traffic import cluster_totals
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.routing import Peer
@@ -47,6 +47,7 @@ POLL_RATE: Final = 200
 SLOW_POLL_FACTOR: Final = 10
 """How many times less often the status page refreshes its image list and seed addresses than its overview."""
 
+SPEED_POLL_INTERVAL: Final = 900.0
 DISCOVERY_TIMEOUT: Final = 1.5
 
 DEPARTURE_GRACE: Final = 120.0
@@ -122,6 +123,15 @@ class ClusterView:
             for poll in (self._overview, self._catalog, self._seed_check):
                 nursery.start_soon(poll.run)
 
+    async def export_speed(self, wall_clock: Callable[[], float]) -> None:
+        """Keep the metric of the verdict current. Prometheus cannot pair pulls, as no label names images."""
+        while True:
+            await trio.sleep(SPEED_POLL_INTERVAL)
+            reports: dict[str, StatusReport] = {}
+            if all(self._config.node_name < peer.name for peer in self.other_members()):
+                _, reports = await self._poll_status(STATUS_PATH, self._seed_check.get)
+            export_time_ratios(_timed_pulls(reports), wall_clock())
+
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
         """Make every member rerun its health checks, and return the merged results."""
         health, _ = await self._poll_status(CHECKUP_PATH, self._check_seeds)
@@ -173,13 +183,14 @@ class ClusterView:
             nursery.start_soon(compare_seeds)
             gaps = await self._collector.collect(list(map(Peer.of, live)), path, accept)
         summary.add_new_nodes(reports)
+        _, saved, _ = _traffic(reports)
         health = summary.finish(
             cluster=self._config.cluster_name,
             node=self._config.node_name,
             versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
             seed_check=seed_check,
-            speed=speed(group for report in reports.values() for group in report.timed_pulls),
+            speed=speed(_timed_pulls(reports), saved=saved),
         )
         return health, reports
 
@@ -199,11 +210,7 @@ class ClusterView:
             rollouts.append(rollout(image, pulls[image], live=zones))
         down = Counter(registry for report in reports.values() for registry in report.registries_down)
         probe_ages = [one.probe_age_ms / 1000 for one in reports.values() if one.probe_age_ms is not None]
-        upstream, peers, cross_zone = cluster_totals(
-            copy
-            for node, report in reports.items()
-            for copy in report.traffic or [NodeTraffic(node, 0, report.registry_bytes, report.peer_bytes)]
-        )
+        upstream, peers, cross_zone = _traffic(reports)
         return {
             "health": health,
             "upstream": upstream,
@@ -272,6 +279,14 @@ class ClusterView:
             lists_all_nodes=self._config.discovers_all_nodes,
             removed=frozenset(detail.member.name for detail in members if self._is_removed(detail.member)),
         )
+
+
+def _traffic(reports: Mapping[str, StatusReport]) -> tuple[int, int, int]:
+    return cluster_totals(copy for report in reports.values() for copy in report.traffic)
+
+
+def _timed_pulls(reports: Mapping[str, StatusReport]) -> list[TimedPulls]:
+    return [pull for report in reports.values() for pull in report.timed_pulls]
 
 
 def _pulls_by_image(reports: Mapping[str, StatusReport]) -> dict[str, dict[str, PullProgress]]:

@@ -7,9 +7,10 @@ import pytest
 import trio
 
 from fakes.reporting_members import ReportingMembers, held_image
+from fakes.timed_pulls import exported_ratio, slower_from_peers
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, TimedPulls
+from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, ReportedFinding, StatusReport
 from spegel_gossip.diagnostics.cluster.view import SharedPoll
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.messages import encode
@@ -75,18 +76,30 @@ async def test_a_dead_node_is_one_problem_and_not_one_of_each_observer(cluster, 
     assert (health["nodes"], health["failing"]) == (4, 1)
 
 
-async def test_the_verdict_adds_up_the_pulls_of_all_members(cluster, cli):
-    assert "Too few pulls" in (await cli("doctor", "--cluster"))[1]
-    timed = (
-        TimedPulls("peers", "1GB+", 2, 4 * 10**9, 10_000),
-        TimedPulls("registry", "1GB+", 2, 10**9, 400_000),
-    )
-    for name in ("n2", "n3"):
-        await cluster.add(name, status=encode(StatusReport(timed_pulls=timed)))
+async def test_the_verdict_pairs_the_pulls_of_different_members(cluster, cli):
+    assert "Speed is unknown" in (await cli("doctor", "--cluster"))[1]
+    for name, pull in zip(("n2", "n3"), slower_from_peers("web"), strict=True):
+        await cluster.add(name, status=encode(StatusReport(timed_pulls=(pull,))))
 
     _, out, _ = await cli("doctor", "--cluster")
 
-    assert "peers ran at 400 MB/s (4 pulls), and from the registry at 2.5 MB/s (4 pulls)." in out
+    assert "from peers at 5 MB/s, and from the registry at 10 MB/s (1 pair of pulls)." in out
+
+
+async def test_only_the_first_member_exports_the_verdict(cluster, nursery, monkeypatch):
+    monkeypatch.setattr("spegel_gossip.diagnostics.cluster.view.SPEED_POLL_INTERVAL", 0.01)
+    for name in ("n2", "n3", "n4"):
+        await cluster.add(name, status=encode(StatusReport(timed_pulls=slower_from_peers(name))))
+
+    async def until_exported(ratio):
+        with trio.fail_after(30):
+            while exported_ratio() != ratio:
+                await trio.lowlevel.checkpoint()
+
+    nursery.start_soon(cluster.view().export_speed, lambda: 100)
+    await until_exported(2)
+    await cluster.add("a")
+    await until_exported(None)
 
 
 async def test_dead_nodes_are_one_problem_until_discovery_drops_them(cluster):
@@ -210,7 +223,8 @@ async def test_a_member_that_is_still_reading_manifests_is_asked_again(cluster, 
 
 
 async def test_concurrent_viewers_share_one_request_per_member_and_report(cluster):
-    status = encode(StatusReport(registry_bytes=1, peer_bytes=20, registries_down=("registry.example",)))
+    traffic = NodeTraffic("n2", 0, 1, 20), NodeTraffic("n3", 0, 1, 20)
+    status = encode(StatusReport(traffic=traffic, registries_down=("registry.example",)))
     others = [await cluster.add(name, status=status) for name in ("n2", "n3")]
     view = cluster.view()
 

@@ -2,22 +2,29 @@
 
 import pytest
 import trio
+from msgspec.structs import replace
 from prometheus_client import REGISTRY
 
 from fakes.runtime import Runtime
+from fakes.timed_pulls import MB, exported_ratio, slower_from_peers, timed
 from lab import images
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls
-from spegel_gossip.diagnostics.cluster.speed import PULL_TTL, PullTimes, speed
+from spegel_gossip.diagnostics.cluster.speed import (
+    PULL_TTL,
+    RATIO_WINDOW,
+    PullTimes,
+    export_time_ratios,
+    speed,
+)
 from spegel_gossip.ledger.pulls import STALL_TIMEOUT
 
-MB = 1_000_000
 IMAGE = images.image(1, [100_000, 200_000])
 SIZE = sum(blob.size for blob in IMAGE.blobs)
 
 
 @pytest.fixture
 def times():
-    return PullTimes()
+    return PullTimes(wall_clock=lambda: 7.0)
 
 
 @pytest.fixture
@@ -51,7 +58,11 @@ async def test_a_pull_is_timed_until_it_is_unpacked_under_its_main_source(
     runtime.request("HEAD", "manifests/v1")  # imagePullPolicy: Always
     await runtime.record(":v1", IMAGE)
 
-    assert times.report(trio.current_time()) == (TimedPulls(source, "0-10MB", 1, SIZE, 2000),)
+    from_registry = IMAGE.blobs[2].size * (source == "registry")
+    image = str(IMAGE.root.digest).removeprefix("sha256:")[:12]
+    assert times.report(trio.current_time()) == (
+        TimedPulls(source, "0-10MB", 1, SIZE, 2000, image, 7000, from_registry),
+    )
     assert [now - then for now, then in zip(observed(source), before, strict=True)] == pytest.approx(
         [1, 2, SIZE]
     )
@@ -91,24 +102,56 @@ async def test_a_pull_whose_start_the_mirror_missed_is_not_timed(autojump_clock,
     assert times.report(trio.current_time()) == ()
 
 
-def test_the_verdict_compares_only_pulls_of_similar_size():
-    groups = [
-        TimedPulls("peers", "100MB-1GB", 40, 6000 * MB, 19_000),
-        TimedPulls("peers", "100MB-1GB", 1, 200 * MB, 1_000),
-        TimedPulls("registry", "100MB-1GB", 9, 1700 * MB, 20_000),
-        TimedPulls("registry", "0-10MB", 50, 50 * MB, 50_000),
-        TimedPulls("warm", "1GB+", 2, 4000 * MB, 600),
+def test_only_pulls_of_the_same_image_are_compared():
+    pulls = [
+        timed("registry", "web", at=0, seconds=20),
+        *(timed("peers", "web", at=60, seconds=seconds) for seconds in (4, 5, 30)),
+        timed("registry", "quick to unpack", at=0, seconds=1),
+        timed("peers", "slow to unpack", at=60, seconds=90),
+        timed("warm", "web", at=60, seconds=0.3),
     ]
 
-    assert speed(groups)["verdict"] == (
-        "Pulls from peers ran at 310 MB/s (41 pulls), and from the registry at 85 MB/s (9 pulls). "
-        "Warm images were ready in 0.3 s on average (2 pulls)."
+    assert speed(pulls, saved=0)["verdict"] == (
+        "The same images came from peers at 20 MB/s, and from the registry at 5 MB/s (1 pair of pulls). "
+        "Warm images were ready in 0.3 s on average (1 pull)."
     )
 
 
-@pytest.mark.parametrize(("size", "pulls"), [("1GB+", 2), ("0-10MB", 30)])
-def test_too_few_comparable_pulls_give_no_rate(size, pulls):
-    result = speed([TimedPulls("peers", "1GB+", 40, MB, 1), TimedPulls("registry", size, pulls, MB, 1)])
+def test_images_that_pull_equally_fast_both_ways_read_so_however_many_nodes_run_each():
+    pulls = [
+        *(timed("registry", "quick", at=at, seconds=2) for at in (0, 10, 20)),
+        timed("peers", "quick", at=60, seconds=2),
+        timed("registry", "slow", at=0, seconds=20),
+        *[timed("peers", "slow", at=60, seconds=20)] * 50,
+    ]
+
+    result = speed(pulls, saved=0)
+
+    assert result["peers"] == result["registry"] == {"pulls": 2, "bytes": 200 * MB, "seconds": 22}
+
+
+FIRST = timed("registry", "web", at=10, seconds=20)
+UNLIKE = {
+    "a herd": [FIRST, timed("peers", "web", at=9, seconds=22)],
+    "a herd's latecomer": [FIRST, timed("peers", "web", at=28, seconds=5)],
+    "a node with the base layers": [FIRST, timed("peers", "web", at=60, seconds=1, size=70 * MB)],
+    "mixed sources": [replace(FIRST, from_registry=60 * MB), timed("peers", "web", at=60, seconds=5)],
+    "release 0.5.0": [TimedPulls(source, "1GB+", 9, MB, 1) for source in ("peers", "registry")],
+}
+
+
+@pytest.mark.parametrize("case", UNLIKE)
+def test_without_a_pair_the_verdict_gives_the_bytes_saved(case):
+    result = speed(UNLIKE[case], saved=300 * MB)
 
     assert not result["measured"]
-    assert result["verdict"].startswith(f"Too few pulls to compare speeds: 40 from peers and {pulls} from")
+    assert result["verdict"].startswith("Peers saved 300.0 MB of registry traffic. Speed is unknown")
+
+
+@pytest.mark.parametrize(
+    ("names", "now", "ratio"), [("abc", 100, 2), ("ab", 100, None), ("abc", RATIO_WINDOW + 100, None)]
+)
+def test_the_metric_needs_three_recent_pairs(names, now, ratio):
+    export_time_ratios([pull for name in names for pull in slower_from_peers(name)], now)
+
+    assert exported_ratio() == ratio

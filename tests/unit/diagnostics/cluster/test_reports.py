@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from spegel_gossip.diagnostics.cluster import reports
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.messages import decode_untrusted, encode
+from spegel_gossip.interfaces.messages import encode
 
 LINK = reports.SourceProgress(source="b", received=4, rate=5, is_active=True)
 PULL = reports.PullProgress(
@@ -24,7 +24,18 @@ STATUS = reports.StatusReport(
     registries_down=("down",),
     pulls=(PULL,),
     traffic=(reports.NodeTraffic(node="a", since_ms=6, upstream=7, peers=8, cross_zone=9),),
-    timed_pulls=(reports.TimedPulls(source="peers", size="1GB+", pulls=13, received=14, duration_ms=15),),
+    timed_pulls=(
+        reports.TimedPulls(
+            source="peers",
+            size="1GB+",
+            pulls=13,
+            received=14,
+            duration_ms=15,
+            image="i",
+            ended_ms=18,
+            from_registry=19,
+        ),
+    ),
     witnessed_pulls=(("c", PULL),),
     probe_age_ms=16,
     early_bytes=17,
@@ -43,7 +54,7 @@ def wire_forms(*extra):
         ["down"],
         [pull],
         [["a", 6, 7, 8, 9, *extra]],
-        [["peers", "1GB+", 13, 14, 15, *extra]],
+        [["peers", "1GB+", 13, 14, 15, "i", 18, 19, *extra]],
         [["c", pull]],
         16,
         17,
@@ -62,24 +73,6 @@ def test_appended_fields_are_ignored(extra):
 
     assert reports.decode_status_untrusted(status) == STATUS
     assert reports.decode_images_untrusted(images) == IMAGES
-
-
-def test_the_messages_of_release_0_4_0_are_understood():
-    totals = ["a", 6, 7, 8]
-    status = [
-        [["clock", "warn", "c", "s", "r"]],
-        1,
-        2,
-        [],
-        [["app", "done", 3, [["b", 4, 5, True]]]],
-        [totals],
-    ]
-
-    report = reports.decode_status_untrusted(msgpack.packb(status))
-    update = decode_untrusted(msgpack.packb(totals), reports.TrafficUpdate, what="totals")
-
-    assert (report.pulls[0].received, report.pulls[0].duration_ms, report.traffic[0].peers) == (4, None, 8)
-    assert (update.peers, update.pulls) == (8, ())
 
 
 def test_a_file_name_that_is_not_utf_8_and_an_unknown_level_are_replaced():
