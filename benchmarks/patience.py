@@ -2,16 +2,18 @@
 
 Each part reports the registry's copies and the slowest pull, for this checkout and the one at $BEFORE. The
 parts are `holder_pauses`, `containerd_pauses`, `containerd_is_slow`, `registry_pauses`, `registry_slows`,
-`registry_recovers`, `late_responses`, `unmeasured` and `huge`, which needs 15 GB of disk.
+`registry_recovers`, `busy_herd`, `busy_readers`, `late_responses`, `unmeasured` and `huge`, which needs 15 GB
+of disk.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import count
 
@@ -77,6 +79,16 @@ def _pause(pid: int, seconds: float) -> None:
         os.kill(pid, signal.SIGCONT)
 
 
+@contextmanager
+def _busy_cpus() -> Iterator[None]:
+    """Run sixteen busy loops on each core. Each has its own session, as the lab's programs do."""
+    with ExitStack() as stack:
+        for _ in range(16 * len(os.sched_getaffinity(0))):
+            loop = subprocess.Popen(["sh", "-c", "ulimit -t 60; while :; do :; done"], start_new_session=True)
+            stack.callback(stack.enter_context(loop).kill)
+        yield
+
+
 def holder_pauses(lab: Lab) -> HerdResult:
     _measure_registry(lab)
     return _pull(_held(lab), lab.nodes[1:2], partial(_pause, lab.nodes[0].process.pid, 3))
@@ -113,6 +125,20 @@ def registry_recovers(lab: Lab) -> HerdResult:
     return _pull(_held(lab), lab.nodes[1:2])
 
 
+def busy_herd(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    herd = _new_herd(lab, LAYERS)
+    with _busy_cpus():
+        return _pull(herd, lab.nodes)
+
+
+def busy_readers(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    herd = _held(lab)
+    with _busy_cpus():
+        return _pull(herd, lab.nodes[1:])
+
+
 def late_responses(lab: Lab) -> HerdResult:
     """Each request takes 3 s longer, as behind a dead cache in hosts.toml."""
     with closing(Front(lab.registry)) as front, front.intercepting(lambda _request: time.sleep(3)):
@@ -136,6 +162,8 @@ SITUATIONS = {
     registry_pauses: (4, 1),
     registry_slows: (4, 1.5),
     registry_recovers: (2, 1),
+    busy_herd: (4, 1),
+    busy_readers: (8, 0),
     late_responses: (6, 2),
     unmeasured: (2, 0),
     huge: (2, 0),
