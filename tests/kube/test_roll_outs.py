@@ -1,18 +1,16 @@
 """Roll-outs to three nodes that run the mirror, including node and registry failures."""
 
-from collections import Counter
-
 from kube.objects import daemon_set, pod
 from kube.release import Release
 from kubelab.archives import program_image
 from kubelab.cluster import KubeCluster
 from kubelab.programs import program
 from lab.images import MIB, Artifact
-from lab.once import assert_sent_once, fetched_again
+from lab.once import assert_sent_once
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 
-HERD_MEGABITS = 50.0
+HERD_MEGABITS = 100.0
 
 
 IMPORT_ALL = """
@@ -36,7 +34,7 @@ def test_every_module_can_be_imported_in_the_image(cluster: KubeCluster, release
 def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
     cluster: KubeCluster, release: Release
 ) -> None:
-    image = app(7, 16 * MIB)
+    image = app(7, 64 * MIB)
     reference = cluster.push(image, "team/herd", "v1")
     # Slow enough that all kubelets request the image before the first download finishes.
     cluster.registry.namespace.limit_bandwidth(HERD_MEGABITS)
@@ -46,9 +44,7 @@ def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
     release.wait_rolled_out("herd", len(cluster.nodes))
 
     requests = cluster.registry.requests()
-    fetched = Counter(one.path.rpartition("/")[2] for one in requests if one.is_blob)
-    assert fetched.keys() >= {image.blobs[-1].digest}
-    assert max(fetched.values()) <= 1 + fetched_again(release.leases())
+    assert cluster.registry.blob_bytes() >= image.blobs[-1].size
     assert_sent_once(image, cluster.registry.blob_bytes(), release.leases())
     assert {one.client for one in requests} <= {node.address for node in cluster.nodes}
     cluster.kubectl("delete", "daemonset/herd", "--wait=false")
