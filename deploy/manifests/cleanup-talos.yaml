@@ -355,7 +355,7 @@ spec:
             - cleanup
             - wait
             - --nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503
-            - --timeout=120
+            - --timeout=120s
           env:
             - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
               value: "true"

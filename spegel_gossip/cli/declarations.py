@@ -9,7 +9,7 @@ import click
 
 from spegel_gossip.cli.explain import SUGGESTION_TIMEOUT
 from spegel_gossip.cli.inspect import admin_options
-from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table
+from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table, warn_if_ambiguous
 from spegel_gossip.config.values import named, parse_outage_duration, parse_outage_registry
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
@@ -57,6 +57,7 @@ def outage() -> None:
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
     """Declare an outage of REGISTRY on every node, or change when it expires."""
     seconds = named("--for", parse_outage_duration, duration)
+    warn_if_ambiguous("--for", duration=duration)
     arguments = {"registry": parse_outage_registry(registry), "for": duration}
     response: DeclaredShape = admin_post(socket, "/outages/start", arguments)
     outcome = f"an outage of {response['registry']} is declared for {human_seconds(seconds)}"

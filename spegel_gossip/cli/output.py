@@ -126,7 +126,18 @@ class Duration(click.FloatRange):
 
     def convert(self, value: float, param: click.Parameter | None, ctx: click.Context | None) -> float:
         seconds = parse_duration(str(value))
-        return super().convert(value if seconds is None else seconds, param, ctx)
+        seconds = super().convert(value if seconds is None else seconds, param, ctx)
+        if param is not None:
+            warn_if_ambiguous(param.opts[0], duration=str(value))
+        return seconds
+
+
+def warn_if_ambiguous(flag: str, *, duration: str) -> None:
+    # Imported late, because most commands that print do not need the settings.
+    from spegel_gossip.config.values import duration_warning
+
+    if warning := duration_warning(duration):
+        print_line(f"warning: {flag}: {warning}", err=True)
 
 
 def print_fields(fields: Mapping[str, str]) -> None:

@@ -17,7 +17,7 @@ import click
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.config import SETTINGS, default_of
 from spegel_gossip.config.setting import Setting
-from spegel_gossip.config.values import named, size_warning
+from spegel_gossip.config.values import named, unit_warning
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.util.textfiles import TextFileError, decode_text, parse_toml
 
@@ -187,8 +187,9 @@ def _parsed(setting: Setting, given: _RawValue, warn: Callable[[str], None]) -> 
     # Values that a shell or ConfigMap reads from a file end with a newline.
     raw = given.raw.strip() if isinstance(given.raw, str) else given.raw
     value = named(given.where, setting.parse, raw)
-    if "SIZE" in setting.metavar and (warning := size_warning(str(raw))):
-        warn(f"{given.where}: {warning}")
+    for text in [raw] if isinstance(raw, (str, bool)) else raw:
+        if warning := unit_warning(setting.metavar, str(text)):
+            warn(f"{given.where}: {warning}")
     return value
 
 

@@ -327,15 +327,38 @@ def parse_size(text: str) -> int:
 
 
 def size_warning(text: str) -> str | None:
-    """Say how a size was read, if its unit could also mean a power of ten (`GB`) or bits (`Mb`)."""
+    """Say how a size was read, if its unit is missing, or could mean a power of ten (`GB`) or bits (`Mb`)."""
     match = _SIZE.fullmatch(text.strip())
-    if match is None or not match["prefix"]:
+    if match is None or not float(match["number"]):
         return None
-    unit = match["unit"]
-    if "i" in unit.lower() and (not unit.endswith("b") or unit.islower()):
+    number, unit, prefix = match["number"], match["unit"], match["prefix"]
+    if unit.upper() == "B" or ("i" in unit.lower() and (not unit.endswith("b") or unit.islower())):
         return None
-    exact = f"{match['number']}{match['prefix'].upper()}iB"
-    return f"{text!r} is ambiguous and was read as {parse_size(text):,} bytes: write {exact} if you mean that"
+    exact = f"{number}{prefix.upper()}iB" if prefix else f"{number}B"
+    return _ambiguity(text, f"{parse_size(text):,}", "byte", exact=exact)
+
+
+def duration_warning(text: str) -> str | None:
+    """Say how a duration was read, if its unit is missing, or could mean months (`M`)."""
+    match = re.fullmatch(r"([0-9.]+) ?(M?)", text.strip())
+    if match is None or not parse_duration(match[0]):
+        return None
+    unit, suffix = ("minute", "min") if match[2] else ("second", "s")
+    return _ambiguity(text, match[1], unit, exact=match[1] + suffix)
+
+
+def _ambiguity(text: str, count: str, unit: str, *, exact: str) -> str:
+    reading = f"{count} {unit}{'' if count == '1' else 's'}"
+    return f"{text!r} is ambiguous and was read as {reading}: write {exact} if you mean that"
+
+
+def unit_warning(metavar: str, text: str) -> str | None:
+    """Return the warning for a valid value of the form `metavar`, if its size or duration is ambiguous."""
+    if "SIZE" in metavar:
+        return size_warning(text)
+    if "POLICY" in metavar:
+        return duration_warning(text.rpartition("=")[2].removeprefix("fresh:"))
+    return duration_warning(text) if "DURATION" in metavar else None
 
 
 def parse_free_space(text: str) -> FreeSpaceFloor:
@@ -352,7 +375,7 @@ def parse_free_space(text: str) -> FreeSpaceFloor:
 
 def parse_interval(text: str) -> float:
     """Parse a positive duration into seconds."""
-    if not (seconds := parse_duration(text.strip().lower())):
+    if not (seconds := parse_duration(text.strip())):
         raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 1.5h or 7d")
     return seconds
 

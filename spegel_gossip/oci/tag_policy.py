@@ -15,13 +15,22 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.filters import compile_pattern
 from spegel_gossip.oci.reference import TagName
 
-_UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+_UNITS = {
+    "w|wks?|weeks?": 604_800,
+    "d|days?": 86_400,
+    "h|hrs?|hours?": 3_600,
+    "m|mins?|minutes?": 60,
+    "s|secs?|seconds?": 1,
+    "ms|msecs?|milliseconds?": 0.001,
+}
 _NUMBER = r"[0-9]{1,9}(?:\.[0-9]{1,9})?"
-_DURATION = re.compile("(?=.)" + "".join(f"(?:({_NUMBER}) ?{unit} ?)?" for unit in _UNITS))
+_DURATION = re.compile(
+    "(?=.)" + "".join(f"(?:({_NUMBER}) ?(?:{unit}) ?)?" for unit in _UNITS), re.IGNORECASE | re.ASCII
+)
 
 
 def parse_duration(text: str) -> float | None:
-    """Parse a duration such as `30`, `30s`, `1.5h` or `1h30m` into seconds. Return None if it is invalid."""
+    """Parse a duration such as `30`, `30min`, `1.5h` or `1h30m` into seconds. Return None if invalid."""
     match = _DURATION.fullmatch(f"{text}s" if re.fullmatch(_NUMBER, text) else text)
     if match is None:
         return None

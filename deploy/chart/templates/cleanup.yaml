@@ -10,7 +10,7 @@
 {{- $timeout := .Values.cleanup.timeoutSeconds | default 120 | int }}
 {{- $pullTimeout := 60 }}
 {{- $nodes := printf "--nodes=%s.%s.svc.%s:%v" $name $namespace .Values.clusterDomain .Values.service.cleanup.port }}
-{{- $wait := list "cleanup" "wait" $nodes (printf "--timeout=%d" $timeout) }}
+{{- $wait := list "cleanup" "wait" $nodes (printf "--timeout=%ds" $timeout) }}
 # When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
 # checks that the image can be pulled. The last one reports unfinished nodes in its log, and succeeds.
 {{- include "spegel-gossip.cleanupJob" (dict "root" . "name" "pull" "weight" -2 "deadline" $pullTimeout "args" (list "--version")) }}

@@ -282,7 +282,7 @@ spec:
             - --status-listen={{ include "spegel-gossip.address" . }}:{{ .Values.service.metrics.port }}
             - {{ printf "--taint=%s" (include "spegel-gossip.startupTaint" .) | quote }}
             {{- with .Values.startupTaint.timeoutSeconds }}
-            - --timeout={{ int . }}
+            - --timeout={{ int . }}s
             {{- end }}
             {{- if .Values.startupTaint.waitForWarm }}
             - --wait-for-warm

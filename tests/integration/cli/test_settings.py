@@ -3,6 +3,7 @@ from pathlib import Path
 
 import pytest
 
+from spegel_gossip.cli.main import run_cli
 from spegel_gossip.cli.settings import load_settings, split_list
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.config.values import LogFormat, LogLevel, SeedAddress, Store
@@ -45,7 +46,38 @@ def test_sizes_and_durations_may_be_fractions_and_plain_numbers(toml, capsys):
 
     assert (values["spare_delay"], values["spare_ttl"]) == (30, 1.5)
     assert (values["spare_budget"], values["upload_limit"]) == (3 << 29, 1_000_000)
+    warned = {line.split()[1] for line in capsys.readouterr().err.splitlines()}
+    assert warned == {"--spare-delay", "--spare-ttl", "--upload-limit"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "reading", "exact"),
+    [
+        ("spare_budget", "50", "50 bytes: write 50B", "50B"),
+        ("spare_ttl", "7", "7 seconds: write 7s", "7s"),
+        ("spare_ttl", "3M", "3 minutes: write 3min", "3min"),
+        ("tag_policies", "a=fresh:1", "1 second: write 1s", "a=fresh:1s"),
+    ],
+)
+def test_every_source_warns_until_the_unit_is_exact(name, text, reading, exact, toml, capsys):
+    setting = SETTINGS[name]
+    expected = load(environment={setting.envvar: exact})[name]
     assert capsys.readouterr().err == ""
+    toml.write_text(f'{setting.flag} = "{text}"')
+
+    assert load({name: [text] if setting.is_many else text})[name] == expected
+    assert load(environment={setting.envvar: text})[name] == expected
+    assert load(file=toml)[name] == expected
+    assert capsys.readouterr().err.count(reading) == 3
+
+
+@pytest.mark.parametrize(("text", "warnings"), [("7", 1), ("3M", 1), ("30min", 0), ("1H30M", 0), ("0", 0)])
+def test_commands_warn_about_their_own_durations(text, warnings, tmp_path, capsys):
+    run_cli(["gc", str(tmp_path), "--grace", text])
+    run_cli(["outage", "start", "registry.test", "--for", text, "--state-dir", str(tmp_path)])
+
+    printed = capsys.readouterr().err
+    assert printed.count("warning: --grace") == printed.count("warning: --for") == warnings
 
 
 def test_an_ambiguous_size_stays_binary_and_the_warning_names_its_setting(capsys):

@@ -48,7 +48,7 @@ def test_a_unit_that_could_be_decimal_or_bits_is_explained(text):
     assert "104,857,600 bytes: write 100MiB" in size_warning(text)
 
 
-@pytest.mark.parametrize("text", ["100", "100B", "100MiB", "100Mi", "100mib", "100MIB", "20%"])
+@pytest.mark.parametrize("text", ["0", "100B", "100MiB", "100Mi", "100mib", "100MIB", "20%"])
 def test_an_exact_unit_needs_no_warning(text):
     assert size_warning(text) is None
 

@@ -38,6 +38,8 @@ def test_an_expression_may_hold_an_equals_sign() -> None:
     [
         *(("30s", 30.0), ("5m", 300.0), ("12h", 43_200.0), ("7d", 604_800.0), ("1h30m", 5_400.0)),
         *(("30", 30.0), ("2592000", 2_592_000.0), ("0.5", 0.5), ("1.5h", 5_400.0), ("1 h 30 m", 5_400.0)),
+        *(("30min", 1_800.0), ("1w", 604_800.0), ("2 Weeks", 1_209_600.0), ("1 day 2hrs", 93_600.0)),
+        *(("3M", 180.0), ("45 seconds", 45.0), ("500ms", 0.5), ("1m500ms", 60.5)),
     ],
 )
 def test_a_duration_has_units(text: str, seconds: float) -> None:
@@ -56,6 +58,7 @@ def test_a_duration_has_units(text: str, seconds: float) -> None:
         "nginx=fresh",
         "nginx=fresh:",
         "nginx=fresh:1m5",
+        "nginx=fresh:3months",
         "nginx=fresh:0s",
         "nginx=fresh:-5m",
         "nginx=fresh:1,5h",
