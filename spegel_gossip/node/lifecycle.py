@@ -222,10 +222,10 @@ async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
         parts.diagnosis.add(watcher.findings)
     if parts.peer_tls is not None:
         await tasks.start("peer-tls", parts.peer_tls.run)
-    await tasks.start("swarm", parts.swarm.run)
+    await tasks.start("swarm", parts.swarm.run, tasks.supervise)
     await tasks.start("datagrams", parts.datagrams.run)
     await tasks.start("peer-server", parts.peer_server.run)
-    await tasks.start("directory", parts.lookup.run)
+    await tasks.start("directory", parts.lookup.run, tasks.supervise)
     await tasks.start("gossip", parts.gossip.run, tasks.supervise)
     tasks.start_soon("declarations", parts.declarations.run)
     if (key_file := parts.config.cluster_key_file) is not None:

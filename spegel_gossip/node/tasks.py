@@ -52,6 +52,8 @@ TASKS: Final = {
     "verifier": Task("discards corrupt downloads"),
     "joiner": Task("contacts the seeds"),
     "member-cache": Task("saves the members' addresses"),
+    "facts-file": Task("saves how and when images entered the cluster"),
+    "rates-file": Task("saves the measured rates of registries"),
     "tcp-watch": Task("probes members over TCP"),
     "keyring": Task("reloads the cluster key"),
     "startup-taint": Task("removes overdue startup taints"),

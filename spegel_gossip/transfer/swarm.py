@@ -33,6 +33,7 @@ from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Reader
 from spegel_gossip.transfer.uploads import Uploads
+from spegel_gossip.util.concurrency import Supervise, unsupervised
 
 T = TypeVar("T")
 
@@ -75,10 +76,15 @@ class Swarm:
         engine.pulls.on_decision = peers.decided
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self,
+        supervise: Supervise = unsupervised,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
         """Tick the engine while it has work, and host the tasks that it orders, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            self._nursery.start_soon(self._save_history)
+            self._nursery.start_soon(supervise, "rates-file", self._save_history)
             self._nursery.start_soon(self.uploads.run)
             task_status.started()
             while True:

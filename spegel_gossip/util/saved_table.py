@@ -84,6 +84,13 @@ class SavedTable(Generic[Table]):
         if (writer := self._writer) is None:
             return
         try:
+            await self._keep_saved(writer)
+        except Exception:
+            self.changed()  # The batch may be lost, so the next run must not wait for another change.
+            raise
+
+    async def _keep_saved(self, writer: StateWriter) -> None:
+        try:
             while True:
                 await self._changed.wait()
                 await trio.sleep(SAVE_INTERVAL)

@@ -14,7 +14,7 @@ FAILS_AT = 0.3
 SIMULATED = [name for name in TASKS if name not in {"peer-tls", "watchdog", "startup-taint"}]
 """The simulation has no TLS, processes or API server."""
 
-ON_EVERY_CHANGE = {"registry", "store", "status", "admin", "retention", "tcp-watch"}
+ON_EVERY_CHANGE = {"registry", "store", "status", "admin", "retention", "tcp-watch", "facts-file"}
 
 
 def roll_out(failing, monkeypatch):

@@ -65,6 +65,7 @@ from spegel_gossip.swim.events import (
     UdpBlocked,
 )
 from spegel_gossip.swim.member import Member, MemberRecord
+from spegel_gossip.util.concurrency import Supervise, unsupervised
 
 log = structlog.get_logger(__name__)
 
@@ -273,10 +274,15 @@ class Lookup:
     def set_own_addresses(self, own: tuple[Address, ...]) -> None:
         self._transport.set_own_addresses(own)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self,
+        supervise: Supervise = unsupervised,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
         """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.facts.state_file.run)
+            nursery.start_soon(supervise, "facts-file", self.facts.state_file.run)
             if self._indexer is not None:
                 nursery.start_soon(self._indexer.run)
             await self._driver.run(task_status=task_status)
