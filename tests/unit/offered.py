@@ -4,9 +4,7 @@ Routes, stored files and command output need a running node. They are listed in 
 """
 
 import importlib
-import inspect
 import json
-import pkgutil
 from pathlib import Path
 
 import click
@@ -18,7 +16,10 @@ from spegel_gossip.cli.main import cli
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.setting import KEY
 
-LIBRARY = ("swim", "ring", "oci", "client")
+NEW_PUBLIC_NAMES: dict[str, list[str]] = {}
+"""The Python names, by module, that the next release adds. A released name can never be removed."""
+
+GOLDEN = Path(__file__).parents[1] / "golden"
 SHAPES = {
     "": "spegel_gossip.diagnostics.admin.shapes",
     "cluster.": "spegel_gossip.diagnostics.cluster.shapes",
@@ -49,12 +50,6 @@ def settings() -> dict[str, str]:
     return {entry.flag: entry.envvar for entry in given}
 
 
-def modules(package: str = "spegel_gossip") -> list[str]:
-    """The names of all modules in a package, except `__main__`."""
-    found = pkgutil.walk_packages(importlib.import_module(package).__path__, package + ".")
-    return [entry.name for entry in found if not entry.name.endswith("__main__")]
-
-
 def metrics() -> dict[str, list[str]]:
     """The labels of every metric."""
     root = Path(spegel_gossip.__file__).parent
@@ -77,19 +72,13 @@ def json_keys() -> dict[str, list[str]]:
 
 
 def library() -> dict[str, list[str]]:
-    """The public names of the packages that others may import."""
-    found = {}
-    for package in LIBRARY:
-        for path in [f"spegel_gossip.{package}", *modules(f"spegel_gossip.{package}")]:
-            module = importlib.import_module(path)
-            own = [
-                name
-                for name, value in vars(module).items()
-                if not name.startswith("_")
-                and (name.isupper() or (inspect.isclass(value) or inspect.isfunction(value)))
-                and getattr(value, "__module__", path) == path
-            ]
-            found[path] = sorted(own)
+    """The Python names that others may import: those of earlier releases, and `NEW_PUBLIC_NAMES`."""
+    # The shell has already created the record that this program is about to print.
+    records = filter(None, (path.read_text() for path in GOLDEN.glob("released-*.json")))
+    found: dict[str, list[str]] = {}
+    for public in (*(json.loads(record)["library"] for record in records), NEW_PUBLIC_NAMES):
+        for module, names in public.items():
+            found[module] = sorted({*found.get(module, ()), *names})
     return found
 
 

@@ -36,9 +36,9 @@ def test_each_setting_has_its_key_and_its_variable(offered, released):
     assert released["settings"].items() <= offered.settings().items()
 
 
-def test_public_names_keep_their_import_paths(released):
+def test_public_names_keep_their_import_paths(offered):
     gone = []
-    for path, names in released["library"].items():
+    for path, names in offered.library().items():
         try:
             module = importlib.import_module(path)
         except ImportError:
@@ -46,6 +46,20 @@ def test_public_names_keep_their_import_paths(released):
             continue
         gone += [f"{path}.{name}" for name in names if not hasattr(module, name)]
     assert gone == []
+
+
+def test_released_names_stay_public(offered, released):
+    public = offered.library()
+    assert [path for path, names in released["library"].items() if not set(names) <= set(public[path])] == []
+
+
+def test_a_new_name_is_public_only_once_it_is_listed(offered, monkeypatch):
+    module = "spegel_gossip.oci.digest"
+    monkeypatch.setattr(f"{module}.NEW_LIMIT", 1, raising=False)
+    assert "NEW_LIMIT" not in offered.library()[module]
+
+    monkeypatch.setitem(offered.NEW_PUBLIC_NAMES, module, ["NEW_LIMIT"])
+    assert "NEW_LIMIT" in offered.library()[module]
 
 
 def test_released_chart_values_still_exist(offered, released):
