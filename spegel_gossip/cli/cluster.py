@@ -61,8 +61,7 @@ def print_health(health: HealthShape) -> None:
         print_line()
         _print_problems(health["findings"])
     print_line()
-    if speed := health.get("speed"):  # A node of an earlier release does not report it.
-        print_line(speed["verdict"])
+    print_line(health["speed"]["verdict"])
     levels = Counter(finding["level"] for finding in health["findings"])
     warnings = format_count(levels["warn"], "warning")
     if levels["fail"]:
@@ -148,7 +147,7 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, socket: Path) -> N
 
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
     holder = f", on {image['holders'][0]}" if image["copies"] == 1 else ""
-    warm = image.get("warm", 0)  # A node of an earlier release does not report it.
+    warm = image["warm"]
     notes = (image["risk"] + holder, f"warm on {format_count(warm, 'node')}" if warm else "")
     return (
         image["name"].partition("@")[0],

@@ -136,7 +136,3 @@ def _report(response: DeclaredShape, outcome: str, *, as_json: bool) -> None:
             "TCP, or if you run this command on it",
             err=True,
         )
-    if names := response["too_old"]:
-        print_line(
-            f"warning: releases before 0.4.0 ignore this command: upgrade {format_names(names)}", err=True
-        )

@@ -110,8 +110,7 @@ def _print_status(response: StatusShape) -> None:
             "zero copy": "yes" if response["zero_copy"] else "no (blobs are copied in user space)",
         }
     )
-    # Older releases send no findings.
-    for finding in response.get("findings", []):
+    for finding in response["findings"]:
         if finding["level"] != "ok":
             print_finding(finding)
 
@@ -257,7 +256,7 @@ def _image_size(response: HoldersShape, socket: Path) -> int | None:
     The extra request is needed because `response` contains only the size of the manifest.
     """
     digest = response.get("digest", response["key"])
-    with suppress(AdminError):  # The node may run an older release.
+    with suppress(AdminError):  # The holders are worth showing without the size.
         for holder in response["holders"][:_SIZE_ATTEMPTS]:
             catalog: CatalogShape = admin_get(
                 socket, "/cluster/images", {"pattern": digest, "node": holder["name"]}
@@ -333,6 +332,6 @@ def purge(tag: str, as_json: bool, socket: Path) -> None:
     print_line(f"{response['tag']} purged: {response['told']} of {response['members']} members acknowledged")
     if response["told"] < response["members"]:
         print_line(
-            "the other members receive the purge once they are reachable and run 0.4.0 or later; "
-            "`spegel-gossip members` shows their states and versions"
+            "the other members receive the purge once they are reachable; "
+            "`spegel-gossip members` shows their states"
         )

@@ -162,7 +162,7 @@ def print_finding(finding: FindingShape) -> None:
     print_level(finding["level"], f"{finding['summary']}{since}")
     if finding["remedy"]:
         print_line(f"{INDENT}{finding['remedy']}")
-    for line in finding.get("diff", "").splitlines():  # Older releases send no diff.
+    for line in finding["diff"].splitlines():
         print_line(f"{INDENT}{line.expandtabs()}")
 
 

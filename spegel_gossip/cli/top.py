@@ -77,8 +77,7 @@ class Frame:
                 printable(status["node"]), " ", state, f", up {human_seconds(status['uptime_s'])}; {members}"
             )
         ]
-        # Older releases send no findings.
-        for finding in status.get("findings", []):
+        for finding in status["findings"]:
             if finding["level"] in _LEVELS:
                 lines.append(Text(printable(finding["summary"]), style=_LEVELS[finding["level"]]))
                 lines.append(Text(f"  {printable(finding['remedy'])}"))

@@ -146,7 +146,6 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         registry_config,
         store,
         lookup,
-        gossip,
         declarations.has_outage,
         pull_sources=None if containerd is None else containerd.pull_sources,
         clock=clock,

@@ -13,7 +13,7 @@ from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.declarations.table import OUTAGE, PAUSE, PURGE, PURGE_DURATION, Topic, outage_of
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.findings import Check, Finding
 
 
 class DeclarationControl:
@@ -49,7 +49,7 @@ class DeclarationControl:
         if (pause := self._declarations.get(PAUSE)) is not None:
             yield Check.PAUSE.warn(
                 f"the mirror is paused, so pulls go to the registry; declared on {pause.issuer}",
-                f"run `spegel-gossip resume` to use the mirror again{self._exceptions()}",
+                "run `spegel-gossip resume` to use the mirror again",
                 age=pause.age,
                 cause="the mirror is paused",
             )
@@ -58,13 +58,9 @@ class DeclarationControl:
             yield Check.OUTAGE.warn(
                 f"an outage of {registry} is declared for another {minutes} min, so the cluster resolves the "
                 f"images that it holds, without checking logins; declared on {outage['declared_on']}",
-                f"run `spegel-gossip outage stop {registry}` once the registry works{self._exceptions()}",
+                f"run `spegel-gossip outage stop {registry}` once the registry works",
                 cause=f"an outage of {registry} is declared",
             )
-
-    def _exceptions(self) -> str:
-        names = self._declarations.too_old()
-        return f"; releases before 0.4.0 ignore this, so upgrade {format_names(names)}" if names else ""
 
     def _outages(self) -> OutagesShape:
         return {
@@ -94,10 +90,10 @@ class DeclarationControl:
             "registry": topic.subject,
             "was_in_effect": was_in_effect,
             "paused": self._declarations.is_paused(),
-            "members": len(receipt.told) + len(receipt.unreachable) + len(receipt.too_old),
+            "members": len(receipt.told) + len(receipt.unreachable),
             "told": len(receipt.told),
             "unreachable": receipt.unreachable,
-            "too_old": receipt.too_old,
+            "too_old": [],
         }
 
 

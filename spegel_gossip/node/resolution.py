@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
-from typing import Final, ParamSpec
+from typing import ParamSpec
 
 import structlog
 
@@ -14,7 +13,6 @@ from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.clock import ClusterClock
-from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
@@ -24,8 +22,6 @@ from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.util.resources import missing_resource, shortage
-
-_LEGACY_RELEASES: Final = ("0.1.", "0.2.")
 
 log = structlog.get_logger(__name__)
 
@@ -37,7 +33,6 @@ def make_resolver(
     registry: RegistryConfig,
     store: ContentStore,
     lookup: Lookup,
-    gossip: Gossip,
     is_declared_down: Callable[[str], bool],
     *,
     pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
@@ -52,10 +47,6 @@ def make_resolver(
         endpoints_of=prober.endpoints_of,
         is_declared_down=is_declared_down,
         pull_sources=pull_sources,
-        is_legacy=partial(is_legacy, gossip),
-        has_legacy=lambda: any(
-            member.record.version.startswith(_LEGACY_RELEASES) for member in gossip.members()
-        ),
         platform=_own_platform(),
         filters=config.content_filter,
         config=registry,
@@ -63,12 +54,6 @@ def make_resolver(
         clock_offset=clock.offset,
         saved_times=lookup.saved_tags.resolved,
     )
-
-
-def is_legacy(gossip: Gossip, name: str) -> bool:
-    """Return whether a member runs a release before 0.3.0."""
-    member = gossip.get(name)
-    return member is not None and member.record.version.startswith(_LEGACY_RELEASES)
 
 
 def make_prober(config: NodeConfig) -> Prober:

@@ -123,8 +123,7 @@ class _Cluster:
 
     def is_passive(self, name: str) -> bool:
         member = self._parts.gossip.get(name)
-        has_refused = member is not None and self._passive_boots.get(name) == member.record.boot
-        return has_refused or self._parts.resolver.catalog.is_legacy(name)
+        return member is not None and self._passive_boots.get(name) == member.record.boot
 
     async def send_offer(self, name: str, image: Image) -> Reply:
         peer, member = self._parts.lookup.peer(name), self._parts.gossip.get(name)

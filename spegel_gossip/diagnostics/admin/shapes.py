@@ -456,7 +456,7 @@ class DeclaredShape(TypedDict):
     """The members that did not respond. They follow once they reach another member."""
 
     too_old: list[str]
-    """The members whose release ignores the command."""
+    """Always empty. Kept for programs written against older releases."""
 
 
 class OutageShape(TypedDict):

@@ -39,7 +39,7 @@ from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.swim.events import MemberJoined, MembershipEvent
 from spegel_gossip.swim.introspection import MemberDetail
-from spegel_gossip.swim.member import Member, MemberState
+from spegel_gossip.swim.member import MemberState
 from spegel_gossip.util.durable import StateFile
 from spegel_gossip.util.saved_table import StateWriter
 
@@ -67,8 +67,6 @@ UNUSED_INTERVAL: Final = 60.0
 GREETERS: Final = 8
 """Expected number of members that treat a join as news, so that the cost of a join is independent of size."""
 
-_OLDER_RELEASES: Final = ("0.1.", "0.2.", "0.3.")
-
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
@@ -77,7 +75,6 @@ class Receipt:
     declaration: Declaration
     told: list[str]
     unreachable: list[str]
-    too_old: list[str]
 
 
 class _Saved(msgspec.Struct):
@@ -175,11 +172,6 @@ class Declarations:
     def live_members(self) -> list[str]:
         return [one.member.name for one in self._members() if one.member.is_live]
 
-    def too_old(self) -> list[str]:
-        """Return the live members whose release ignores declarations."""
-        members = (detail.member for detail in self._members())
-        return sorted(member.name for member in members if member.is_live and _is_too_old(member))
-
     async def declare(self, topic: Topic, duration: float | None) -> Receipt:
         """Make a declaration, and send it to all members. See `Declaration.duration`.
 
@@ -200,9 +192,8 @@ class Declarations:
             for peer in self._peers():
                 nursery.start_soon(tell, peer)
                 await trio.lowlevel.checkpoint()
-        too_old = self.too_old()
         expected = {one.member.name for one in self._members() if one.member.state is not MemberState.LEFT}
-        return Receipt(declaration, sorted(told), sorted(expected.difference(told, too_old)), too_old)
+        return Receipt(declaration, sorted(told), sorted(expected.difference(told)))
 
     def on_membership(self, event: MembershipEvent) -> None:
         if isinstance(event, MemberJoined) and (
@@ -244,7 +235,7 @@ class Declarations:
         return [
             Peer.of(detail)
             for detail in self._members()
-            if (member := detail.member).is_live and member.name != self._node and not _is_too_old(member)
+            if (member := detail.member).is_live and member.name != self._node
         ]
 
     async def _exchange(self, peer: Peer, news: Snapshot) -> bool:
@@ -305,10 +296,6 @@ class Declarations:
     def _fingerprints(self) -> list[str]:
         keyring = self._keyring()
         return [] if keyring is None else [fingerprint(key) for key in keyring.keys]
-
-
-def _is_too_old(member: Member) -> bool:
-    return member.record.version.startswith(_OLDER_RELEASES)
 
 
 def _parse_saved(data: bytes) -> _Saved:

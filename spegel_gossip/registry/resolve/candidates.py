@@ -1,7 +1,7 @@
 """Chooses among the images that a name could resolve to, under any policy. This module does no I/O.
 
 Candidates come from facts, which say how and when an image entered the cluster. Tag records repeat the time
-for the images that are complete on a node, and are all that nodes before 0.3.0 publish.
+for the images that are complete on a node.
 """
 
 from __future__ import annotations

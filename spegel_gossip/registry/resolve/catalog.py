@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -45,10 +44,6 @@ class Catalog:
     router: Router
     facts: Facts
     scope: ManifestScope
-    is_legacy: Callable[[str], bool]
-    has_legacy: Callable[[], bool]
-    """Returns whether any member runs a release before 0.3.0, which publishes no facts."""
-
     platform: Platform
 
     wall_clock: Callable[[], float]
@@ -86,12 +81,6 @@ class Catalog:
             if fact is not None and (candidate := Candidate.of_fact(kind, fact)) is not None:
                 found.append(candidate)
 
-        async def look_up_legacy(tag: TagName) -> None:
-            with suppress(RoutingError):
-                record = await self.router.lookup_tag(tag)
-                if any(self.is_legacy(peer.name) for peer in record.holders):
-                    found.append(Candidate.of_tag_record(record.digest, record.observed_at))
-
         async with trio.open_nursery() as nursery:
             nursery.start_soon(look_up, FactKind.CONFIRMED)
             if name.tag_name is None:
@@ -100,8 +89,6 @@ class Catalog:
                 nursery.start_soon(look_up, FactKind.PRESUMED)
                 for platform in _runnable_on(self.platform):
                     nursery.start_soon(look_up, FactKind.HELD, platform)
-                if self.has_legacy():
-                    nursery.start_soon(look_up_legacy, name.tag_name)
         if not found:
             return [] if name.digest is None else [Candidate(name.digest)]
         # Responses arrive in any order, and every node must break a tie in the same way.

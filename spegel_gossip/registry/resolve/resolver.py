@@ -89,8 +89,6 @@ class Resolver:
         endpoints_of: EndpointsOf,
         is_declared_down: Callable[[str], bool],
         pull_sources: PullSources | None,
-        is_legacy: Callable[[str], bool],
-        has_legacy: Callable[[], bool],
         platform: Platform,
         filters: ContentFilter,
         config: RegistryConfig,
@@ -102,14 +100,12 @@ class Resolver:
         self._filters = filters
         self._config = config
         self._unix_ms: Callable[[], int] = lambda: int(wall_clock() * 1000)
-        self.scope = ManifestScope(facts, router, is_legacy)
+        self.scope = ManifestScope(facts)
         self.catalog = Catalog(
             store=store,
             router=router,
             facts=facts,
             scope=self.scope,
-            is_legacy=is_legacy,
-            has_legacy=has_legacy,
             platform=platform,
             wall_clock=wall_clock,
             clock_offset=clock_offset,

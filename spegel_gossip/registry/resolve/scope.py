@@ -7,13 +7,12 @@ approve every request. It could also be nonexistent, which the mirror treats as 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import trio
 
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
-from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
+from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.registry.manifests import Manifests
@@ -39,11 +38,8 @@ BLOB_LOOKUP_TIMEOUT: Final = 0.25
 
 
 class ManifestScope:
-    def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
-        """`is_legacy(node_name)` returns whether a node is too old to report its manifests' repositories."""
+    def __init__(self, facts: Facts) -> None:
         self._facts = facts
-        self._router = router
-        self._is_legacy = is_legacy
         self._published: dict[Digest, set[FactKey]] = {}
 
     def add(self, name: Reference, digest: Digest) -> None:
@@ -59,9 +55,7 @@ class ManifestScope:
                 self._facts.withdraw(FactKey(kind, key.subject))
 
     async def allows(self, name: Reference, digest: Digest) -> bool:
-        if await self._is_published(pinned(name, digest)):
-            return True
-        return not await self._is_published(digest) and await self._has_legacy_holder(digest)
+        return await self._is_published(pinned(name, digest))
 
     async def allows_with_retries(self, name: Reference, digest: Digest) -> bool:
         """Like `allows`, but retry briefly: a peer can send a manifest before its announcement is visible."""
@@ -74,7 +68,7 @@ class ManifestScope:
             if delay > SETTLED_DELAY and await self._is_published(digest):
                 break
             await trio.sleep(delay)
-        return await self._is_published(pinned(name, digest))
+        return await self.allows(name, digest)
 
     async def guard_blob(self, name: Reference, digest: Digest, manifests: Manifests) -> None:
         """Apply the restriction to a `/blobs/` request, because manifests are stored as blobs too.
@@ -84,7 +78,7 @@ class ManifestScope:
             RoutingError: no node responds that could rule that out.
         """
         is_manifest = self._facts.own(_key(digest)) is not None or await self._is_manifest(digest, manifests)
-        if is_manifest and not await self._is_published(pinned(name, digest)):
+        if is_manifest and not await self.allows(name, digest):
             raise ForeignManifestError(name)
 
     async def _is_manifest(self, digest: Digest, manifests: Manifests) -> bool:
@@ -96,13 +90,6 @@ class ManifestScope:
     async def _is_published(self, subject: Reference | Digest) -> bool:
         key = _key(subject)
         return (self._facts.own(key) or await self._facts.lookup(key)) is not None
-
-    async def _has_legacy_holder(self, digest: Digest) -> bool:
-        try:
-            found = await self._router.lookup(digest)
-        except RoutingError:
-            return False
-        return any(self._is_legacy(peer.name) for peer in found.holders)
 
 
 def _key(subject: Reference | Digest) -> FactKey:

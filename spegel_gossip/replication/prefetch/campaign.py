@@ -148,10 +148,6 @@ class Campaigns:
             return PullStatus.failed(PullProblem.FAILED, f"the node rejected the request: {exc.reason}")
         except WireError as exc:
             return PullStatus.failed(PullProblem.UNREACHABLE, str(exc))
-        if response.status == 404:
-            return PullStatus.failed(
-                PullProblem.UNSUPPORTED, "the node's release does not support prefetch: upgrade it"
-            )
         if response.status != 200:
             return PullStatus.failed(
                 PullProblem.FAILED, f"the node returned HTTP {response.status}: check its log"

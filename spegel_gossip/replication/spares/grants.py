@@ -48,9 +48,6 @@ class Verdict(IntEnum):
 
     GRANTED = 200
 
-    UNSUPPORTED = 404
-    """The holder runs 0.4.0, which serves every reader."""
-
     SPENT = 409
     """The holder has served its readers."""
 
@@ -162,7 +159,7 @@ class Grantee:
 
     async def _ask(self, holder: Peer, digest: Digest, *, insists: bool = False) -> Verdict:
         match status := await self.ask(holder, encode(_Request(str(digest), insists))):
-            case Verdict.GRANTED | Verdict.UNSUPPORTED:
+            case Verdict.GRANTED:
                 self._grant, self._renew_at = (digest, holder), trio.current_time() + RENEW_INTERVAL
                 return Verdict.GRANTED
             case Verdict.BUSY | Verdict.SPENT:

@@ -30,9 +30,17 @@ FINDINGS: FindingsShape = {
             "level": "fail",
             "summary": "node-b\x1b[2J answers UDP but not TCP",
             "remedy": "open TCP 29501 from this node to node-b",
+            "diff": "",
             "age_s": None,
         },
-        {"check": "containerd", "level": "ok", "summary": "containerd answers", "remedy": "", "age_s": None},
+        {
+            "check": "containerd",
+            "level": "ok",
+            "summary": "containerd answers",
+            "remedy": "",
+            "diff": "",
+            "age_s": None,
+        },
     ],
 }
 

@@ -42,7 +42,14 @@ def test_the_nearest_held_names_are_suggested(typed, meant):
 
 async def test_doctor_gives_its_answer_about_an_image_first(tmp_path, nursery, capsys):
     name = "docker.io/shop/api:v1"
-    passed = {"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None}
+    passed = {
+        "check": "clock",
+        "level": "ok",
+        "summary": "the clocks agree",
+        "remedy": "",
+        "diff": "",
+        "age_s": None,
+    }
     paused = {**passed, "check": "pause", "level": "warn", "summary": "paused", "remedy": "resume"}
     decision = {"source": "upstream", "members": [], "why": "paused", "remedy": "resume"}
     responses = {

@@ -125,9 +125,17 @@ STATUS: StatusShape = {
             "level": "fail",
             "summary": "node-b answers UDP but not TCP",
             "remedy": "open TCP 29501 from this node to node-b",
+            "diff": "",
             "age_s": 65.0,
         },
-        {"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None},
+        {
+            "check": "clock",
+            "level": "ok",
+            "summary": "the clocks agree",
+            "remedy": "",
+            "diff": "",
+            "age_s": None,
+        },
     ],
 }
 

@@ -79,12 +79,6 @@ def test_problems_are_shown_above_transfers_and_their_rates() -> None:
     assert "the clocks agree" not in second
 
 
-def test_the_status_of_a_release_without_findings_is_shown() -> None:
-    status = cast("StatusShape", {key: value for key, value in STATUS.items() if key != "findings"})
-
-    assert drawn(top.Frame(), MIB, now=5.0, status=status).startswith("node-a ready")
-
-
 async def test_top_without_a_terminal_has_rates(tmp_path: Path, nursery, capsys, monkeypatch) -> None:
     offsets = iter([0, MIB])
 

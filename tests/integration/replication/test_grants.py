@@ -39,8 +39,7 @@ class Cluster:
             statuses.append(status)
 
         await trio.sleep(0.001)
-        if (grantor := self.grantors.get(holder.name)) is None:
-            return 404
+        grantor = self.grantors[holder.name]
         await grantor.serve(SimpleNamespace(sender=sender, body=body), SimpleNamespace(respond=respond))
         return statuses[0]
 
@@ -76,16 +75,6 @@ async def test_the_layer_spreads_although_the_first_readers_fail(autojump_clock)
             nursery.start_soon(cluster.warm, f"n{number}")
 
     assert (len(cluster.blobs), cluster.sent["first"]) == (21, 4)
-
-
-async def test_a_holder_of_0_4_0_serves_every_reader(autojump_clock):
-    cluster = Cluster()
-    del cluster.grantors["first"]
-
-    for name in "abc":
-        await cluster.warm(name, keeps=False)
-
-    assert cluster.sent == {"first": 3}
 
 
 async def test_a_layer_that_its_holders_have_lost_fails(autojump_clock):

@@ -17,7 +17,6 @@ from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.interfaces.facts import FactKey, FactKind
-from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.ledger.resolutions import RETRY_AFTER
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
@@ -70,8 +69,6 @@ class Mirror:
             endpoints_of=self._endpoints_of,
             is_declared_down=lambda _: self.is_declared,
             pull_sources=self._pull_sources,
-            is_legacy=lambda name: name == "legacy",
-            has_legacy=lambda: node.lookup.peer("legacy") is not None,
             platform=Platform("linux", "amd64"),
             wall_clock=lambda: clock() + self.clock_offset,
             clock_offset=lambda: self.correction,
@@ -143,8 +140,7 @@ class Mirror:
             ImageChanged(NAME, root, self.clock() + self.clock_offset),
             TagChanged(NAME.tag_name, target, 0),
         ):
-            if self.node.name != "legacy":
-                await self.resolver.on_content(event)
+            await self.resolver.on_content(event)
             await self.node.lookup.on_content(event)
 
     async def pull(self, image):
@@ -450,20 +446,6 @@ async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reac
     mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.FAILED
 
     assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
-
-
-async def test_images_of_an_older_release_are_served_in_an_outage(start):
-    legacy, mirror = await start("legacy"), await start()
-    await legacy.reach()
-    await legacy.add(OLD)
-    tag, digest = pack_key(NAME.tag_name), pack_key(Digest.parse(OLD.root.digest))
-    legacy.node.lookup.directory.put(tag, trio.current_time(), digest=digest, observed_at_ms=1_000)
-    mirror.outcome = Outcome.FAILED
-    await mirror.eventually_resolves(OLD.root.digest)
-    await mirror.eventually_resolves(OLD.root.digest, OLD.root.digest)
-
-    mirror.outcome = Outcome.NOT_FOUND
-    assert await mirror.resolve() == 404
 
 
 async def test_a_pull_that_the_mirror_missed_is_not_rolled_back(start):

@@ -1,7 +1,7 @@
 import pytest
 import trio
 
-from fakes.memory_peers import MemoryFetcher, MemoryRouter
+from fakes.memory_peers import MemoryFetcher
 from fakes.memory_store import MemoryStore
 from lab import images
 from spegel_gossip.oci.digest import Digest
@@ -22,21 +22,21 @@ class UnreachableOwners:
         await trio.sleep(1.25)
 
 
-async def test_lookups_that_time_out_are_retried_only_once(autojump_clock):
+async def test_lookups_that_time_out_are_retried_only_until_the_deadline(autojump_clock):
     facts = UnreachableOwners()
-    scope = ManifestScope(facts, MemoryRouter(), lambda _: False)
+    scope = ManifestScope(facts)
 
     assert not await scope.allows_with_retries(
         Reference.parse("registry.test/app:v1"), Digest.of(b"manifest")
     )
-    assert facts.lookups == 5
+    assert facts.lookups == 4
 
 
 @pytest.mark.parametrize("is_local", [True, False])
 async def test_without_the_directory_a_blobs_content_decides(autojump_clock, nursery, is_local):
     facts, store, fetcher, image = UnreachableOwners(), MemoryStore(), MemoryFetcher(nursery), images.image(1)
     scope, manifests = (
-        ManifestScope(facts, MemoryRouter(), lambda _: False),
+        ManifestScope(facts),
         Manifests(store=store, fetcher=fetcher),
     )
 

@@ -62,7 +62,7 @@ class Nodes:
         self._keyring = make_keyring()
         self.peers: dict[str, Peer] = {}
 
-    async def start(self, name: str, *, supports_prefetch: bool = True) -> PrefetchNode:
+    async def start(self, name: str) -> PrefetchNode:
         runtime, puller = Runtime(), ScriptedPuller()
         jobs = Jobs(
             puller,
@@ -73,8 +73,7 @@ class Nodes:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
-        if supports_prefetch:
-            server.route(PULL_PATH, jobs.serve)
+        server.route(PULL_PATH, jobs.serve)
         self._nursery.start_soon(jobs.run)
         await self._nursery.start(server.run)
         client = PeerClient(credentials, clock=time.time)

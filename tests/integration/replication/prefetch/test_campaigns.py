@@ -64,16 +64,6 @@ async def test_concurrent_pulls_are_limited(nodes: Nodes) -> None:
     assert {status.state for status in campaign.nodes.values()} == {PullState.DONE}
 
 
-async def test_a_node_on_an_older_release_is_reported_as_unsupported(nodes: Nodes) -> None:
-    coordinator, _ = await nodes.start("a"), await nodes.start("old", supports_prefetch=False)
-
-    campaign = begin(nodes.campaigns(coordinator), "old")
-    await until_ended(campaign)
-
-    assert campaign.nodes["old"].problem is PullProblem.UNSUPPORTED
-    assert "release" in campaign.nodes["old"].detail
-
-
 async def test_a_missing_node_is_reported_as_unreachable_after_a_timeout(
     nodes: Nodes, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -127,14 +127,14 @@ class Nodes:
         boot: int = 1,
         state_dir: Path | None = None,
         indexer: ImageIndexer | None = None,
-        version: str = "",
+        hears_declarations: bool = True,
         clock: Callable[[], float] = time.time,
         keyring: Keyring | None = None,
     ) -> Node:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
         credentials = Credentials(name=name, boot=boot, cluster="test", keyring=keyring or self._keyring)
-        record = MemberRecord(name, boot, (Address("127.0.0.1", sockets.port),), zone, version=version)
+        record = MemberRecord(name, boot, (Address("127.0.0.1", sockets.port),), zone)
         datagrams = CountingDatagrams(sockets.udp, credentials)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
         client = PeerClient(credentials, clock=time.time)
@@ -148,7 +148,7 @@ class Nodes:
             cluster="test",
             state_dir=state_dir or Path(self._stack.enter_context(TemporaryDirectory())),
             client=client,
-            server=server,
+            server=server if hears_declarations else PeerServer(sockets.tcp, credentials, clock=time.time),
             members=lambda: [self._made[member].detail for member in lookup.directory.members],
             on_purged=lambda tag: lookup.on_purged(tag),
             keyring=lambda: credentials.keyring,

@@ -119,8 +119,8 @@ async def test_an_exchange_from_either_side_brings_a_missed_purge(
     assert "returning" not in (await returning.lookup.survey(TAG)).holders
 
 
-async def test_an_older_release_misses_a_purge_and_its_record_is_ignored(nodes: Nodes) -> None:
-    new, old = await nodes.make("new"), await nodes.make("old", version="0.3.0")
+async def test_the_record_of_a_member_that_misses_a_purge_is_ignored(nodes: Nodes) -> None:
+    new, old = await nodes.make("new"), await nodes.make("old", hears_declarations=False)
     new.meets(old)
     tags = [TagName("docker.io", "library/nginx", str(number)) for number in range(20)]
     await until_true(lambda: len(new.owners(TAG)) == 2)
