@@ -1,8 +1,8 @@
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
-import trio.testing
 
 from integration.client.scripted import Request, Response, Script, ScriptedRegistry, error, serving
 from lab import images
@@ -74,8 +74,15 @@ async def test_a_cancelled_pull_ends_its_process(nursery: trio.Nursery, tmp_path
     async with trio.open_nursery() as pulling:
         pulling.start_soon(puller.pull, Reference.parse(f"{registry.host}/team/app:v1"))
         await asked_once.wait()
+        assert is_in_a_command_line(tmp_path / "layout")
         pulling.cancel_scope.cancel()
-    count = len(registry.requests)
-    await trio.testing.wait_all_tasks_blocked(0.1)
 
-    assert len(registry.requests) == count
+    assert not is_in_a_command_line(tmp_path / "layout")
+
+
+def is_in_a_command_line(path: Path) -> bool:
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if bytes(path) in (process / "cmdline").read_bytes():
+                return True
+    return False

@@ -1,10 +1,11 @@
 import resource
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
 import trio
+from structlog.testing import CapturingLogger
 
 from integration.stores.conformance import Witness
 from integration.stores.fake_containerd import FakeContainerd
@@ -16,8 +17,15 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 DATA = bytes(range(256)) * 40
 DIGEST = Digest.of(DATA)
 WRONG = DATA[:-1] + b"!"
+MARKER = Digest.of(b"marker")
 WAIT_TIMEOUT = 10.0
 REST = 0.2
+
+
+async def until(holds: Callable[[], bool]) -> None:
+    with trio.fail_after(WAIT_TIMEOUT):
+        while not holds():  # noqa: ASYNC110 # there is no event to wait for
+            await trio.sleep(0.02)
 
 
 class Table:
@@ -40,12 +48,13 @@ class Table:
         await self.witness.until(lambda: self.witness.events.count(PartialRemoved(digest)) == times)
 
     async def until_told_of(self, digest: Digest) -> None:
-        with trio.fail_after(WAIT_TIMEOUT):
-            while digest not in self.wrong:  # noqa: ASYNC110 # a list has no event to wait for
-                await trio.sleep(0.02)
+        await until(lambda: digest in self.wrong)
 
-    async def several_looks(self) -> None:
-        await trio.sleep(REST * 4)
+    async def until_checked(self, digest: Digest) -> None:
+        """Wait until a later, corrupt download is aborted. The verifier checks downloads in order."""
+        await self.until_seen(digest)
+        self.containerd.add_ingest(MARKER, b"rekram")
+        await self.until_thrown_away(MARKER)
 
 
 @pytest.fixture
@@ -90,20 +99,20 @@ async def test_a_new_pull_does_not_meet_the_corrupt_blob_again(table: Table, mon
 async def test_a_blob_whose_commit_is_slow_is_left_alone(table: Table) -> None:
     ingest = table.containerd.add_ingest(DIGEST, DATA)
 
-    await table.several_looks()
+    await table.until_checked(DIGEST)
 
     assert ingest.exists()
-    assert (table.wrong, table.containerd.aborts) == ([], 0)
+    assert (table.wrong, table.containerd.aborts) == ([MARKER], 1)
 
 
 @pytest.mark.parametrize("total", [len(WRONG) + 1, 0])
 async def test_an_incomplete_ingest_is_not_checked(total: int, table: Table) -> None:
     ingest = table.containerd.add_ingest(DIGEST, WRONG, total=total)
 
-    await table.several_looks()
+    await table.until_checked(DIGEST)
 
     assert ingest.exists()
-    assert table.wrong == []
+    assert table.wrong == [MARKER]
 
 
 async def test_a_failed_abort_is_retried_and_the_blob_is_reported_once(table: Table) -> None:
@@ -117,17 +126,6 @@ async def test_a_failed_abort_is_retried_and_the_blob_is_reported_once(table: Ta
     await table.until_thrown_away(DIGEST)
 
     assert table.wrong == [DIGEST]
-
-
-async def test_only_the_corrupt_ingest_is_aborted(table: Table) -> None:
-    good = table.containerd.add_ingest(DIGEST, DATA)
-    table.containerd.add_ingest(Digest.of(b"other"), b"rehto")
-
-    await table.until_thrown_away(Digest.of(b"other"))
-    await table.several_looks()
-
-    assert good.exists()
-    assert table.containerd.aborts == 1
 
 
 async def test_abandoned_ingests_do_not_hide_a_corrupt_blob(
@@ -175,13 +173,14 @@ async def test_a_deleted_ingest_is_still_verified(
     assert table.containerd.aborts == 0
 
 
-async def test_verification_is_retried_after_descriptor_exhaustion(table: Table) -> None:
+async def test_verification_is_retried_after_descriptor_exhaustion(table: Table, monkeypatch) -> None:
+    monkeypatch.setattr(verifier, "log", log := CapturingLogger())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     ingest = table.containerd.add_ingest(DIGEST, WRONG)
     await table.until_seen(DIGEST)
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
-        await table.several_looks()
+        await until(lambda: bool(log.calls))  # the first attempt has failed
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert ingest.exists()
@@ -202,6 +201,4 @@ async def test_no_descriptor_is_left_open(table: Table) -> None:
         shutil.rmtree(ingest)
         await table.until_thrown_away(Digest.of(data))
 
-    await table.several_looks()
-
-    assert open_descriptors() <= before + 2
+    await until(lambda: open_descriptors() <= before + 2)

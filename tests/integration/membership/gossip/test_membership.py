@@ -122,14 +122,12 @@ async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> 
     # A headless service lists the node itself, perhaps at an address it does not advertise.
     a = await nodes.start("a", seed_hosts=[host])
 
-    with trio.move_on_after(0.05):
-        await a.until_live("a", "b")
-
-    assert a.live() == {"a"}
-    assert not a.gossip.has_reached_seed
     with trio.fail_after(5.0):
         while not a.gossip.is_only_seed:  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
+
+    assert a.live() == {"a"}
+    assert not a.gossip.has_reached_seed
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 from prometheus_client import REGISTRY
+from structlog.testing import CapturingLogger
 
 from fakes.blob_sources import FileReader
 from integration.net.wire.certificates import Authority
@@ -232,8 +233,11 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     with trio.fail_after(10):
         while (second := await shown()) == first:  # noqa: ASYNC110 # seen from outside only
             await trio.sleep(0.05)
+    monkeypatch.setattr(tls, "log", log := CapturingLogger())
     files.certificate.write_text("nonsense")
-    await trio.sleep(0.3)
+    with trio.fail_after(10):
+        while not any(call.method_name == "warning" for call in log.calls):  # noqa: ASYNC110 # no event
+            await trio.sleep(0.01)
 
     assert await shown() == second
 

@@ -54,8 +54,11 @@ async def test_concurrent_pulls_are_limited(nodes: Nodes) -> None:
     started = [await nodes.start(name) for name in "abcd"]
     campaign = begin(nodes.campaigns(started[0]), "a", "b", "c", "d", at_once=2)
     await until_true(lambda: begun(started) >= 2)
-    await trio.testing.wait_all_tasks_blocked(0.05)
-    assert begun(started) == 2
+    first = next(node for node in started if node.puller.begun)
+    first.puller.may_end.set()
+    await until_true(lambda: any(status.has_ended for status in campaign.nodes.values()))
+    await until_true(lambda: begun(started) >= 3)
+    assert begun(started) == 3
 
     for node in started:
         node.puller.may_end.set()

@@ -320,18 +320,27 @@ async def test_a_removed_tag_is_withdrawn(nodes: Nodes) -> None:
     await until_nobody(finding_tag(b))
 
 
-async def test_at_rest_no_packet_is_sent_and_notes_agree(nodes: Nodes) -> None:
+async def test_at_rest_only_a_note_that_disagrees_causes_a_packet(nodes: Nodes) -> None:
     everybody = await nodes.three()
     for node in everybody:
         await add(node, *BLOBS[:10])
     await until_told(*everybody)
-    sent = [node.datagrams.sent for node in everybody]
+    sent = {node.name: node.datagrams.sent for node in everybody}
     for node in everybody:
         for other in everybody:
             if other is not node:
                 node.pings(other)
-    await trio.sleep(0.3)
-    assert sent == [node.datagrams.sent for node in everybody]
+    assert [node.lookup.counts().resyncs for node in everybody] == [0, 0, 0]
+
+    # A wrong checksum causes a packet, which follows any that the correct notes have caused.
+    for node, other in zip(everybody, [*everybody[1:], everybody[0]], strict=True):
+        node.datagrams.is_blocked = True
+        note = other.notes[node.name]
+        other.notes[node.name] = note[:-1] + bytes([note[-1] ^ 1])
+        other.pings(node)
+    await until_true(lambda: all(node.datagrams.sent > sent[node.name] for node in everybody))
+
+    assert [node.datagrams.sent - sent[node.name] for node in everybody] == [1, 1, 1]
 
 
 async def test_ring_shares_are_the_same_everywhere_and_add_up(nodes: Nodes) -> None:
