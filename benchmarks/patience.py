@@ -14,6 +14,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 
@@ -142,7 +143,9 @@ def busy_readers(lab: Lab) -> HerdResult:
 def late_responses(lab: Lab) -> HerdResult:
     """Each request takes 3 s longer, as behind a dead cache in hosts.toml."""
     with closing(Front(lab.registry)) as front, front.intercepting(lambda _request: time.sleep(3)):
-        return _pull(_new_herd(lab, [3 * MB]), lab.nodes)
+        result = _pull(_new_herd(lab, [3 * MB]), lab.nodes)
+    # The registry's log omits the front's requests. Its interface counts them, with their headers.
+    return replace(result, blob_bytes=result.sent_bytes)
 
 
 def unmeasured(lab: Lab) -> HerdResult:
