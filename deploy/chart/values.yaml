@@ -132,7 +132,7 @@ spegelGossip:
 
 # Keep workloads off a new node until its mirror is ready (docs/installation.md#the-startup-taint).
 startupTaint:
-  # -- Remove the taint once the mirror is ready. Grants `get`, `watch` and `patch` on Nodes. Your node pool must set the taint.
+  # -- Remove the taint once the mirror is ready. Grants `get`, `list`, `watch` and `patch` on Nodes. Your node pool must set the taint.
   enabled: false
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
   # -- Remove the taint this long after the Node's creation, even if the mirror's pod has not started.

@@ -184,7 +184,7 @@ def test_api_access_is_granted_only_as_needed(objects: Objects) -> None:
         expected["ClusterRole"] = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]
     if spec["containers"][-1]["name"] == "untaint":
         expected["ClusterRole"] = [
-            {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "watch", "patch"]}
+            {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch", "patch"]}
         ]
 
     assert rules == expected

@@ -39,7 +39,7 @@ rules:
   # RBAC cannot restrict a pod to its own Node.
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [get{{ if include "spegel-gossip.startupTaint" . }}, watch, patch{{ end }}]
+    verbs: [get{{ if include "spegel-gossip.startupTaint" . }}, list, watch, patch{{ end }}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

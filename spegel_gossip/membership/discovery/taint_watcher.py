@@ -151,8 +151,9 @@ class TaintWatcher:
             try:
                 taint = await run_in_thread(self._connect, self._key, abandon_on_cancel=True)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._sweep, taint)
-                    await self._follow(taint)
+                    has_begun = trio.Event()
+                    nursery.start_soon(self._sweep, taint, has_begun)
+                    await self._follow(taint, has_begun)
             except* SpegelGossipError as group:
                 self._watches.failed(group.exceptions[0])
             finally:
@@ -182,11 +183,11 @@ class TaintWatcher:
     def _stranded(self) -> list[str]:
         return sorted(name for name, removal in self._tainted.items() if removal.keeps_failing)
 
-    async def _follow(self, taint: StartupTaint) -> None:
+    async def _follow(self, taint: StartupTaint, has_begun: trio.Event) -> None:
         while True:
             changes = taint.watch()
             while node := await run_in_thread(next, changes, None, abandon_on_cancel=True):
-                self._watches = _Attempts()
+                has_begun.set()
                 if node.has_taint:
                     due_at = trio.current_time() - node.age + self._timeout
                     self._tainted.setdefault(node.name, _Attempts(due_at))
@@ -194,10 +195,12 @@ class TaintWatcher:
                     self._tainted.pop(node.name, None)
             await trio.sleep(SWEEP_INTERVAL)
 
-    async def _sweep(self, taint: StartupTaint) -> None:
+    async def _sweep(self, taint: StartupTaint, has_begun: trio.Event) -> None:
+        await has_begun.wait()
         # Only the watch takes a Node off the table, so a taint that returns during a removal is not missed.
         while True:
             await trio.sleep(SWEEP_INTERVAL)
+            self._watches = _Attempts()  # A watch that ends at once has not recovered.
             for name in list(self._tainted):
                 if (removal := self._tainted.get(name)) and removal.due_at <= trio.current_time():
                     await self._remove(taint, name, removal)

@@ -24,6 +24,7 @@ from kubernetes.config import ConfigException
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.membership.discovery.kubernetes import (
+    MAX_LIST_BYTES,
     MAX_NODE_BYTES,
     WATCH_DURATION,
     WATCH_SLACK,
@@ -34,8 +35,7 @@ from spegel_gossip.membership.discovery.kubernetes import (
 
 REQUEST_TIMEOUT: Final = 5.0
 
-_FROM_CACHE: Final = "0"
-"""The resource version at which a watch begins with an event for each Node in the API server's cache."""
+PAGE_SIZE: Final = 50
 
 
 class TaintError(SpegelGossipError):
@@ -62,7 +62,7 @@ class StartupTaint:
             ConfigError: no credentials were found.
         """
         self.key = key
-        self._version = _FROM_CACHE
+        self._version = ""
         try:
             self._configuration = client_configuration(configure)
         except ConfigException as exc:
@@ -100,28 +100,43 @@ class StartupTaint:
         Raises:
             SpegelGossipError: the watch failed.
         """
-        version, self._version = self._version, _FROM_CACHE
+        selector = f"metadata.name={node}" if node else ""
+        listed, version = ([], self._version) if self._version else self._list(selector)
+        self._version = ""
         duration = min(duration, WATCH_DURATION)
         query = {
             "watch": "true",
             "allowWatchBookmarks": "true",
-            "fieldSelector": f"metadata.name={node}" if node else "",
+            "fieldSelector": selector,
             "resourceVersion": version,
             "timeoutSeconds": math.ceil(duration),
         }
         with self._request(f"?{urlencode(query)}", read_timeout=duration + WATCH_SLACK) as response:
-            offset = parsedate_to_datetime(response.headers["Date"]).timestamp() - time.monotonic()
+            offset = _server_time(response) - time.monotonic()
+            yield from listed
             for event in map(json.loads, watch_lines(response)):
                 if event["type"] == "ERROR":
                     raise TaintError(f"the API server ended the watch: {event['object'].get('message')}")
                 version = event["object"]["metadata"]["resourceVersion"]
                 if event["type"] != "BOOKMARK":
-                    yield self._change(event, now=time.monotonic() + offset)
+                    yield self._change(event["object"], time.monotonic() + offset, event["type"])
         self._version = version
 
-    def _change(self, event: dict[str, Any], *, now: float) -> NodeChanged:
-        metadata = event["object"]["metadata"]
-        taints = [] if event["type"] == "DELETED" else _taints(event["object"])
+    def _list(self, selector: str) -> tuple[list[NodeChanged], str]:
+        """Return the Nodes and their resource version. k3s may refuse a watch that has no version."""
+        nodes: list[NodeChanged] = []
+        query = {"fieldSelector": selector, "limit": PAGE_SIZE}
+        while True:
+            with self._request(f"?{urlencode(query)}") as response:
+                page = json.loads(response.read(MAX_LIST_BYTES))
+                nodes += (self._change(node, _server_time(response)) for node in page["items"])
+                if not (token := page["metadata"].get("continue")):
+                    return nodes, page["metadata"]["resourceVersion"]
+                query["continue"] = token
+
+    def _change(self, node: dict[str, Any], now: float, event: str = "ADDED") -> NodeChanged:
+        metadata = node["metadata"]
+        taints = [] if event == "DELETED" else _taints(node)
         return NodeChanged(
             name=str(metadata["name"]),
             has_taint=any(taint["key"] == self.key for taint in taints),
@@ -159,6 +174,10 @@ class StartupTaint:
             raise TaintError("the API server's response is not a Node") from exc
 
 
+def _server_time(response: urllib3.HTTPResponse) -> float:
+    return parsedate_to_datetime(response.headers["Date"]).timestamp()
+
+
 def _taints(node: dict[str, Any]) -> list[dict[str, str]]:
     return node["spec"].get("taints") or []
 
@@ -166,4 +185,4 @@ def _taints(node: dict[str, Any]) -> list[dict[str, str]]:
 def _remedy(refusal: urllib3.HTTPResponse) -> str:
     if b"aks-node-validating-webhook" in refusal.read(MAX_NODE_BYTES):
         return ": AKS protects a node pool's taints, so set this one with --node-init-taints instead"
-    return ": allow the ServiceAccount to get, watch and patch Nodes" if refusal.status == 403 else ""
+    return ": allow the ServiceAccount to get, list, watch and patch Nodes" if refusal.status == 403 else ""

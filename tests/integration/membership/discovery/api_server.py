@@ -35,6 +35,10 @@ def node(name: str, *taints: dict[str, str], age: float = 0) -> dict[str, Any]:
     return {"metadata": metadata, "spec": {"taints": taints} if taints else {}}
 
 
+def node_list(*nodes: dict[str, Any], more: str = "") -> Answer:
+    return body({"metadata": {"resourceVersion": "3", "continue": more}, "items": nodes})
+
+
 def listing(*slices: dict[str, Any], version: int = 1) -> Answer:
     """Respond with an EndpointSliceList."""
     return body(
@@ -89,7 +93,7 @@ def hang(handler: Handler) -> None:
 
 
 class ApiServer(ThreadingHTTPServer):
-    """Serves list and watch requests from two scripts. The last entry of each script repeats."""
+    """Serves requests from scripts. The last entry of each script repeats."""
 
     daemon_threads = True
     block_on_close = False
@@ -97,12 +101,13 @@ class ApiServer(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.lists: Sequence[Answer] = [listing()]
+        self.node_lists: Sequence[Answer] = [node_list()]
         self.watches: Sequence[Answer] = [hang]
         self.asked: list[tuple[str, dict[str, list[str]]]] = []
         self.patches: list[Any] = []
         self.over = threading.Event()
         self._lock = threading.Lock()
-        self._counts = {"list": 0, "watch": 0}
+        self._counts = {"lists": 0, "node_lists": 0, "watches": 0}
 
     @property
     def url(self) -> str:
@@ -110,7 +115,7 @@ class ApiServer(ThreadingHTTPServer):
 
     def next(self, kind: str) -> Answer:
         """Return the next scripted response for this kind of request."""
-        script = self.lists if kind == "list" else self.watches
+        script = getattr(self, kind)
         with self._lock:
             number = self._counts[kind]
             self._counts[kind] += 1
@@ -129,7 +134,8 @@ class Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         query = parse_qs(parts.query)
         self.api.asked.append((parts.path, query))
-        self.api.next("watch" if "watch" in query else "list")(self)
+        kind = "node_lists" if parts.path == "/api/v1/nodes" else "lists"
+        self.api.next("watches" if "watch" in query else kind)(self)
 
     def do_PATCH(self) -> None:
         self.api.patches.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))

@@ -54,7 +54,7 @@ def test_a_taint_that_is_added_concurrently_survives(server, taints):
 @pytest.mark.parametrize(
     ("response", "message"),
     [
-        (api.body({}, 403), "get, watch and patch Nodes"),
+        (api.body({}, 403), "get, list, watch and patch Nodes"),
         (api.body({"message": 'webhook "aks-node-validating-webhook.azmk8s.io" denied'}, 400), "init-taints"),
         (api.raw(b"<html>"), "not a Node"),
         (node(1), "not a Node"),
@@ -88,7 +88,18 @@ def test_a_watch_resumes_at_its_bookmark_and_starts_over_after_an_error(server, 
     with pytest.raises(TaintError, match="too old"):
         list(taints.watch())
     assert [change.has_taint for change in taints.watch()] == [False, False]
-    assert [query["resourceVersion"] for _, query in server.asked] == [["0"], ["7"], ["0"]]
+    assert [query.get("resourceVersion") for _, query in server.asked] == [None, ["3"], ["7"], None, ["3"]]
+
+
+def test_a_watch_begins_with_every_page_of_a_list(server, taints):
+    server.node_lists = [
+        api.node_list(api.node("a"), more="next"),
+        api.node_list(api.node("b", OURS, age=9)),
+    ]
+    server.watches = [api.changes()]
+
+    assert [(one.name, one.has_taint, one.age) for one in taints.watch()] == [("a", False, 0), ("b", True, 9)]
+    assert server.asked[1][1]["continue"] == ["next"]
 
 
 def test_outside_a_pod_the_command_fails_before_waiting():
