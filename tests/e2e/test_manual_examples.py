@@ -88,7 +88,8 @@ def with_real_output(page: str, node: Node) -> str:
 
 def wording(page: str) -> list[str]:
     """Return the lines of a page's examples without what differs between runs: quantities and node names."""
-    text = re.sub(r"node-\d(?:(?:, ?| and )node-\d)*", "NODES", "".join(BLOCK.findall(page)))
+    text = re.sub(r"(?m)^  from node-\d:", "from ONE NODE:", "".join(BLOCK.findall(page)))
+    text = re.sub(r"node-\d(?:(?:, ?| and )node-\d)*", "NODES", text)
     text = re.sub(r"\d[\d.,]*(?: ?(?:[kMG]?B|ms|s|min)\b)?", "#", text)
     return [" ".join(line.split()) for line in text.splitlines()]
 
