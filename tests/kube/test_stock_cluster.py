@@ -124,7 +124,7 @@ def test_an_upgrade_repairs_nodes_that_cannot_pull(cluster, faulty):
     # A frozen mirror is killed in the end, and leaves its entries behind.
     for node in (by_hand, frozen):
         release.signal(node, signal.SIGSTOP)
-    repair = code_block("docs/installation.md", "kubectl debug")
+    repair = code_block("CHANGELOG.md", "kubectl debug")
     cluster.shell(repair.replace("NODE", by_hand.name).replace("OLD_IMAGE", f"{repository}:old"))
     pull_new_image(cluster, by_hand)
     cluster.kubectl("delete", "pods", "-n", NAMESPACE, "-l", "!app.kubernetes.io/instance")
