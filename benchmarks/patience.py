@@ -33,6 +33,9 @@ LAYERS = [10 * MB, 74 * MB, 2 * MB]
 LINK = 60
 """Mbit/s for each node and the registry. One download then takes 12 s."""
 
+FAST_LINK = 1_000
+"""A rate that busy CPUs cannot keep up with."""
+
 _numbers = count()
 
 
@@ -42,7 +45,7 @@ def _new_herd(lab: Lab, layers: Sequence[int]) -> Herd:
 
 
 def _measure_registry(lab: Lab, rate: float = LINK) -> None:
-    herds.limit(lab, Links(rate, LINK))
+    herds.limit(lab, Links(rate, max(rate, LINK)))
     for node in lab.nodes[:2]:
         node.containerd.pull(_new_herd(lab, [int(rate * MB / 4)]).reference)
 
@@ -127,14 +130,14 @@ def registry_recovers(lab: Lab) -> HerdResult:
 
 
 def busy_herd(lab: Lab) -> HerdResult:
-    _measure_registry(lab)
+    _measure_registry(lab, FAST_LINK)
     herd = _new_herd(lab, LAYERS)
     with _busy_cpus():
         return _pull(herd, lab.nodes)
 
 
 def busy_readers(lab: Lab) -> HerdResult:
-    _measure_registry(lab)
+    _measure_registry(lab, FAST_LINK)
     herd = _held(lab)
     with _busy_cpus():
         return _pull(herd, lab.nodes[1:])

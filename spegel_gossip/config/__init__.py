@@ -425,7 +425,7 @@ class NodeConfig:
     )
     bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
-        "Continue a pull at the registry when the peers would make it take over twice as long. "
+        "Continue a pull at the registry when it can no longer afford to wait for its peers. "
         "Turn this off if the link to the registry is metered.",
         default=True,
         has_negative=True,
