@@ -70,6 +70,14 @@ def rollout_of(lab, reference):
     return next(one for one in lab.nodes[-1].admin("/cluster")["rollouts"] if one["image"] == reference)
 
 
+def pull_until_timed(node, reference):
+    """Wait for the mirror to see the pull end, because pulls that overlap are not compared."""
+    metric = "spegel_gossip_pull_bytes_total"
+    before = node.metrics()[metric]
+    assert kubelet.pull(node, reference).image_id
+    wait_until(lambda: node.metrics()[metric] > before, what="the pull to be timed")
+
+
 def warm_a_node(lab, page):
     """Pull three releases in zone-a. The last node warms each, across zones, before it pulls it."""
     first, second, *_, last = lab.nodes
@@ -78,7 +86,7 @@ def warm_a_node(lab, page):
         image = images.image(5510 + number, [3 * MIB])
         reference = lab.registry.push(image, "shop/web", f"v{number}")
         for node in (first, second):
-            assert kubelet.pull(node, reference).image_id
+            pull_until_timed(node, reference)
             last.wait_holders(reference, node.name)
         wait_for(page, "rollouts", f"{reference}\n2 of 3 nodes done, 1 warm")
         assert kubelet.pull(last, reference).image_id
