@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
 from spegel_gossip.interfaces.routing import RoutingError, TagRouter
 from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.oci.digest import Digest
@@ -97,7 +97,7 @@ class Mirror:
         scope = self._reach if self._config.repository_scope else None
         check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
         if isinstance(reference, Digest):
-            if self._is_excluded(reference):
+            if await self._is_excluded(reference):
                 raise FilteredError(f"no image that the filters allow references {reference}")
             # Record the digest even on a miss: this node can share it once containerd has fetched it from the
             # registry.
@@ -183,10 +183,15 @@ class Mirror:
                 self._sticky.record_failure(digest)
             raise
 
-    def _is_excluded(self, digest: Digest) -> bool:
+    async def _is_excluded(self, digest: Digest) -> bool:
         """Return whether this node stores a blob only for images that the filters exclude."""
-        reach = self._reach if self._filters.is_set else None
-        return reach is not None and digest in self._store.blobs() and not reach.is_reached(digest)
+        if self._reach is None or not self._filters.is_set or self._reach.is_reached(digest):
+            return False
+        try:
+            await self._store.size(digest)  # Unlike `blobs`, this finds a blob that has only just arrived.
+        except ContentStoreError:
+            return False
+        return True
 
     def _record_references(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
         if self._reach is not None:

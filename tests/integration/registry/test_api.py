@@ -197,6 +197,14 @@ class TestFilters:
         assert setting in reply.json()["errors"][0]["message"]
         assert fetcher.asked == []
 
+    async def test_a_blob_that_the_store_has_not_listed_yet_is_filtered_too(
+        self, reach, client: HttpClient, store: MemoryStore, monkeypatch
+    ) -> None:
+        store.add_blob(b"nobody has this")
+        monkeypatch.setattr(store, "blobs", dict)
+
+        assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 404
+
     async def test_only_the_content_of_unfiltered_images_is_served(
         self, reach, client: HttpClient, store: MemoryStore
     ) -> None:
