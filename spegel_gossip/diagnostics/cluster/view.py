@@ -127,10 +127,8 @@ class ClusterView:
         """Keep the metric of the verdict current. Prometheus cannot pair pulls, as no label names images."""
         while True:
             await trio.sleep(SPEED_POLL_INTERVAL)
-            reports: dict[str, StatusReport] = {}
-            if all(self._config.node_name < peer.name for peer in self.other_members()):
-                _, reports = await self._poll_status(STATUS_PATH, self._seed_check.get)
-            export_time_ratios(_timed_pulls(reports), wall_clock())
+            is_first = all(self._config.node_name < peer.name for peer in self.other_members())
+            export_time_ratios(await self._poll_timed_pulls() if is_first else [], wall_clock())
 
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
         """Make every member rerun its health checks, and return the merged results."""
@@ -190,9 +188,18 @@ class ClusterView:
             versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
             seed_check=seed_check,
-            speed=speed(_timed_pulls(reports), saved=saved),
+            speed=speed([pull for report in reports.values() for pull in report.timed_pulls], saved=saved),
         )
         return health, reports
+
+    async def _poll_timed_pulls(self) -> list[TimedPulls]:
+        pulls: list[TimedPulls] = []
+
+        def accept(_peer: Peer, data: bytes) -> None:
+            pulls.extend(decode_status_untrusted(data).timed_pulls)
+
+        await self._collector.collect(list(map(Peer.of, self._live())), STATUS_PATH, accept)
+        return pulls
 
     async def _poll_overview(self) -> OverviewShape:
         health, reports = await self._poll_status(STATUS_PATH, self._seed_check.get)
@@ -283,10 +290,6 @@ class ClusterView:
 
 def _traffic(reports: Mapping[str, StatusReport]) -> tuple[int, int, int]:
     return cluster_totals(copy for report in reports.values() for copy in report.traffic)
-
-
-def _timed_pulls(reports: Mapping[str, StatusReport]) -> list[TimedPulls]:
-    return [pull for report in reports.values() for pull in report.timed_pulls]
 
 
 def _pulls_by_image(reports: Mapping[str, StatusReport]) -> dict[str, dict[str, PullProgress]]:
