@@ -41,7 +41,7 @@ class Reporter:
             is_remote=self._is_remote,
             pulls=self._pulls,
         )
-        self._times = PullTimes(parts.machine.wall_clock)
+        self._times = PullTimes(parts.clock.now)
         parts.ledger.on_pulled.append(self._times.add)
         parts.peer_server.route(TRAFFIC_PATH, self.traffic.serve)
 

@@ -209,7 +209,7 @@ def _start_diagnostics(
         reporter.early_bytes = early.recent_bytes
     tasks.subscribe("cluster-view", reporter.inventory.on_content)
     tasks.start_soon("cluster-view", cluster.run)
-    tasks.start_soon("speed", cluster.export_speed, parts.machine.wall_clock)
+    tasks.start_soon("speed", cluster.export_speed, parts.clock.now)
     tasks.start_soon("traffic", reporter.traffic.run, parts.peer_client, cluster.other_members)
 
 

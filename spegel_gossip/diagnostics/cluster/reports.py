@@ -81,7 +81,7 @@ class TimedPulls(WireStruct, frozen=True):
     """The beginning of the image's digest."""
 
     ended_ms: Unsigned = 0
-    """A Unix time."""
+    """A Unix time on the cluster's clock."""
 
     from_registry: Unsigned = 0
 
