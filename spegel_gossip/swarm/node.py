@@ -171,7 +171,7 @@ class SwarmNode:
                 fetch.window.links.clear()
             return
         self._drop_window(fetch)
-        if fetch.ending is Ending.STEP_ASIDE:
+        if fetch.ending is Ending.STEP_ASIDE or fetch.has_early_headers:
             self.slots.stepped_aside(fetch, now, requests=len(self.fetches))
         if fetch.ending is not Ending.REGISTRY:
             self._tell(fetch, Role.GONE, now)
@@ -426,6 +426,7 @@ class SwarmNode:
             return
         self._move_window(fetch)
         pull, slots, is_full = fetch.pull, self.slots, self.pulls.is_full
+        fetch.has_early_headers |= slots.needs_headers(fetch, now)
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         blocks_trial = (
             pull.trial is not None

@@ -25,6 +25,9 @@ QUEUE_TIMEOUT: Final = 0.3
 MAX_EMPTY_RESPONSES: Final = 2
 """Maximum number of responses without a byte in a row. containerd fails the pull after the fourth."""
 
+HEADERS_AFTER: Final = 25.0
+"""Seconds after which a response begins even without a byte. containerd waits only 30 s for the headers."""
+
 
 class Slots:
     def __init__(self, *, can_yield: bool) -> None:
@@ -39,6 +42,17 @@ class Slots:
     def can_step_aside(self, fetch: Fetch) -> bool:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and (empty < MAX_EMPTY_RESPONSES or fetch.has_bytes)
+
+    def needs_headers(self, fetch: Fetch, now: float) -> bool:
+        """Return whether a response must begin now, and could still end without a byte.
+
+        containerd counts the end of a response with bytes as an empty one, so offset 0 has one to spare.
+        A small blob may turn out to be a manifest, which must be checked before its response begins.
+        """
+        if fetch.has_bytes or fetch.is_small or now < fetch.started_at + HEADERS_AFTER:
+            return False
+        _, empty = self._ended.get(fetch.digest, (0.0, 0))
+        return self._can_yield and empty < MAX_EMPTY_RESPONSES + (fetch.start == 0)
 
     def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
         """Return whether a request should end, because a lease is waiting for a slot here or on a peer.

@@ -77,6 +77,9 @@ class Fetch:
     forgiven: set[str] = field(default_factory=set)
     """The sources that are tried even if they seem unreachable, because no other was left."""
 
+    has_early_headers: bool = False
+    """Whether the response begins without waiting for its first byte, so that it can no longer be a 404."""
+
     is_blocked: bool = False
     """Whether the response waits for containerd to read it."""
 

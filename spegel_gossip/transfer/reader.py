@@ -42,7 +42,7 @@ class Reader:
         self._attempts: dict[str, str] = {}
         self._retry_at: dict[str, float] = {}
         self._wakeup = trio.lowlevel.ParkingLot()
-        self._is_closed = False
+        self._has_begun = self._is_closed = False
 
     # The request's task.
 
@@ -55,14 +55,21 @@ class Reader:
                 return data
             if fetch.window is None and (holders := self._ready_sources()):
                 return holders[0]
+            if self._owes_headers:
+                self._has_begun = True
+                return b""
             await self._wakeup.park()
         if fetch.ending is Ending.STEP_ASIDE:
             raise SlotYieldedError(self._digest, self.size)
-        if not fetch.has_bytes:
+        if not (fetch.has_bytes or self._has_begun):
             self._engine.announced(fetch)
         if self._attempts:
             raise AllHoldersFailedError(self._digest, list(self._attempts.values()))
         raise FetchLeasedError(self._digest)
+
+    @property
+    def _owes_headers(self) -> bool:
+        return self._fetch.has_early_headers and not self._has_begun
 
     def _bytes_at(self, offset: int) -> bytes:
         """Return what has arrived of the piece at `offset`. On a slow link, all of it can take a minute."""
@@ -123,7 +130,8 @@ class Reader:
                 link = self._links[name] = PeerLink(peer, self._digest, fetch.window, self._peers)
                 self._driver.start_soon(self._read_link, link)
         self.send_wants()
-        if fetch.ending or fetch.window is None or any(link.arrived for link in self._links.values()):
+        has_bytes = any(link.arrived for link in self._links.values())
+        if fetch.ending or fetch.window is None or has_bytes or self._owes_headers:
             self._wakeup.unpark()
 
     def _ready_sources(self) -> list[Peer]:

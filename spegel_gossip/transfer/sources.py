@@ -23,6 +23,8 @@ class Sources(Protocol):
     async def next_source(self, offset: int) -> Peer | bytes:
         """Return the holder from which to stream the blob from `offset`, or the bytes at that offset.
 
+        Empty bytes mean that the response must begin before its content has arrived.
+
         Raises:
             RoutingError, SlotYieldedError: the request must end.
         """
