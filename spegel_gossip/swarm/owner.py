@@ -32,6 +32,8 @@ MAX_ROLLOUTS: Final = 4_096
 MAX_HOLDERS: Final = 32
 """Maximum number of earlier holders per zone that are dealt as sources. It bounds the cost of a lone pull."""
 
+LEASE_TIMEOUT: Final = 10.0
+
 _ASKING: Final = (Role.READING, Role.WAITING)
 
 
@@ -61,6 +63,12 @@ class Participant:
     @property
     def can_serve(self) -> bool:
         return self.role is Role.HOLDING or self.report.can_serve
+
+    @property
+    def expires_at(self) -> float:
+        """A lease that has sent bytes outlasts a pause, because its readers decide how long they can wait."""
+        has_readers = self.role is Role.FETCHING and self.can_serve and self.report.offset > 0
+        return self.reported_at + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
 
     def is_behind(self, reader: Participant) -> bool:
         """Return whether this node is too far behind to have a piece that `reader` lacks.
@@ -167,9 +175,9 @@ class Owner:
         """Forget the downloads that are no longer reported, and the blobs that have none."""
         for rollout in list(self.rollouts.values()):
             for node in rollout.downloading():
-                if node.reported_at + SILENCE_TIMEOUT <= now:
+                if node.expires_at <= now:
                     self._forget(rollout, node.name, "silent")
-            if all(node.reported_at + SILENCE_TIMEOUT <= now for node in rollout.nodes.values()):
+            if all(node.expires_at <= now for node in rollout.nodes.values()):
                 del self.rollouts[rollout.key]
 
     # Decisions.
