@@ -165,6 +165,8 @@ class PullReport(WireStruct, frozen=True, tag=43):
     """With `spent`, the bytes of the pull's lost trials, and of all of them."""
 
     sample: Sample | None = None
+    request: Unsigned = 0
+    """How often the pull has begun to ask for a turn."""
 
 
 class Turn(WireStruct, frozen=True, tag=44):
@@ -180,6 +182,9 @@ class Turn(WireStruct, frozen=True, tag=44):
 
     sample: Sample | None = None
     """After a trial, the best sample of at least two nodes."""
+
+    request: Unsigned = 0
+    """That of the report, because a withdrawn request's grant may have passed on. 0.5.0 omits it."""
 
 
 Message = Report | Deal | PullReport | Turn

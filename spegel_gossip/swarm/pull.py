@@ -111,7 +111,7 @@ class Pull:
 
         self._share = Meter()
         self._failures: dict[str, Failure] = {}
-        self._trials = self._spent = self._lost = 0
+        self._requests = self._trials = self._spent = self._lost = 0
         self._sample: tuple[float, Sample] | None = None
         self._turn = Turn(0, (), is_granted=False)
 
@@ -156,7 +156,7 @@ class Pull:
             self.schedule.forgive()
             self._peers = Meter()
         self._turn = turn
-        if turn.is_granted and self.state is State.ASKING:
+        if turn.is_granted and self.state is State.ASKING and turn.request in {0, self._requests}:
             self._move(Reason.TURN_GRANTED, now)
 
     def probed(self, now: float, take_lease: Callable[[Fetch, float], Lease], *, is_serving: bool) -> None:
@@ -230,6 +230,7 @@ class Pull:
             spent=self._spent,
             lost=self._lost,
             sample=sample and replace(sample, age_ms=round((now - sampled_at) * 1000)),
+            request=self._requests,
         )
 
     # The schedule.
@@ -326,10 +327,17 @@ class Pull:
             return
         lease, in_transit, had_holder = self.trial
         is_silent = now >= max(lease.started_at, lease.written_at) + PATIENCE
+        is_over = lease.rates is not None or is_silent or not lease.is_unfinished
+        is_measuring = self._cause is Reason.UNMEASURED
+        if is_measuring and not is_over:
+            return
         if lease.rate > FACTOR * self._peers.mean(plus=in_transit):
-            self._move(Reason.TRIAL_WON, now)
-        elif lease.rates or is_silent or not lease.is_unfinished:
+            can_wait = is_measuring and lease.rates is not None and self._spare(now) >= SLACK
+            self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
+        elif is_over:
             self._lost += lease.fetch.remaining
+            if is_silent:  # less than one write in that time is a rate too
+                self._sample = now, Sample(round(STEP_BYTES / PATIENCE), round(PATIENCE * 1000))
             if lease.rates and had_holder:
                 self._history.cap(now)
             self._move(Reason.TRIAL_LOST, now)
@@ -350,6 +358,7 @@ class Pull:
             trial_rate=self.trial.lease.rate if self.trial and target is not State.TRYING else None,
         )
         self.state = target
+        self._requests += target is State.ASKING
         self.trial = self.trial if target is State.TRYING else None
         self.wanted = self.wanted if target in {State.ASKING, State.PROBING} else None
         self._on_decision(self, decision)

@@ -139,7 +139,7 @@ class Pulls:
             return
         owner.answered(now, interval=REPORT_INTERVAL / 2 if was_asking else REPORT_INTERVAL)
         pull.answered(turn, now)
-        if was_asking and turn.is_granted and pull.wanted:
+        if was_asking and pull.state is State.PROBING and pull.wanted:
             if self.is_starved:  # a probe would take a starved mirror longer than the whole slack
                 self.checked(pull, now, is_serving=True)
             else:

@@ -40,6 +40,7 @@ class Reason(StrEnum):
     REGISTRY_FAILED = auto()
     TRIAL_LOST = auto()
     TRIAL_WON = auto()
+    MEASURED = auto()
     LAST_RESORT = auto()
     STOPPING = auto()
     LARGE_BLOB = auto()
@@ -64,6 +65,7 @@ TRANSITIONS: Final = {
     Reason.REGISTRY_FAILED: Transition((_PROBING, _TRYING), _READING, "the registry failed to send a blob"),
     Reason.TRIAL_LOST: Transition((_TRYING,), _READING, "the registry was less than twice as fast"),
     Reason.TRIAL_WON: Transition((_TRYING,), _LEFT, "the registry was at least twice as fast"),
+    Reason.MEASURED: Transition((_TRYING,), _READING, "the registry was faster, but the pull could wait"),
     Reason.LAST_RESORT: Transition(_WITH_PEERS, _LEFT, "only a registry that may fail was left"),
     Reason.STOPPING: Transition(_WITH_PEERS, _LEFT, "the mirror was shutting down"),
     Reason.LARGE_BLOB: Transition((_LEFT,), _READING, "a large blob gave the pull time to wait again"),

@@ -62,7 +62,7 @@ class Turns:
         lost = min(sum(one.report.lost for one in entries), MAX_U64)
         spent = min(sum(one.report.spent for one in entries), MAX_U64)
         sample = self._best_sample(has_lost=lost > 0) if spent else None
-        return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, sample)
+        return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, sample, report.request)
 
     def _best_sample(self, *, has_lost: bool) -> Sample | None:
         """Return the best that the registry has given since the trials began, if two nodes can tell.

@@ -3,6 +3,7 @@
 The links are slow, so that few bytes make a long pull.
 """
 
+import math
 from dataclasses import replace
 
 from simulation.rollouts import SAMPLES, measuring_pulls
@@ -77,4 +78,14 @@ EVEN = Image("registry.test/even:v1", layers("even", *[15 * MB] * 3), held_by=(0
 only_one_connection_was_measured = measured([Node(up=12), Node()], EVEN, *herd(EVEN, [1]), per_connection=20)
 holder_is_cut_off = measured(
     [Node()] * 2, EVEN, NodeFault(4.9, 0, "tcp blocked"), *herd(EVEN, [1]), per_connection=20
+)
+lease_holder_pauses = measured(
+    [LINK] * 4, APP, *herd(APP, [0]), *herd(APP, [1, 2, 3], at=5.5), NodeFault(9, 0, "mirror hangs", 5)
+)
+lease_holder_is_lost = replace(
+    lease_holder_pauses, events=(*lease_holder_pauses.events[:-1], NodeFault(9, 0, "node dies", math.inf))
+)
+SIX = Image("registry.test/six:v1", layers("six", 3 * MB, 2 * MB, 4 * MB, 30 * MB, MB, 2 * MB), held_by=(0,))
+first_trial_gets_most_of_the_link = Scenario(
+    (Node(down=20, slots=6),) * 4, (SIX,), (*herd(SIX, [1], at=0), *herd(SIX, [2, 3], at=0.7))
 )

@@ -18,6 +18,10 @@ from simulation.verdict import EXCEPTED
         ("registry_slows_down", 1.7),  # one lost trial
         ("registry_was_slow_once", 1),
         pytest.param("busy_readers", 1, marks=pytest.mark.slow),
+        ("busy_cold_herd", 2),
+        ("lease_holder_pauses", 1),
+        ("lease_holder_is_lost", 1.2),
+        ("first_trial_gets_most_of_the_link", 0.4),  # the budget for measuring
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
@@ -29,21 +33,6 @@ def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):
     assert verdict.findings == []
     assert [one for one in verdict.exceptions if one.rule == EXCEPTED] == []
     assert verdict.copies_of(scenario.images[-1]) <= copies + 0.001
-
-
-@pytest.fixture(scope="module")
-def busy_herd():
-    return judge(long_pulls.busy_cold_herd)
-
-
-def test_a_herd_of_busy_nodes_keeps_the_bound(busy_herd):
-    assert busy_herd.findings == []
-    assert [one for one in busy_herd.exceptions if one.rule == EXCEPTED] == []
-
-
-@pytest.mark.xfail(reason="busy readers expect a lone node's rate from a registry that they would share")
-def test_a_herd_of_busy_nodes_costs_at_most_one_more_copy(busy_herd):
-    assert busy_herd.copies_of(long_pulls.APP) <= 2.001
 
 
 def test_a_registry_that_was_always_slow_is_held_to_its_measured_rate():

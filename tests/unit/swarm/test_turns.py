@@ -46,3 +46,7 @@ def test_a_lost_trial_needs_a_recent_second_opinion(turns):
     assert report(turns, "a", 1.0, trials=1, spent=1, lost=1, sample=Sample(10, 5)).sample is None
     assert report(turns, "b", 1.0, sample=Sample(90, 1, age_ms=2_000)).sample is None
     assert report(turns, "c", 1.0, sample=Sample(20, 7)).sample == Sample(20, 5)
+
+
+def test_a_response_names_the_request_that_it_answers(turns):
+    assert report(turns, "a", 0.1, trial_size=1, request=2).request == 2
