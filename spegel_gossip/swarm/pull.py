@@ -236,7 +236,7 @@ class Pull:
     # The schedule.
 
     def _advance(self, now: float, seconds: float, node: Conditions) -> None:
-        work, reading = self._work(), self._reading()
+        reading = self._reading()
         self.slots = max(self.slots, len(reading), sum(lease.has_bytes for lease in node.leases))
         self._share.add(node.share * seconds, seconds=seconds)
         self._peers.add(seconds=seconds * len(reading))
@@ -245,7 +245,7 @@ class Pull:
             seconds if waits_for_peers or (reading and node.is_starved) else 0.0,
             self._expected(now),
             requests=max(1, min(self.slots, len(reading) + len(node.leases))),
-            in_transit=work.in_transit,
+            in_transit=sum(fetch.in_transit for fetch in reading),
         )
         if reading and self._peers.seconds >= LAP_SECONDS * len(reading):
             self._history.received(self._peers.mean() * len(reading))
@@ -281,6 +281,8 @@ class Pull:
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
         """Return why the pull should not just go on waiting for its peers."""
         schedule, is_measured = self.schedule, self._history.is_measured(self.upstream.registry, now)
+        if is_measured and not schedule.is_slipping:
+            return None
         work, rates = self._work(), self._expected(now)
         slowest_write = FACTOR * work.in_transit / rates.total
         patience = {
