@@ -225,6 +225,9 @@ class SwarmNode:
         supply.stored = max(supply.stored, stored)
         return supply
 
+    def upload_to(self, reader: str) -> Upload:
+        return Upload(reader, self._directory.members.get(reader, ""))
+
     def release(self, digest: Digest, upload: Upload) -> None:
         supply = self.supplies[digest]
         supply.close(upload)

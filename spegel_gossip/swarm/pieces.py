@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.util.bounded import BoundedTable
 
 STEP_BYTES: Final = 1 << 20
 """containerd writes a blob in steps of this size, so a slower download shows no progress in between."""
@@ -273,8 +274,13 @@ class Upload:
     """A source's view of one reader."""
 
     reader: str = ""
+    zone: str = ""
     want: Want = Want(NONE, 0)  # noqa: RUF009 - immutable
     suggested: Run = NONE
+    run_began_at: float | None = None
+    run_seconds: float = RUN_SECONDS
+    """How long the reader's latest run took."""
+
     told: int | None = None
     """The pieces listed in the last offer. None until the reader has sent its first frame."""
 
@@ -292,32 +298,53 @@ class Supply:
         self._load: defaultdict[int, int] = defaultdict(int)
         """How often each piece was sent or is being suggested."""
 
+        self._first_copies: BoundedTable[int, tuple[Upload, float]] = BoundedTable(WINDOW)
+        """Who got each of the latest pieces first, and when."""
+
     @property
     def have(self) -> int:
         in_file = (1 << self.layout.pieces_within(self.stored)) - 1
         return in_file if self.window is None else in_file | self.window.have
 
-    def answer(self, upload: Upload, want: Want) -> Offer:
+    def answer(self, upload: Upload, want: Want, now: float) -> Offer:
         """Return the response to a reader's frame. The caller sends the run that it names."""
-        upload.want, have = want, self.have
-        sent = REFUSED if want.take.pieces & ~have else want.take
-        self._add_load(sent, 1)
-        return self._offer(upload, sent, have)
+        sent = REFUSED if want.take.pieces & ~self.have else want.take
+        if upload.run_began_at is not None:
+            upload.run_seconds = now - upload.run_began_at
+        upload.want, upload.run_began_at = want, now if sent.length else None
+        self._withdraw_suggestion(upload)
+        self._assign(upload, sent, now)
+        return self._offer(upload, sent, self._shown_to(upload, now), now)
 
-    def news(self, upload: Upload) -> Offer | None:
+    def news(self, upload: Upload, now: float) -> Offer | None:
         """Return an offer if this node has gained a piece that the reader has not heard of, and may lack."""
-        if upload.told is None:
+        if upload.told is None or not self.have & ~upload.told:
             return None
-        have, reverse = self.have, None if self.window is None else self.window.links.get(upload.reader)
+        have = self._shown_to(upload, now)
+        reverse = None if self.window is None else self.window.links.get(upload.reader)
         news = have & ~upload.told & ~(0 if reverse is None else reverse.have)
-        return self._offer(upload, NONE, have) if news else None
+        return self._offer(upload, NONE, have, now) if news else None
 
     def close(self, upload: Upload) -> None:
-        self._suggest(upload, NONE)
+        self._withdraw_suggestion(upload)
         self.uploads.discard(upload)
 
-    def _offer(self, upload: Upload, sent: Run, have: int) -> Offer:
-        self._suggest(upload, NONE)
+    def _shown_to(self, upload: Upload, now: float) -> int:
+        """Return the pieces to offer. A lease holder holds back those that a neighbour will soon relay.
+
+        Second copies would keep its uplink full, which delays the ACKs of its own download.
+        """
+        if self.window is not None or self.stored >= self.layout.size:
+            return self.have
+        held_back, since = 0, now - OVERDUE_FACTOR * upload.run_seconds
+        for piece, (reader, at) in reversed(self._first_copies.items()):
+            if at <= since:
+                break
+            held_back |= (reader is not upload and reader.zone == upload.zone) << piece
+        return self.have & ~(held_back & upload.want.wanted)
+
+    def _offer(self, upload: Upload, sent: Run, have: int, now: float) -> Offer:
+        self._withdraw_suggestion(upload)
         candidates = rest = have & upload.want.wanted
         first, least, length = -1, math.inf, 0
         # A reader's set has at most `WINDOW` pieces, unless the reader is faulty.
@@ -331,15 +358,19 @@ class Supply:
         longest = candidates and min(upload.want.longest, _lowest(~(candidates >> first)))
         while length < longest and self._load[first + length] <= least:
             length += 1
-        self._suggest(upload, Run(first, length))
-        upload.told = have
+        upload.suggested, upload.told = Run(first, length), have
+        self._assign(upload, upload.suggested, now)
         return Offer(sent, upload.suggested, have)
 
-    def _suggest(self, upload: Upload, run: Run) -> None:
-        self._add_load(upload.suggested, -1)
-        self._add_load(run, 1)
-        upload.suggested = run
-
-    def _add_load(self, run: Run, count: int) -> None:
+    def _assign(self, upload: Upload, run: Run, now: float) -> None:
         for piece in range(run.first, sum(run)):
-            self._load[piece] += count
+            if not self._load[piece]:
+                self._first_copies[piece] = upload, now
+            self._load[piece] += 1
+
+    def _withdraw_suggestion(self, upload: Upload) -> None:
+        for piece in range(upload.suggested.first, sum(upload.suggested)):
+            self._load[piece] -= 1
+            if not self._load[piece]:
+                self._first_copies.pop(piece, None)
+        upload.suggested = NONE

@@ -182,7 +182,7 @@ class TransferServer:
         sock = await exchange.start(200, NO_HEADERS, content_length=0)
         writer = self._pump.writer(sock, self._throttle)
         supply = swarm.engine.supply(digest, size=size, stored=stored)
-        link = SourceLink(request.sender, supply, source, writer, self._pump)
+        link = SourceLink(swarm.engine.upload_to(request.sender), supply, source, writer, self._pump)
         self._partial += is_partial
         try:
             with self.uploads.active(digest, request.sender, writer, link):

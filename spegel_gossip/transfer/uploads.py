@@ -34,9 +34,9 @@ class SourceLink:
     """Answers one reader's frames."""
 
     def __init__(
-        self, reader: str, supply: Supply, source: BlobReader | PartialBlob, writer: BodyWriter, pump: Pump
+        self, upload: Upload, supply: Supply, source: BlobReader | PartialBlob, writer: BodyWriter, pump: Pump
     ) -> None:
-        self.upload = Upload(reader)
+        self.upload = upload
         self.scope = trio.CancelScope()
         self.sent = 0
         self._supply, self._source, self._writer, self._pump = supply, source, writer, pump
@@ -60,7 +60,7 @@ class SourceLink:
                 if want.take == END:
                     await writer.write(self._unsent + pack_frame(Offer(END, NONE, 0)))
                     return
-                offer = supply.answer(self.upload, want)
+                offer = supply.answer(self.upload, want, trio.current_time())
                 frame, self._unsent = self._unsent + pack_frame(offer), b""
                 await (self._send_run(frame, offer.sent) if offer.sent.length else writer.write(frame))
                 self._is_sending, self._heard_at = False, trio.current_time()
@@ -71,14 +71,14 @@ class SourceLink:
         """Tell the reader of new pieces, without waiting."""
         if self._is_sending:
             return
-        if not self._unsent and (offer := self._supply.news(self.upload)) is not None:
+        if not self._unsent and (offer := self._supply.news(self.upload, trio.current_time())) is not None:
             self._unsent = pack_frame(offer)
         if self._unsent:
             with suppress(OSError):  # full for now, or `run` reports it
                 self._unsent = self._unsent[os.write(self._writer.fileno(), self._unsent) :]
 
     def check(self, now: float) -> None:
-        """Retry an offer that did not fit, and end an idle link. Call this periodically."""
+        """Offer what was held back or did not fit, and end an idle link. Call this periodically."""
         self.tell()
         if not self._is_sending and now >= self._heard_at + IDLE_TIMEOUT:
             self.scope.cancel()

@@ -127,6 +127,8 @@ class SimMirror:
             for stream in streams:
                 stream.heard_at = now
         self.engine.tick(now)
+        for digest in self.uploads:
+            self._tell_readers(digest)
         for response in list(self.responses.values()):
             for connection in list(response.connections.values()):
                 if now >= connection.heard_at + connection.timeout:
@@ -181,7 +183,7 @@ class SimMirror:
             if name not in response.connections:
                 source = self._swarm.nodes[name].mirror
                 connection = response.connections[name] = Connection(self, source, response, self._clock.now)
-                connection.upload.reader = self.name
+                connection.upload = source.engine.upload_to(self.name)
                 connection.link = None if is_stream else Link(name)
                 self._net.send(self.host, source.host, source.accept, connection)
 
@@ -301,7 +303,7 @@ class SimMirror:
         if connection not in self.uploads.get(digest, ()):
             return
         supply = self.engine.supplies[digest]
-        offer = supply.answer(connection.upload, want)
+        offer = supply.answer(connection.upload, want, self._clock.now)
         if not offer.sent.length:
             self._net.send(self.host, reader.host, reader.on_offer, connection, offer)
             return
@@ -312,7 +314,7 @@ class SimMirror:
             reader.engine.received(connection.response.fetch, count, is_streamed=False)
             if is_last:
                 connection.flow = None
-                news = supply.news(connection.upload)
+                news = supply.news(connection.upload, self._clock.now)
                 reader.on_offer(connection, offer if news is None else news._replace(sent=offer.sent))
 
         connection.flow = Flow(
@@ -322,7 +324,7 @@ class SimMirror:
     def _tell_readers(self, digest):
         supply = self.engine.supplies.get(digest)
         for connection in self.uploads.get(digest, ()) if supply else ():
-            if connection.link and not connection.flow and (offer := supply.news(connection.upload)):
+            if connection.link and not connection.flow and (offer := supply.news(connection.upload, self._clock.now)):
                 self._net.send(
                     self.host, connection.reader.host, connection.reader.on_offer, connection, offer
                 )

@@ -108,8 +108,7 @@ def pieces_for_a_lone_reader():
     return 1 + swarm.between_peers
 
 
-def suggest_the_lowest(supply, upload, run):
-    upload.suggested = run
+def suggest_the_lowest(supply, _upload):
     supply._load.clear()
 
 
@@ -148,7 +147,7 @@ RULES = {
     "runs": (seconds_over_a_long_link, lambda patch: patch.setattr(pieces, "RUN_SECONDS", 0), 1.5),
     "least sent": (
         seconds_for_one_layer,
-        lambda patch: patch.setattr(pieces.Supply, "_suggest", suggest_the_lowest),
+        lambda patch: patch.setattr(pieces.Supply, "_withdraw_suggestion", suggest_the_lowest),
         1.5,
     ),
     "overdue": (seconds_with_a_slow_relay, lambda patch: patch.setattr(pieces, "OVERDUE_FACTOR", 1e9), 1.5),

@@ -72,17 +72,28 @@ def test_a_frame_never_names_a_piece_outside_the_blob(numbers, pieces):
 def test_a_source_suggests_other_pieces_to_each_reader(longest, expected):
     supply = Supply(LAYOUT)
     supply.stored = LAYOUT.size
-    assert [supply.answer(Upload(), Want(NONE, 0b111, longest)).suggested for _ in range(4)] == expected
+    assert [supply.answer(Upload(), Want(NONE, 0b111, longest), 0).suggested for _ in range(4)] == expected
+
+
+def test_a_lease_holder_holds_back_a_piece_until_its_relay_is_overdue():
+    supply, first, neighbour, gateway = Supply(LAYOUT), Upload(), Upload(), Upload(zone="far")
+    supply.stored = LAYOUT.piece_size
+    supply.answer(first, Want(Run(0), 0), 0)
+
+    assert supply.answer(neighbour, Want(NONE, 0b1), 0) == Offer(NONE, NONE, 0)
+    assert supply.answer(gateway, Want(NONE, 0b1), 0) == Offer(NONE, Run(0), 0b1)
+    assert supply.news(neighbour, 0.1) is None
+    assert supply.news(neighbour, 0.2) == Offer(NONE, Run(0), 0b1)
 
 
 def test_a_source_refuses_a_run_that_it_lacks_and_offers_it_later():
     supply, upload = Supply(LAYOUT), Upload()
-    assert supply.answer(upload, Want(Run(0), 0b1)) == Offer(REFUSED, NONE, 0)
-    assert supply.news(upload) is None
+    assert supply.answer(upload, Want(Run(0), 0b1), 0) == Offer(REFUSED, NONE, 0)
+    assert supply.news(upload, 0) is None
 
     supply.stored = LAYOUT.piece_size
-    assert supply.news(upload) == Offer(NONE, Run(0), 0b1)
-    assert supply.answer(upload, Want(Run(0, 2), 0)).sent == REFUSED
+    assert supply.news(upload, 0) == Offer(NONE, Run(0), 0b1)
+    assert supply.answer(upload, Want(Run(0, 2), 0), 0).sent == REFUSED
 
 
 def deliver(window, link, now, *, suggested):
