@@ -59,12 +59,14 @@ class History:
         """`own` is the hash of this node's name."""
         self._own = own
         self._tables: BoundedTable[str, dict[int, tuple[float, Measurement]]] = BoundedTable(MAX_REGISTRIES)
-        self._capacity, self._capped_until = 1.0, -math.inf
+        self._capped_until = -math.inf
+        self.capacity = 0.0
+        """The best rate at which this node has received a pull, from anywhere."""
+
         self.on_changed: Callable[[], None] = lambda: None
 
     def received(self, rate: float) -> None:
-        """Record a rate at which this node has received a pull, from anywhere."""
-        self._capacity = max(self._capacity, rate)
+        self.capacity = max(self.capacity, rate)
 
     def cap(self, now: float) -> None:
         """Expect no more than this node has ever received, because no source was faster."""
@@ -120,7 +122,7 @@ class History:
         if not (known := self.of(registry, now)):
             return Rates()
         best = reduce(_best_of, known)
-        total = min(best.rate, self._capacity) if now < self._capped_until else best.rate
+        total = min(best.rate, max(1.0, self.capacity)) if now < self._capped_until else best.rate
         # Downloads that shared a link say nothing about a limit on each connection.
         per_blob = best.blob_rate if FACTOR * best.solo_rate >= best.blob_rate else total
         return Rates(total, per_blob, best.latency_ms / 1000)

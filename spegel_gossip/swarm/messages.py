@@ -137,6 +137,8 @@ class Sample(WireStruct, frozen=True):
 
     latency_ms: Unsigned
     age_ms: Unsigned = 0
+    capacity: Unsigned = 0
+    """The best rate that the node had received before this pull, or 0 if unknown."""
 
 
 Measurements = Annotated[tuple[Measurement, ...], Meta(max_length=MAX_MEASUREMENTS)]

@@ -102,7 +102,7 @@ class Pull:
         """The request for which the pull wants a trial."""
 
         self.trial: Trial | None = None
-        self._started_at = now
+        self._started_at, self._capacity = now, round(history.capacity)
         self._blobs: BoundedTable[Digest, tuple[int, Fetch]] = BoundedTable(MAX_BLOBS)
         """The bytes that the pull needed of each blob, and its latest request."""
 
@@ -218,6 +218,7 @@ class Pull:
     def report(self, report_id: int, now: float) -> PullReport:
         registry, repository, _ = self.upstream
         sampled_at, sample = self._sample or (now, None)
+        age_ms = round((now - sampled_at) * 1000)
         return PullReport(
             report_id,
             registry,
@@ -229,7 +230,7 @@ class Pull:
             is_trying=self.state is State.TRYING,
             spent=self._spent,
             lost=self._lost,
-            sample=sample and replace(sample, age_ms=round((now - sampled_at) * 1000)),
+            sample=sample and replace(sample, age_ms=age_ms, capacity=self._capacity),
             request=self._requests,
         )
 
@@ -270,7 +271,8 @@ class Pull:
     def _expected(self, now: float) -> Rates:
         """Return the registry's best rates, or its current ones once a trial has been lost."""
         total, per_blob, latency = self._history.expected(self.upstream.registry, now)
-        if sample := self._sample[1] if self._lost and self._sample else self._turn.sample:
+        sample = self._sample[1] if self._lost and self._sample else self._turn.sample
+        if sample and not 0 < FACTOR * sample.capacity < self._capacity:  # slower nodes prove nothing
             per_blob, latency = sample.blob_rate or per_blob, sample.latency_ms / 1000
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 

@@ -76,5 +76,8 @@ class Turns:
         }.values()
         if len(samples) < 2:
             return None
-        rates = [one.blob_rate for one in samples if one.blob_rate and has_lost]
-        return Sample(max(rates) if len(rates) > 1 else 0, min(one.latency_ms for one in samples))
+        latency_ms, timed = min(one.latency_ms for one in samples), [one for one in samples if one.blob_rate]
+        if len(timed) < 2 or not has_lost:
+            return Sample(0, latency_ms)
+        second_best = sorted(timed, key=lambda one: one.capacity or math.inf)[-2]
+        return Sample(max(one.blob_rate for one in timed), latency_ms, capacity=second_best.capacity)

@@ -89,3 +89,14 @@ SIX = Image("registry.test/six:v1", layers("six", 3 * MB, 2 * MB, 4 * MB, 30 * M
 first_trial_gets_most_of_the_link = Scenario(
     (Node(down=20, slots=6),) * 4, (SIX,), (*herd(SIX, [1], at=0), *herd(SIX, [2, 3], at=0.7))
 )
+two_slow_nodes = Scenario(
+    (Node(down=10), Node(down=10), Node(down=100)),
+    (*SAMPLES, APP),
+    (
+        *herd(SAMPLES[0], [1], at=0),
+        *herd(SAMPLES[1], [2], at=0),
+        *herd(APP, [0]),
+        *herd(APP, [1], at=5.5),
+        *herd(APP, [2], at=9),
+    ),
+)

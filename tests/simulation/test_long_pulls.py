@@ -22,6 +22,7 @@ from simulation.verdict import EXCEPTED
         ("lease_holder_pauses", 1),
         ("lease_holder_is_lost", 1.2),
         ("first_trial_gets_most_of_the_link", 0.4),  # the budget for measuring
+        ("two_slow_nodes", 3),
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),

@@ -324,7 +324,11 @@ class SimMirror:
     def _tell_readers(self, digest):
         supply = self.engine.supplies.get(digest)
         for connection in self.uploads.get(digest, ()) if supply else ():
-            if connection.link and not connection.flow and (offer := supply.news(connection.upload, self._clock.now)):
+            if (
+                connection.link
+                and not connection.flow
+                and (offer := supply.news(connection.upload, self._clock.now))
+            ):
                 self._net.send(
                     self.host, connection.reader.host, connection.reader.on_offer, connection, offer
                 )

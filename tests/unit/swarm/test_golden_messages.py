@@ -38,7 +38,7 @@ MESSAGES = {
         "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), False, False, True, True, 2),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (), (2,), True),
         "pull report": PullReport(
-            1, "registry.test", "app", SOLO, 8, 9, True, False, 10, 11, Sample(1, 2, 3), 12
+            1, "registry.test", "app", SOLO, 8, 9, True, False, 10, 11, Sample(1, 2, 3, 4), 12
         ),
         "turn": Turn(1, SOLO, True, (), 8, 9, Sample(1, 2), 12),
     },
