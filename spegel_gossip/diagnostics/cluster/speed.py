@@ -11,6 +11,7 @@ import heapq
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from prometheus_client import Counter, Gauge, Histogram
@@ -27,6 +28,7 @@ SIZE_CLASSES: Final = {"0-10MB": 10**7, "10MB-100MB": 10**8, "100MB-1GB": 10**9,
 
 MAX_PULLS: Final = 64
 MAX_PAIRS_PER_IMAGE: Final = 8
+MAX_CANDIDATES_PER_IMAGE: Final = 64
 PULL_TTL: Final = 7 * 86_400.0
 
 TOLERANCE: Final = 0.1
@@ -111,7 +113,7 @@ def speed(pulls: Sequence[TimedPulls], *, saved: int) -> SpeedShape:
     else:
         verdict = (
             f"Peers saved {format_bytes(saved)} of registry traffic. Speed is unknown: "
-            "no image was pulled from the registry and, at another time, from peers."
+            "the same layers were never pulled from the registry and, at another time, from peers."
         )
     if warm["pulls"]:
         mean, count = warm["seconds"] / warm["pulls"], format_count(warm["pulls"], "pull")
@@ -138,17 +140,18 @@ def _pairs(pulls: Sequence[TimedPulls]) -> list[Pair]:
 
 
 def _pairs_of_one_image(pulls: Sequence[TimedPulls]) -> Iterator[Pair]:
-    """Pair each pull from the registry with the median of the like pulls from peers.
+    """Pair each pull from the registry with the median of the latest like pulls from peers.
 
     Pairs give both sides the same mix of images, however many nodes run each.
     """
     upstream = [pull for pull in pulls if pull.source == MainSource.REGISTRY]
     upstream = heapq.nlargest(MAX_PAIRS_PER_IMAGE, upstream, key=lambda pull: pull.ended_ms)
-    unpaired = [
+    apart = (
         pull
-        for pull in sorted(pulls, key=lambda pull: pull.duration_ms)
+        for pull in sorted(pulls, key=lambda pull: -pull.ended_ms)
         if pull.source == MainSource.PEERS and not any(_overlap(pull, other) for other in upstream)
-    ]
+    )
+    unpaired = sorted(islice(apart, MAX_CANDIDATES_PER_IMAGE), key=lambda pull: pull.duration_ms)
     for baseline in upstream:
         alike = [pull for pull in unpaired if _is_about(pull.received, baseline.received)]
         if alike and _is_about(baseline.from_registry, baseline.received):
