@@ -66,7 +66,7 @@ def test_running_the_installer_again_keeps_the_values_and_the_pods(cluster, rele
 
 
 @pytest.mark.matrix
-def test_helm_test_fails_for_a_node_that_has_not_joined(cluster, release):
+def test_helm_test_fails_for_a_node_that_is_cut_off(cluster, release):
     first, second, isolated = cluster.nodes
     for protocol in ("tcp", "udp"):
         isolated.namespace.close_port(PEER_PORT, protocol)
@@ -79,4 +79,4 @@ def test_helm_test_fails_for_a_node_that_has_not_joined(cluster, release):
         cluster.shell(command("docs/installation.md", "helm test"))
 
     cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
-    assert "#joined" in failure.value.output
+    assert f"{isolated.name} stopped responding" in failure.value.output
