@@ -2,8 +2,8 @@
 
 Each part reports the registry's copies and the slowest pull, for this checkout and the one at $BEFORE. The
 parts are `holder_pauses`, `containerd_pauses`, `containerd_is_slow`, `registry_pauses`, `registry_slows`,
-`registry_recovers`, `busy_herd`, `busy_readers`, `late_responses`, `unmeasured` and `huge`, which needs 15 GB
-of disk.
+`registry_slows_midway`, `registry_recovers`, `lease_holder_pauses`, `busy_herd`, `busy_readers`,
+`late_responses`, `unmeasured` and `huge`, which needs 15 GB of disk.
 """
 
 from __future__ import annotations
@@ -121,6 +121,17 @@ def registry_slows(lab: Lab) -> HerdResult:
     return _pull(_new_herd(lab, LAYERS), lab.nodes)
 
 
+def registry_slows_midway(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    return _pull(_new_herd(lab, LAYERS), lab.nodes, partial(herds.limit, lab, Links(LINK / 3)))
+
+
+def lease_holder_pauses(lab: Lab) -> HerdResult:
+    _measure_registry(lab)
+    herd = _new_herd(lab, [sum(LAYERS)])
+    return _pull(herd, lab.nodes, lambda: _pause(herd.fetching()[0].process.pid, 4))
+
+
 def registry_recovers(lab: Lab) -> HerdResult:
     _measure_registry(lab)
     _measure_registry(lab, LINK / 4)
@@ -167,6 +178,8 @@ SITUATIONS = {
     containerd_is_slow: (2, 0),
     registry_pauses: (4, 1),
     registry_slows: (4, 1.5),
+    registry_slows_midway: (4, 1.5),
+    lease_holder_pauses: (4, 1),
     registry_recovers: (2, 1),
     busy_herd: (4, 1),
     busy_readers: (8, 0),
