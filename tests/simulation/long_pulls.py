@@ -100,3 +100,12 @@ two_slow_nodes = Scenario(
         *herd(APP, [2], at=9),
     ),
 )
+herd_follows_the_winner = measured([Node(down=25, up=5), *[LINK] * 4], HELD, *herd(HELD, range(1, 5)))
+TINY = Image("registry.test/tiny:v1", layers("tiny", *[30_000] * 20), held_by=(0, 1))
+one_of_two_holders_is_slow = measured([Node(up=0.3), Node(), Node()], TINY, *herd(TINY, [2]))
+QUEUE = [Image(f"registry.test/q{at}:v1", layers(f"q{at}", *[2 * MB] * 3), held_by=(0,)) for at in range(4)]
+pulls_queue_behind_a_slow_holder = Scenario(
+    (Node(up=2), Node()),
+    (*SAMPLES, *QUEUE),
+    (*measuring_pulls(), *(Pull(5 + at / 10, 1, one.name) for at, one in enumerate(QUEUE))),
+)

@@ -23,6 +23,9 @@ from simulation.verdict import EXCEPTED
         ("lease_holder_is_lost", 1.2),
         ("first_trial_gets_most_of_the_link", 0.4),  # the budget for measuring
         ("two_slow_nodes", 3),
+        ("herd_follows_the_winner", 1),
+        ("one_of_two_holders_is_slow", 0),
+        ("pulls_queue_behind_a_slow_holder", 1),
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
