@@ -109,6 +109,9 @@ class Pull:
         self._peers = Meter()
         """The bytes per second and request since the pull last kept pace."""
 
+        self._trial_rate = 0.0
+        """The rate of a trial that beat the peers, and that every slot may get."""
+
         self._share = Meter()
         self._failures: dict[str, Failure] = {}
         self._requests = self._trials = self._spent = self._lost = 0
@@ -271,13 +274,14 @@ class Pull:
     def _expected(self, now: float) -> Rates:
         """Return the registry's best rates, or its current ones once a trial has been lost."""
         total, per_blob, latency = self._history.expected(self.upstream.registry, now)
+        total = max(total, 0.0 if self._lost else self._trial_rate * self.slots)
         sample = self._sample[1] if self._lost and self._sample else self._turn.sample
         if sample and not 0 < FACTOR * sample.capacity < self._capacity:  # slower nodes prove nothing
             per_blob, latency = sample.blob_rate or per_blob, sample.latency_ms / 1000
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 
     def _spare(self, now: float) -> float:
-        is_total_known = self._history.is_total_known(self.upstream.registry, now)
+        is_total_known = self._trial_rate > 0 or self._history.is_total_known(self.upstream.registry, now)
         return self.schedule.spare(self._work(), self._expected(now), is_total_known=is_total_known)
 
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
@@ -336,6 +340,7 @@ class Pull:
         if is_measuring and not is_over:
             return
         if lease.rate > FACTOR * self._peers.mean(plus=in_transit):
+            self._trial_rate = lease.rate * is_measuring
             can_wait = is_measuring and lease.rates is not None and self._spare(now) >= SLACK
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
         elif is_over:

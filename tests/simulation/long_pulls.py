@@ -109,3 +109,7 @@ pulls_queue_behind_a_slow_holder = Scenario(
     (*SAMPLES, *QUEUE),
     (*measuring_pulls(), *(Pull(5 + at / 10, 1, one.name) for at, one in enumerate(QUEUE))),
 )
+FOUR = Image("registry.test/four:v1", layers("four", 5 * MB, *[15 * MB] * 3), held_by=(0,))
+first_trial_meets_a_throttled_connection = Scenario(
+    (Node(up=12), Node(slots=4)), (FOUR,), (Pull(0, 1, FOUR.name),), (Registry(per_connection=20),)
+)

@@ -26,6 +26,7 @@ from simulation.verdict import EXCEPTED
         ("herd_follows_the_winner", 1),
         ("one_of_two_holders_is_slow", 0),
         ("pulls_queue_behind_a_slow_holder", 1),
+        ("first_trial_meets_a_throttled_connection", 1),
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
