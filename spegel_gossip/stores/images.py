@@ -49,13 +49,18 @@ class Images:
         self._dependents: dict[Digest, dict[str, None]] = {}
         self._invalid: dict[str, Digest] = {}
         self._unloaded: dict[str, None] = {}
+        self._superseded: set[str] = set()
+        """The spares whose name this node has pulled since. Their dates come from other nodes' clocks."""
 
     def put(self, record: ImageRecord) -> bool:
         """Add or update an image record. Return True if a tagged image changed, so `check` must be called."""
-        if record.reference is None or self._records.get(record.name) == record:
+        if record.reference is None or (known := self._records.get(record.name)) == record:
             return False
-        self._records[record.name] = record
-        self._aliases.setdefault(record.reference, {})[record.name] = record
+        aliases = self._aliases.setdefault(record.reference, {})
+        self._superseded.discard(record.name)
+        if record.spare_of is None and (known is None or known.target.digest != record.target.digest):
+            self._superseded.update(name for name, one in aliases.items() if one.spare_of is not None)
+        self._records[record.name] = aliases[record.name] = record
         self._publish_image(record.reference)
         return record.tag is not None
 
@@ -63,6 +68,7 @@ class Images:
         record = self._records.pop(name, None)
         if record is not None and record.reference is not None:
             del self._aliases[record.reference][name]
+            self._superseded.discard(name)
             self._publish_image(record.reference)
             self._set_dependencies(name, ())
             self._invalid.pop(name, None)
@@ -71,7 +77,7 @@ class Images:
 
     def replace_all(self, records: Iterable[ImageRecord]) -> list[str]:
         """Replace all image records, and return the names of the tagged images that are new or changed."""
-        present = {record.name: record for record in records}
+        present = {record.name: record for record in sorted(records, key=lambda one: one.updated_at)}
         for name in [name for name in self._records if name not in present]:
             self.remove(name)
         return [name for name, record in present.items() if self.put(record)]
@@ -150,7 +156,7 @@ class Images:
 
     def _publish_image(self, reference: Reference) -> None:
         if records := self._aliases[reference]:
-            newest = _newest(records.values())
+            newest = self._newest(records.values())
             self._inventory.set_image(
                 ImageChanged(
                     reference,
@@ -174,19 +180,18 @@ class Images:
         else:
             complete.pop(record.name, None)
         if complete:
-            newest = _newest(complete.values())
+            newest = self._newest(complete.values())
             self._inventory.set_tag(TagChanged(tag, newest.target, newest.updated_at))
         else:
             del self._complete[tag]
             self._inventory.remove_tag(tag)
 
+    def _newest(self, aliases: Iterable[ImageRecord]) -> ImageRecord:
+        """Return the most recently updated of several records for the same image name.
 
-def _newest(aliases: Iterable[ImageRecord]) -> ImageRecord:
-    """Return the most recently updated of several records for the same image name.
-
-    Such aliases occur because `index.docker.io/…` and `docker.io/…` are the same reference.
-    """
-    return max(aliases, key=lambda record: (record.updated_at, record.name))
+        Such aliases are spares, or spellings such as `index.docker.io/…` and `docker.io/…`.
+        """
+        return max(aliases, key=lambda one: (one.name not in self._superseded, one.updated_at, one.name))
 
 
 class ManifestCache:

@@ -136,3 +136,18 @@ def test_a_cache_with_its_own_path_is_not_delayed_by_a_blocked_registry():
     verdict = judge(Scenario(THREE, (OLD,), events, (Registry(cache=Cache("public", "/hub")),)))
 
     assert verdict.findings + verdict.exceptions == []
+
+
+def test_a_spare_with_a_later_date_does_not_hide_the_pull_of_a_slow_clock():
+    events = (
+        Pull(0, 0, NAME),
+        Push(10, NEW),
+        Pull(11, 1, NAME),
+        RegistryFault(13, "refuses"),
+        Pull(15, 1, NAME),
+    )
+    settings = ("min-copies", "3"), ("spare-delay", "2s")
+    verdict = judge(Scenario((Node(), Node(clock=-3600), Node()), (OLD,), events, settings=settings))
+
+    assert verdict.findings == []
+    assert verdict.mirrored.pulls[4][-1].digest == verdict.mirrored.pulls[2][-1].digest
