@@ -77,6 +77,7 @@ class Images:
 
     def replace_all(self, records: Iterable[ImageRecord]) -> list[str]:
         """Replace all image records, and return the names of the tagged images that are new or changed."""
+        # Oldest first, so that a listed image supersedes only the spares before it.
         present = {record.name: record for record in sorted(records, key=lambda one: one.updated_at)}
         for name in [name for name in self._records if name not in present]:
             self.remove(name)
