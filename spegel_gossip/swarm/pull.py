@@ -345,8 +345,6 @@ class Pull:
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
         elif is_over:
             self._lost += lease.fetch.remaining
-            if is_silent:  # less than one write in that time is a rate too
-                self._sample = now, Sample(round(STEP_BYTES / PATIENCE), round(PATIENCE * 1000))
             if lease.rates and had_holder:
                 self._history.cap(now)
             self._move(Reason.TRIAL_LOST, now)

@@ -113,3 +113,11 @@ FOUR = Image("registry.test/four:v1", layers("four", 5 * MB, *[15 * MB] * 3), he
 first_trial_meets_a_throttled_connection = Scenario(
     (Node(up=12), Node(slots=4)), (FOUR,), (Pull(0, 1, FOUR.name),), (Registry(per_connection=20),)
 )
+another_nodes_trial_hangs = measured(
+    [Node(route=5), Node(), Node()],
+    APP,
+    Pull(8, 0, APP.name),
+    Pull(9, 1, APP.name),
+    RegistryFault(10, "hangs", 60, node=1),
+    Pull(11, 2, APP.name),
+)

@@ -5,6 +5,7 @@ import pytest
 from simulation import long_pulls
 from simulation.oracle import judge
 from simulation.verdict import EXCEPTED
+from spegel_gossip.swarm.pull import PATIENCE
 
 
 @pytest.mark.parametrize(
@@ -45,3 +46,10 @@ def test_a_registry_that_was_always_slow_is_held_to_its_measured_rate():
 
     assert verdict.findings == []
     assert [one.circumstance for one in verdict.exceptions] == ["the registry is faster than ever measured"]
+
+
+def test_a_trial_that_hangs_does_not_tie_other_nodes_to_a_slow_lease_holder():
+    verdict = judge(scenario := long_pulls.another_nodes_trial_hangs)
+    _, healthy = verdict.seconds(len(scenario.events) - 1)
+
+    assert healthy < 2 * PATIENCE  # it waits for that one turn, in virtual time
