@@ -12,7 +12,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+import trio
+
 from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError
+from spegel_gossip.net.splice.file_copy import FIRST_BYTES, read_first
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, MAX_SIZE
 from spegel_gossip.util.resources import run_in_thread
@@ -134,9 +137,9 @@ class ContentRoot:
         is_size = text.isascii() and text.isdigit() and len(text) < len(str(MAX_SIZE))
         return int(text) if is_size else 0
 
-    def ingest_data(self, ingest_id: str) -> Path:
+    def ingest_data(self, ingest_id: str) -> str:
         """Return the path of the file that a download in progress writes to."""
-        return self.ingests / ingest_id / INGEST_DATA
+        return f"{self._ingests}/{ingest_id}/{INGEST_DATA}"
 
     def ingest_size(self, ingest_id: str) -> int:
         """Return the number of bytes that a download in progress has written to disk.
@@ -144,7 +147,7 @@ class ContentRoot:
         Raises:
             OSError: the file does not exist, or the disk failed.
         """
-        return _size(f"{self._ingests}/{ingest_id}/{INGEST_DATA}")
+        return _size(self.ingest_data(ingest_id))
 
     def _ingest_file(self, ingest_id: str, name: str) -> str:
         try:
@@ -201,7 +204,10 @@ class FileReader(OpenFile):
         self.size = size
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes from `offset` in a worker thread, because the disk may be slow."""
+        """Read up to `length` bytes from `offset`: from the page cache, or else in a worker thread."""
+        if length <= FIRST_BYTES and len(data := read_first(self._descriptor, offset, length)) == length:
+            await trio.lowlevel.checkpoint()
+            return data
         # A cancelled read leaves its thread running. Give the thread a duplicate descriptor, which cannot be
         # closed or reused under it.
         try:

@@ -153,13 +153,17 @@ class _Watches:
     async def follow(self) -> None:
         """Process events until the root directory is removed or moved."""
         self._watch_all()
-        due_at = -math.inf
+        due_at, is_busy = -math.inf, False
         while True:
-            await self._inotify.wait()
-            if trio.current_time() < due_at:
+            if not is_busy:  # a busy directory costs one wake-up for each batch, instead of two
+                await self._inotify.wait()
+            if is_busy := is_busy or trio.current_time() < due_at:
                 await trio.sleep_until(due_at)
+            if not (events := list(self._inotify.read())):
+                is_busy = False
+                continue
             due_at = trio.current_time() + BATCH_INTERVAL
-            if not self._handle(list(self._inotify.read())):
+            if not self._handle(events):
                 return
 
     def _watch_all(self) -> None:

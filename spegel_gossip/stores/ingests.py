@@ -199,7 +199,7 @@ class Ingests:
             ingest = self._ingests[ingest_id] = IngestDirectory(ingest_id, digest)
             self._by_digest.setdefault(digest, {})[ingest_id] = ingest
             return ingest
-        if ref and root.ingest_data(ingest_id).exists():
+        if ref and Path(root.ingest_data(ingest_id)).exists():
             # The data file is created last, so the ref is final.
             self._ignored[ingest_id] = None
         return None

@@ -150,11 +150,7 @@ class Channel:
                 call.wait(lambda: queue)
                 topic, subject = queue.popleft()
                 is_blob = topic.startswith("/content/")
-                event = (
-                    events_pb2.ContentEvent(digest=subject)
-                    if is_blob
-                    else images_pb2.ImageEvent(name=subject)
-                )
+                event = events_pb2.ContentEvent(**subject) if is_blob else images_pb2.ImageEvent(name=subject)
                 yield types_pb2.Envelope(topic=topic, event=Any(value=event.SerializeToString()))
 
         return envelopes()

@@ -231,7 +231,7 @@ class Ingest:
         containerd.leases[lease].add(self.digest)
         self.abort()
         if containerd.release >= (2, 1):
-            containerd.publish("/content/create", self.digest)
+            containerd.publish("/content/create", {"digest": self.digest, "size": self.total})
 
     def abort(self):
         self.close()

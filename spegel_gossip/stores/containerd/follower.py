@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 import structlog
 import trio
 
-from spegel_gossip.interfaces.content import Availability, ContentStoreUnavailableError
+from spegel_gossip.interfaces.content import Availability, BlobAdded, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
@@ -105,8 +106,10 @@ class ContainerdFollower:
         """Remove blobs from the inventory, along with the tags that depend on them."""
         if self._removed_meanwhile is not None:
             self._removed_meanwhile |= dict.fromkeys(digests)
-        removed = [digest for digest in digests if self._inventory.remove_blob(digest)]
-        for name in self._images.affected_by(removed):
+        self._recheck_images([digest for digest in digests if self._inventory.remove_blob(digest)])
+
+    def _recheck_images(self, changed_blobs: Iterable[Digest]) -> None:
+        for name in self._images.affected_by(changed_blobs):
             if not self._images.check(name):
                 self.queue.add_image(name)
 
@@ -191,13 +194,24 @@ class ContainerdFollower:
         cancel_scope.cancel()
 
     def _handle_event(self, event: ServiceEvent) -> None:
-        if isinstance(event, Digest):
-            self.queue.add_blob(event)
+        if isinstance(event, BlobAdded):
+            self._on_blob_event(event.digest, event.size)
             return
         if reference_of(event.name) is not None:
             self.queue.add_image(event.name)
         if event.is_deleted:
             self.queue.reconcile(after=COLLECTION_INTERVAL)
+
+    def _on_blob_event(self, digest: Digest, size: int) -> None:
+        """Add a blob without a lookup if its file confirms the event, and no listing can undo that."""
+        root, is_listing = self.disk.root, self._removed_meanwhile is not None
+        with suppress(OSError):  # the lookup reports it
+            if root is not None and not is_listing and root.blob_size(digest) == size:
+                self._inventory.add_blob(digest, size)
+                self.ingests.finish_commit(digest)
+                self._recheck_images([digest])
+                return
+        self.queue.add_blob(digest)
 
     async def _work(self) -> None:
         if not self._is_connected:
@@ -212,9 +226,9 @@ class ContainerdFollower:
                 await self._reconcile()
             due = self.queue.take()
             blobs = {key: attempt for key, attempt in due.items() if isinstance(key, Digest)}
-            if blobs:
-                await self.refresh_blobs(blobs)
-                self._retry_unlisted(blobs)
+            if unknown := [digest for digest in blobs if digest not in self._inventory.blobs]:
+                await self.refresh_blobs(unknown)
+            self._retry_unlisted(blobs)
             for name in due:
                 if isinstance(name, str):
                     await self.refresh_image(name)
@@ -233,12 +247,12 @@ class ContainerdFollower:
             result = await self.link.call(lambda service: list_content(service, self._config.root, known))
             self.disk.follow(result.root)
             await self._add(blob for blob in result.added.items() if blob[0] not in removed_meanwhile)
+            for number, digest in enumerate(result.removed, start=1):
+                self._inventory.remove_blob(digest)
+                if number % BLOB_BURST == 0:
+                    await trio.lowlevel.checkpoint()
         finally:
             self._removed_meanwhile = None
-        for number, digest in enumerate(result.removed, start=1):
-            self._inventory.remove_blob(digest)
-            if number % BLOB_BURST == 0:
-                await trio.lowlevel.checkpoint()
         self._retry_unlisted(attempts)
         names = [
             *self._images.replace_all(result.images),

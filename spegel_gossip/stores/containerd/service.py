@@ -24,7 +24,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
-from spegel_gossip.interfaces.content import ContentMismatchError, ContentStoreUnavailableError
+from spegel_gossip.interfaces.content import BlobAdded, ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
@@ -107,8 +107,8 @@ class ImageEvent:
     is_deleted: bool
 
 
-ServiceEvent = ImageEvent | Digest
-"""A changed image, or the digest of a new blob. Only containerd 2.1 and later report blobs."""
+ServiceEvent = ImageEvent | BlobAdded
+"""A changed image, or a new blob. Only containerd 2.1 and later report blobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -468,7 +468,9 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
             name = str(images_pb2.ImageEvent.FromString(data).name)
             return ImageEvent(name, is_deleted=topic == "/images/delete")
         if topic == "/content/create":
-            return Digest.parse_or_none(events_pb2.ContentEvent.FromString(data).digest)
+            blob = events_pb2.ContentEvent.FromString(data)
+            digest = Digest.parse_or_none(blob.digest)
+            return None if digest is None else BlobAdded(digest, blob.size)
     except DecodeError:
         log.warning(
             "skipped a malformed containerd event; the next scan of the content store will find the change",

@@ -86,7 +86,6 @@ class ContainerdStore(InventoriedStore):
         return ServiceReader(self.link, digest, size)
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        await trio.lowlevel.checkpoint()
         root = self._follower.disk.root
         if root is None:
             # An ingest's bytes can only be read from disk. The API still lists it, so update `partials`.

@@ -23,7 +23,7 @@ class CountingRoot(ContentRoot):
         super().__init__(path)
         self.looked_at: list[str] = []
 
-    def ingest_data(self, ingest_id: str) -> Path:
+    def ingest_data(self, ingest_id: str) -> str:
         self.looked_at.append(ingest_id)
         return super().ingest_data(ingest_id)
 
