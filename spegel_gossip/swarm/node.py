@@ -69,6 +69,7 @@ class SwarmNode:
         self._directory, self._can_reach, self._reports = directory, can_reach, reports
         self._ids = count(rng.getrandbits(62))
         self._silent_until: BoundedTable[str, float] = BoundedTable(MAX_BLOBS)
+        self._run_bytes: BoundedTable[str, int] = BoundedTable(MAX_BLOBS)
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
         self._progress_at = self._reported_at = self._opened_at = -math.inf
         self.owner = Owner(directory)
@@ -417,7 +418,7 @@ class SwarmNode:
         else:
             fetch.wants_pieces = True
             if fetch.window is None:
-                fetch.window = Window(Layout(fetch.size), fetch.offset)
+                fetch.window = Window(Layout(fetch.size), fetch.offset, self._run_bytes)
                 self._move_window(fetch)
                 if (supply := self.supplies.get(fetch.digest)) and supply.layout.size == fetch.size:
                     supply.window = fetch.window
@@ -433,10 +434,10 @@ class SwarmNode:
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         blocks_trial = (
             pull.trial is not None
-            and pull.is_urgent
             and not can_step_aside
             and is_full
             and slots.blocks(fetch, pull.trial.lease)
+            and pull.is_urgent
         )
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
         # containerd opens an ingest before it queues the request, so a new one shows that another pull waits.

@@ -175,8 +175,9 @@ class Window:
     containerd has written them, so that peers can read them meanwhile.
     """
 
-    def __init__(self, layout: Layout, offset: int) -> None:
-        self.layout = layout
+    def __init__(self, layout: Layout, offset: int, run_bytes: dict[str, int] | None = None) -> None:
+        """A node's windows share `run_bytes`, the size of each source's runs, so that links start warm."""
+        self.layout, self._run_bytes = layout, {} if run_bytes is None else run_bytes
         self.links: dict[str, Link] = {}
         self.pieces: dict[int, bytes] = {}
         self.have = 0
@@ -212,6 +213,8 @@ class Window:
             self._awaited = self._next, now
         is_urgent = now >= self._awaited[1] + URGENT_AFTER
         for link in idle:
+            if link.asked_at == -math.inf and (known := self._run_bytes.get(link.source)):
+                link.longest = self._limited(min(known, MAX_PIECE) // self.layout.piece_size)
             available = link.have & wanted
             if not available and now < link.asked_at + keepalive:
                 continue
@@ -238,6 +241,11 @@ class Window:
         self.have |= 1 << piece
         return True
 
+    def bytes_from(self, first: int) -> bytes:
+        """Return the consecutive pieces from `first` on, up to `MAX_PIECE` bytes."""
+        count = min(_lowest(~(self.have >> first)), MAX_PIECE // self.layout.piece_size)
+        return b"".join([self.pieces[piece] for piece in range(first, first + count)])
+
     def receive(self, link: Link, offer: Offer, now: float) -> None:
         """Record a source's frame, after its pieces."""
         link.have, link.suggested = offer.have, offer.suggested
@@ -245,12 +253,20 @@ class Window:
             link.taking, link.is_asking = NONE, False
         if offer.sent.length:
             fitting = int(offer.sent.length * RUN_SECONDS / max(now - link.asked_at, 1e-6))
-            link.longest = max(1, min(fitting, 2 * link.longest, self._longest_run, self.layout.count - 1))
+            link.longest = self._limited(min(fitting, 2 * link.longest))
+            self._run_bytes[link.source] = min(fitting, link.longest) * self.layout.piece_size
+
+    def _limited(self, length: int) -> int:
+        return max(1, min(length, self._longest_run, self.layout.count - 1))
 
     @property
     def _longest_run(self) -> int:
-        """More links mean a deeper herd, whose runs under way must all fit in the window."""
-        return max(1, self._length // (max(1, len(self.links)) + 1) ** 2)
+        """More links mean a deeper herd, whose runs under way must all fit in the window.
+
+        A blob that fits as a whole may move in the same units as a large one.
+        """
+        unit = MAX_PIECE // self.layout.piece_size if self.layout.count <= self._length else 1
+        return max(unit, self._length // (max(1, len(self.links)) + 1) ** 2)
 
     def _wanted(self, now: float) -> int:
         wanted, end = self._span(self._next) & ~self.have, self._first + self._length

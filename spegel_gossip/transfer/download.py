@@ -7,8 +7,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-import trio
-
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
@@ -94,7 +92,6 @@ class PeerDownload:
             self._end_stream(self.start + delivered)
             self._sources.close(self.start + delivered)
             metrics.IN_FLIGHT.labels("received").dec(self._has_begun)
-        await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def _request(self, offset: int, peer: Peer) -> BlobResponse:
         wanted, time_limit = replace(self._wanted, start=offset), self._peers.config.first_byte_timeout

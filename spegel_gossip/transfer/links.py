@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import os
 import socket
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -23,6 +22,7 @@ from spegel_gossip.swarm.messages import SILENCE_TIMEOUT
 from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
+    MAX_PIECE,
     Link,
     Offer,
     Want,
@@ -42,7 +42,7 @@ FRAMES_PER_WAKE: Final = 16
 
 class Receiver(Protocol):
     def on_bytes(self, count: int) -> None: ...
-    def on_piece(self, link: PeerLink, offer: Offer, data: bytes) -> None: ...
+    def on_pieces(self, link: PeerLink, offer: Offer, data: bytes) -> None: ...
     def send_wants(self) -> None: ...
 
 
@@ -138,36 +138,40 @@ class PeerLink:
             for _ in range(FRAMES_PER_WAKE):
                 if not (head := self._read_available(FRAME.size)):
                     break
-                if len(head) < FRAME.size:
-                    head += await self._read(FRAME.size - len(head), 1, [], lambda _count: None)
+                while len(head) < FRAME.size:
+                    await self._wait_for(1)
+                    head += self._read_available(FRAME.size - len(head))
                 offer = unpack_offer_untrusted(head, layout)
                 if offer.sent == END and self._is_closing:
                     return
                 if offer.sent == END or (offer.sent.length and offer.sent != self.state.taking):
                     raise DecodeError("the peer sent pieces that this node did not take")
-                for piece in range(offer.sent.first, sum(offer.sent)):
-                    count, expected = layout.length_of(piece), layout.length_of(*self.state.taking)
-                    data = await self._read(count, expected, self.arrived, receiver.on_bytes)
-                    self.arrived = []
-                    receiver.on_piece(self, offer, data)
+                if offer.sent.length:
+                    await self._read_run(offer, receiver)
                 self.window.receive(self.state, offer, trio.current_time())
                 if not self._is_closing:
                     receiver.send_wants()
             self._expect()
 
-    async def _read(
-        self, count: int, expected: int, chunks: list[bytes], on_bytes: Callable[[int], None]
-    ) -> bytes:
-        """Read `count` bytes. If some are missing, sleep until `expected` bytes have arrived."""
-        while True:
-            if chunk := self._read_available(count):
-                chunks.append(chunk)
-                count, expected = count - len(chunk), expected - len(chunk)
-                on_bytes(len(chunk))
-            if not count:
-                return b"".join(chunks)
-            self._wake_at(max(1, expected))
-            await trio.lowlevel.wait_readable(self._fileno())
+    async def _read_run(self, offer: Offer, receiver: Receiver) -> None:
+        """Pass on a run's pieces as they arrive, small ones several at a time."""
+        layout = self.window.layout
+        while self.state.taking.length:
+            expected, count = layout.length_of(*self.state.taking), sum(map(len, self.arrived))
+            if chunk := self._read_available(min(expected, MAX_PIECE) - count):
+                self.arrived.append(chunk)
+                count += len(chunk)
+                receiver.on_bytes(len(chunk))
+            if whole := count if count == expected else count - count % layout.piece_size:
+                data = b"".join(self.arrived)
+                self.arrived = [data[whole:]] if whole < count else []
+                receiver.on_pieces(self, offer, data[:whole])
+            else:
+                await self._wait_for(expected - count)
+
+    async def _wait_for(self, count: int) -> None:
+        self._wake_at(count)
+        await trio.lowlevel.wait_readable(self._fileno())
 
     def _read_available(self, count: int) -> bytes:
         try:

@@ -72,12 +72,12 @@ class Reader:
         return self._fetch.has_early_headers and not self._has_begun
 
     def _bytes_at(self, offset: int) -> bytes:
-        """Return what has arrived of the piece at `offset`. On a slow link, all of it can take a minute."""
+        """Return what has arrived from `offset` on. On a slow link, a whole piece can take a minute."""
         if (window := self._fetch.window) is None:
             return b""
         piece, skipped = divmod(offset, window.layout.piece_size)
         if piece in window.pieces:
-            return window.pieces[piece][skipped:]
+            return window.bytes_from(piece)[skipped:]
         for link in self._links.values():
             if link.state.taking.first == piece and sum(map(len, link.arrived)) > skipped:
                 self._peers.suspects.record_sender(self._digest, link.peer.name)
@@ -152,13 +152,14 @@ class Reader:
     def on_bytes(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=False)
 
-    def on_piece(self, link: PeerLink, offer: Offer, data: bytes) -> None:
-        window = link.window
-        if window.add(link.state, data, trio.current_time()):
+    def on_pieces(self, link: PeerLink, offer: Offer, data: bytes) -> None:
+        window, size, now = link.window, link.window.layout.piece_size, trio.current_time()
+        pieces = (data[at : at + size] for at in range(0, len(data), size))
+        if count := sum(len(piece) for piece in pieces if window.add(link.state, piece, now)):
             is_partial = offer.have.bit_count() < window.layout.count
-            self._peers.received(self._digest, link.peer, len(data), is_partial=is_partial)
+            self._peers.received(self._digest, link.peer, count, is_partial=is_partial)
             self._driver.uploads.tell_readers(self._digest)
-            if self._fetch.offset // window.layout.piece_size in window.pieces:
+            if self._fetch.offset // size in window.pieces:
                 self._wakeup.unpark()
 
     def send_wants(self) -> None:
