@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from spegel_gossip.errors import SpegelGossipError
@@ -350,11 +351,17 @@ async def local_document(store: ContentStore, digest: Digest) -> bytes | None:
     return content if digest.matches(content) else None
 
 
+_MAX_CACHED_BYTES = 64 << 10
+_parse_cached = lru_cache(16)(parse_manifest_untrusted)
+"""Several components read a new image's manifests, once for each of its names."""
+
+
 async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
     """Read and parse a stored manifest. Return None if it is missing, unreadable or invalid."""
-    content = await local_document(store, digest)
+    if (content := await local_document(store, digest)) is None:
+        return None
     try:
-        return None if content is None else parse_manifest_untrusted(content)
+        return (_parse_cached if len(content) <= _MAX_CACHED_BYTES else parse_manifest_untrusted)(content)
     except InvalidManifestError:
         return None
 

@@ -29,6 +29,9 @@ class Digest:
     algorithm: str
     hex: str
 
+    def __hash__(self) -> int:
+        return hash(self.hex)  # a string remembers its hash
+
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a digest of the form `algorithm:hex`.

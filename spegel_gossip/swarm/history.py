@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from functools import reduce
+from functools import lru_cache, reduce
 from typing import Final
 
 from msgspec.structs import replace
@@ -109,23 +109,31 @@ class History:
 
     def is_measured(self, registry: str, now: float) -> bool:
         """Return whether this node or two others have measured a registry. One may have a slow route."""
-        known = self.of(registry, now)
+        known = self._known(registry, now)
         return len(known) > 1 or any(one.node == self._own for one in known)
 
     def is_total_known(self, registry: str, now: float) -> bool:
         """Return whether several downloads have been timed at once. A lone one may have hit its own limit."""
-        known = self.of(registry, now)
-        return bool(known) and FACTOR * (best := reduce(_best_of, known)).shared_rate >= best.rate
+        known = self._known(registry, now)
+        return bool(known) and FACTOR * (best := _best_of_all(known)).shared_rate >= best.rate
 
     def expected(self, registry: str, now: float) -> Rates:
         """Return what this node can expect of a registry. Unknown rates are infinite."""
-        if not (known := self.of(registry, now)):
+        if not (known := self._known(registry, now)):
             return Rates()
-        best = reduce(_best_of, known)
+        best = _best_of_all(known)
         total = min(best.rate, max(1.0, self.capacity)) if now < self._capped_until else best.rate
         # Downloads that shared a link say nothing about a limit on each connection.
         per_blob = best.blob_rate if FACTOR * best.solo_rate >= best.blob_rate else total
         return Rates(total, per_blob, best.latency_ms / 1000)
+
+    def _known(self, registry: str, now: float) -> tuple[Measurement, ...]:
+        return tuple(one for at, one in self._tables.get(registry, {}).values() if now < at + HISTORY_TTL)
+
+
+@lru_cache(MAX_REGISTRIES)
+def _best_of_all(measurements: tuple[Measurement, ...]) -> Measurement:
+    return reduce(_best_of, measurements)
 
 
 def _best_of(one: Measurement, other: Measurement) -> Measurement:

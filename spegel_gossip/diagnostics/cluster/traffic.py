@@ -158,9 +158,11 @@ class Traffic:
                 self._is_due = trio.Event()
                 async with trio.open_nursery() as nursery:
                     if (own := self.own).version:
+                        body = b""
                         for witness in self._witnesses(other_members()):
                             if self._sent.get(witness.name) != own:
-                                nursery.start_soon(self._send, client, witness, own)
+                                body = body or encode(TrafficUpdate(**asdict(own), pulls=self._pulls()))
+                                nursery.start_soon(_send, client, witness, own, body, self._sent)
                     self._put_changes()
                     with trio.move_on_after(SYNC_INTERVAL):
                         await self._writer.flush()
@@ -183,13 +185,6 @@ class Traffic:
         self._sent = {peer.name: self._sent[peer.name] for peer in chosen if peer.name in self._sent}
         return chosen
 
-    async def _send(self, client: PeerClient, witness: Peer, own: NodeTraffic) -> None:
-        # Any response counts: a release without this route cannot be a witness, however often it is asked.
-        body, sent = encode(TrafficUpdate(**asdict(own), pulls=self._pulls())), self._sent
-        with suppress(WireError):
-            await client.call(witness, "POST", TRAFFIC_PATH, body=body, timeout=REQUEST_TIMEOUT)
-            sent[witness.name] = own
-
     def _witness(self, copy: NodeTraffic) -> None:
         key = copy.node, copy.since_ms
         if key not in self._witnessed or copy.version > self._witnessed[key].version:
@@ -199,6 +194,15 @@ class Traffic:
         if (copies := self.copies()) != self._saved:
             self._writer.put(lambda: msgspec.json.encode(copies))
             self._saved = copies
+
+
+async def _send(
+    client: PeerClient, witness: Peer, own: NodeTraffic, body: bytes, sent: dict[str, NodeTraffic]
+) -> None:
+    # Any response counts: a release without this route cannot be a witness, however often it is asked.
+    with suppress(WireError):
+        await client.call(witness, "POST", TRAFFIC_PATH, body=body, timeout=REQUEST_TIMEOUT)
+        sent[witness.name] = own
 
 
 def _parse_untrusted(data: bytes) -> list[NodeTraffic]:

@@ -241,7 +241,6 @@ class Lookup:
                 if self._indexer is not None:
                     self._indexer.enqueue(event)
         self._driver.wake()
-        await trio.lowlevel.checkpoint()
 
     def on_purged(self, tag: str) -> None:
         """Discard what this node learned about a tag before an operator purged it."""
