@@ -14,11 +14,11 @@ from pathlib import Path
 from lab.images import LAYER_GZIP, Artifact, Blob, image_of
 
 SHAPES = {
-    "web": (14_900_000, 16_650_000, 626, 955, 403, 1_200, 1_400),
-    "runtime": (14_100_000, 3_300, 24_950_000, 850_000, 448),
-    "dominant": (447_000, 236_000, 53_600_000, 32, 99),
+    "web": (29_800_000, 33_300_000, 626, 955, 403, 1_200, 1_400),
+    "runtime": (28_200_000, 3_300, 49_900_000, 1_700_000, 448),
+    "dominant": (894_000, 472_000, 107_200_000, 32, 99),
 }
-"""Compressed layer sizes: half of nginx 1.31 and of node:22-slim, and 1/64 of PyTorch 2.1's CUDA runtime."""
+"""Compressed layer sizes: nginx 1.31, node:22-slim, and 1/32 of PyTorch 2.1's CUDA runtime."""
 
 SOURCES = (Path("/usr/bin"), Path("/usr/lib"))
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
