@@ -54,8 +54,8 @@ class Conditions(NamedTuple):
 
 class Trial(NamedTuple):
     lease: Lease
-    in_transit: int
-    """The bytes that the peers may have been just about to deliver."""
+    work: Work
+    """The pull's blobs when the trial began."""
 
     had_holder: bool
 
@@ -170,8 +170,8 @@ class Pull:
         if not is_serving:
             self._move(Reason.REGISTRY_FAILED, now)
         elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
-            in_transit = self._work().in_transit
-            self.trial = Trial(take_lease(fetch, now), in_transit, had_holder=bool(fetch.holders))
+            work = self._work()
+            self.trial = Trial(take_lease(fetch, now), work, had_holder=bool(fetch.holders))
             self._trials, self._spent = self._trials + 1, self._spent + fetch.remaining
             self._move(Reason.TRIAL_STARTED, now)
         else:
@@ -220,8 +220,6 @@ class Pull:
 
     def report(self, report_id: int, now: float) -> PullReport:
         registry, repository, _ = self.upstream
-        sampled_at, sample = self._sample or (now, None)
-        age_ms = round((now - sampled_at) * 1000)
         return PullReport(
             report_id,
             registry,
@@ -233,7 +231,7 @@ class Pull:
             is_trying=self.state is State.TRYING,
             spent=self._spent,
             lost=self._lost,
-            sample=sample and replace(sample, age_ms=age_ms, capacity=self._capacity),
+            sample=self._own_sample(now),
             request=self._requests,
         )
 
@@ -245,8 +243,10 @@ class Pull:
         self._share.add(node.share * seconds, seconds=seconds)
         self._peers.add(seconds=seconds * len(reading))
         waits_for_peers = reading and not any(fetch.is_blocked for fetch in self.fetches)
+        # A starved mirror also keeps requests waiting that it has not read yet.
+        waits_for_mirror = node.is_starved and (reading or not node.leases)
         self.schedule.advance(
-            seconds if waits_for_peers or (reading and node.is_starved) else 0.0,
+            seconds if waits_for_peers or waits_for_mirror else 0.0,
             self._expected(now),
             requests=max(1, min(self.slots, len(reading) + len(node.leases))),
             in_transit=sum(fetch.in_transit for fetch in reading),
@@ -260,7 +260,7 @@ class Pull:
         return [fetch for fetch in self.fetches if fetch.ending is None and fetch.remaining]
 
     def _work(self) -> Work:
-        blobs = self._blobs.values()
+        blobs = list(self._blobs.values())
         # Manifests and the config come one by one, and the layers a slot each.
         serial = min(len(blobs), 1 + sum(fetch.is_manifest for _, fetch in blobs))
         return Work(
@@ -275,10 +275,24 @@ class Pull:
         """Return the registry's best rates, or its current ones once a trial has been lost."""
         total, per_blob, latency = self._history.expected(self.upstream.registry, now)
         total = max(total, 0.0 if self._lost else self._trial_rate * self.slots)
-        sample = self._sample[1] if self._lost and self._sample else self._turn.sample
-        if sample and not 0 < FACTOR * sample.capacity < self._capacity:  # slower nodes prove nothing
+        if sample := self._current_sample(now):
             per_blob, latency = sample.blob_rate or per_blob, sample.latency_ms / 1000
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
+
+    def _own_sample(self, now: float) -> Sample | None:
+        sampled_at, sample = self._sample or (now, None)
+        return sample and replace(sample, age_ms=round((now - sampled_at) * 1000), capacity=self._capacity)
+
+    def _current_sample(self, now: float) -> Sample | None:
+        """Return what the registry has given this pull or others in the second half of the pull's life.
+
+        A slow spell thus ends with another trial, and the trials of a lasting one back off exponentially.
+        """
+        for sample in filter(None, (self._own_sample(now) if self._lost else None, self._turn.sample)):
+            is_from_slower_nodes = 0 < FACTOR * sample.capacity < self._capacity
+            if FACTOR * sample.age_ms / 1000 <= now - self._started_at and not is_from_slower_nodes:
+                return sample
+        return None
 
     def _spare(self, now: float) -> float:
         is_total_known = self._trial_rate > 0 or self._history.is_total_known(self.upstream.registry, now)
@@ -333,15 +347,16 @@ class Pull:
     def _judge_trial(self, now: float) -> None:
         if self.trial is None:
             return
-        lease, in_transit, had_holder = self.trial
+        lease, before, had_holder = self.trial
         is_silent = now >= max(lease.started_at, lease.written_at) + PATIENCE
         is_over = lease.rates is not None or is_silent or not lease.is_unfinished
         is_measuring = self._cause is Reason.UNMEASURED
         if is_measuring and not is_over:
             return
-        if lease.rate > FACTOR * self._peers.mean(plus=in_transit):
-            self._trial_rate = lease.rate * is_measuring
-            can_wait = is_measuring and lease.rates is not None and self._spare(now) >= SLACK
+        if lease.rate > FACTOR * self._peers.mean(plus=before.in_transit):
+            self._trial_rate = lease.rate if is_measuring and lease.rates else 0.0
+            has_grown = sum(self._work().sizes) > FACTOR * sum(before.sizes)
+            can_wait = (self._trial_rate or has_grown) and self._spare(now) >= SLACK
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
         elif is_over:
             self._lost += lease.fetch.remaining

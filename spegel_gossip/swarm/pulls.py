@@ -155,9 +155,9 @@ class Pulls:
         for pull, entry in list(self.active.items()):
             if downloads[pull]:
                 entry.active_at = now
-            if downloads[pull] or pull.state not in {State.READING, State.LEFT}:
+            if downloads[pull] or self.is_starved or pull.state not in {State.READING, State.LEFT}:
                 is_failing = now < self._failing_until.get(pull.upstream[:2], -math.inf)
-                share = downloads[pull] / max(1, total)
+                share = max(1, downloads[pull]) / max(1, total)
                 pull.tick(
                     now,
                     seconds,

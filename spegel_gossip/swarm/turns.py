@@ -18,7 +18,7 @@ from spegel_gossip.swarm.messages import (
     Sample,
     Turn,
 )
-from spegel_gossip.swarm.schedule import CATCH_UP_INTERVAL
+from spegel_gossip.swarm.schedule import CATCH_UP_INTERVAL, FACTOR
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULLS: Final = 128
@@ -61,23 +61,33 @@ class Turns:
             self._pulls[member, report.id] = entry
         lost = min(sum(one.report.lost for one in entries), MAX_U64)
         spent = min(sum(one.report.spent for one in entries), MAX_U64)
-        sample = self._best_sample(has_lost=lost > 0) if spent else None
+        sample = self._best_sample(known) if spent else None
         return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, sample, report.request)
 
-    def _best_sample(self, *, has_lost: bool) -> Sample | None:
+    def _best_sample(self, known: Measurements) -> Sample | None:
         """Return the best that the registry has given since the trials began, if two nodes can tell.
 
-        Blobs that share a link have low rates, so rates count only once a trial has been lost.
+        Blobs that share a link have low rates, so rates count only once a trial has been lost. A trial
+        without a byte has no rate, but confirms that of a node which is known to be fast.
         """
         samples = {
             member: sample
             for (member, _), one in self._pulls.items()
             if (sample := one.report.sample) and one.reported_at - sample.age_ms / 1000 >= self._began_at
-        }.values()
+        }
+        losers = {member for (member, _), one in self._pulls.items() if one.report.lost}
+        timed = sorted((one for one in samples.values() if one.blob_rate and losers), key=_capacity)
+        best_rate = max((one.rate for one in known), default=math.inf)
+        if len(timed) == 1 and losers - samples.keys() and FACTOR * timed[0].capacity >= best_rate:
+            return timed[0]
         if len(samples) < 2:
             return None
-        latency_ms, timed = min(one.latency_ms for one in samples), [one for one in samples if one.blob_rate]
-        if len(timed) < 2 or not has_lost:
-            return Sample(0, latency_ms)
-        second_best = sorted(timed, key=lambda one: one.capacity or math.inf)[-2]
-        return Sample(max(one.blob_rate for one in timed), latency_ms, capacity=second_best.capacity)
+        latency_ms = min(one.latency_ms for one in samples.values())
+        age_ms = min(one.age_ms for one in samples.values())
+        if len(timed) < 2:
+            return Sample(0, latency_ms, age_ms)
+        return Sample(max(one.blob_rate for one in timed), latency_ms, age_ms, timed[-2].capacity)
+
+
+def _capacity(sample: Sample) -> float:
+    return sample.capacity or math.inf

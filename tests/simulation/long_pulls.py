@@ -14,6 +14,7 @@ from simulation.scenario import (
     Image,
     Node,
     NodeFault,
+    Partition,
     Pull,
     Registry,
     RegistryFault,
@@ -120,4 +121,41 @@ another_nodes_trial_hangs = measured(
     Pull(9, 1, APP.name),
     RegistryFault(10, "hangs", 60, node=1),
     Pull(11, 2, APP.name),
+)
+TWO = Image("registry.test/two:v1", layers("two", 5 * MB, 40 * MB), held_by=(0,))
+slow_spell_ends_after_a_trial = measured(
+    [Node(up=5), Node()], TWO, *herd(TWO, [1]), ChangeRate(4.5, 1 / 100), ChangeRate(18, 1), rate=400
+)
+registry_hangs_during_a_trial = measured(
+    [Node(up=3), Node()], HELD, *herd(HELD, [1]), RegistryFault(6, "hangs", 13)
+)
+LAST = Image("registry.test/last:v1", layers("last", *[MB // 2] * 6, 40 * MB))
+large_layer_follows_a_hiccup = measured(
+    [LINK] * 3, LAST, *herd(LAST, [0]), *herd(LAST, [1, 2], at=5.1), RegistryFault(5.3, "hangs", 4, node=0)
+)
+GAUGE = Image("registry.test/gauge:v1", layers("gauge", 2_200_000))
+one_write_takes_over_20_seconds = Scenario(
+    (Node(),) * 2,
+    (GAUGE, SMALL),
+    (Pull(0, 1, GAUGE.name), Pull(52, 0, SMALL.name), Pull(53, 1, SMALL.name)),
+    (Registry(per_connection=0.38),),
+)
+ONE = Image("registry.test/one:v1", layers("one", 40 * MB), held_by=(0,))
+registry_owner_missed_the_measurements = Scenario(  # node 2 owns the registry on the ring
+    (Node(up=10), Node(), Node()),
+    (*SAMPLES, ONE),
+    (
+        Partition(0, (2,), 30),
+        Pull(12, 1, SAMPLES[0].name),
+        Pull(14, 0, SAMPLES[1].name),
+        Pull(60, 2, ONE.name),
+    ),
+)
+IN_ORDER = replace(LINK, containerd="1.7.27")
+large_layer_follows_a_won_trial = measured(
+    [IN_ORDER] * 3,
+    LAST,
+    *herd(LAST, [0]),
+    *herd(LAST, [1, 2], at=5.1),
+    RegistryFault(5.1, "hangs", 4, node=0),
 )

@@ -28,6 +28,10 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("one_of_two_holders_is_slow", 0),
         ("pulls_queue_behind_a_slow_holder", 1),
         ("first_trial_meets_a_throttled_connection", 1),
+        ("slow_spell_ends_after_a_trial", 1),
+        ("large_layer_follows_a_hiccup", 1.1),
+        ("one_write_takes_over_20_seconds", 1),
+        ("registry_owner_missed_the_measurements", 1),
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
@@ -53,3 +57,10 @@ def test_a_trial_that_hangs_does_not_tie_other_nodes_to_a_slow_lease_holder():
     _, healthy = verdict.seconds(len(scenario.events) - 1)
 
     assert healthy < 2 * PATIENCE  # it waits for that one turn, in virtual time
+
+
+def test_a_trial_that_hangs_is_repeated_when_the_pull_is_twice_as_old():
+    verdict = judge(scenario := long_pulls.registry_hangs_during_a_trial)
+    _, seconds = verdict.seconds(len(scenario.events) - 2)
+
+    assert seconds < 4 * PATIENCE  # in virtual time; the holder would need over 100 s

@@ -12,6 +12,7 @@ from lab import images
 from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError, ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.stores.containerd.api import events_pb2
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 NAME = "registry.test/app:v1"
@@ -120,6 +121,21 @@ async def test_hits_and_misses_make_no_call_to_containerd(table: Table) -> None:
         await table.store.open(Digest.of(b"absent"))
 
     assert table.containerd.infos == before
+
+
+async def test_an_event_adds_a_blob_without_a_lookup_if_its_file_has_that_size(table: Table) -> None:
+    await table.follow()
+    # Neither blob is listed, so no lookup can add one.
+    short, whole = map(table.containerd.add_file, (b"cut", b"whole"))
+
+    for _ in range(20):  # an event during a listing leads to a lookup
+        for digest in (short, whole):
+            event = events_pb2.ContentEvent(digest=str(digest), size=5)
+            table.containerd.tell_raw("/content/create", event.SerializeToString())
+        with trio.move_on_after(0.5):
+            await table.witness.until(lambda: whole in table.witness.blobs)
+
+    assert dict(table.store.blobs()) == {whole: 5}
 
 
 async def test_the_lookup_of_an_unlisted_file_is_retried(table: Table) -> None:

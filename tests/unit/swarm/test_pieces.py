@@ -161,3 +161,17 @@ def test_every_node_of_a_mesh_is_a_few_hops_from_any_origin(count):
     for _ in range(7):
         reached |= {name for name, dealt in sources.items() if reached.intersection(dealt)}
     assert len(reached) == count
+
+
+@pytest.mark.parametrize(("piece_seconds", "expected"), [(0.001, 8), (0.1, 1)])
+def test_a_link_starts_with_the_runs_that_its_source_managed_for_the_last_blob(piece_seconds, expected):
+    layout, run_bytes, now, lengths = Layout(3 * MIB), {}, 0.0, []
+    for runs in (4, 1):
+        window, link = Window(layout, 0, run_bytes), Link("a", (1 << layout.count) - 1, Run(0, WINDOW))
+        window.links = {"a": link} | {name: Link(name, is_asking=True) for name in "bcde"}
+        window.move(offset=0, stored=0, share=MEMORY_BUDGET)
+        for _ in range(runs):
+            [(_, want)] = window.wants(now, keepalive=9.0)
+            now += piece_seconds * want.take.length
+            lengths.append(deliver(window, link, now, suggested=Run(0, WINDOW)))
+    assert (lengths[0], lengths[-1]) == (1, expected)
