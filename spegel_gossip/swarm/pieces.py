@@ -380,7 +380,7 @@ class Supply:
 
     def _assign(self, upload: Upload, run: Run, now: float) -> None:
         for piece in range(run.first, sum(run)):
-            if not self._load[piece]:
+            if self.window is None and not self._load[piece]:
                 self._first_copies[piece] = upload, now
             self._load[piece] += 1
 
