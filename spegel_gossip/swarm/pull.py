@@ -284,9 +284,9 @@ class Pull:
         return sample and replace(sample, age_ms=round((now - sampled_at) * 1000), capacity=self._capacity)
 
     def _current_sample(self, now: float) -> Sample | None:
-        """Return what the registry has given this pull or others in the second half of the pull's life.
+        """Return what the registry has lately given this pull or others.
 
-        A slow spell thus ends with another trial, and the trials of a lasting one back off exponentially.
+        A sample expires when the pull's age has doubled, so that trials repeat with exponential backoff.
         """
         for sample in filter(None, (self._own_sample(now) if self._lost else None, self._turn.sample)):
             is_from_slower_nodes = 0 < FACTOR * sample.capacity < self._capacity

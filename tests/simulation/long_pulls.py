@@ -151,11 +151,13 @@ registry_owner_missed_the_measurements = Scenario(  # node 2 owns the registry o
         Pull(60, 2, ONE.name),
     ),
 )
-IN_ORDER = replace(LINK, containerd="1.7.27")
-large_layer_follows_a_won_trial = measured(
-    [IN_ORDER] * 3,
-    LAST,
-    *herd(LAST, [0]),
-    *herd(LAST, [1, 2], at=5.1),
-    RegistryFault(5.1, "hangs", 4, node=0),
+large_layer_follows_a_won_trial = Scenario(  # only the small layers' holder is slow
+    (Node(down=25, up=1), replace(LINK, containerd="1.7.27"), LINK),
+    (
+        *SAMPLES,
+        Image("registry.test/head:v1", LAST.layers[:-1], held_by=(0,)),
+        Image("registry.test/tail:v1", LAST.layers[-1:], held_by=(2,)),
+        LAST,
+    ),
+    (*measuring_pulls(), *herd(LAST, [1])),
 )

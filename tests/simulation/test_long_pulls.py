@@ -30,6 +30,7 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("first_trial_meets_a_throttled_connection", 1),
         ("slow_spell_ends_after_a_trial", 1),
         ("large_layer_follows_a_hiccup", 1.1),
+        ("large_layer_follows_a_won_trial", 0.1),
         ("one_write_takes_over_20_seconds", 1),
         ("registry_owner_missed_the_measurements", 1),
         ("dead_cache", 2),
