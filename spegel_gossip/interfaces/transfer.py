@@ -98,7 +98,14 @@ class BlobStream(Protocol):
         """
 
 
-class BlobFetcher(Protocol):
+class RangeFetcher(Protocol):
+    """Fetches parts of blobs, which is all that replication needs."""
+
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
+        """Return a range of a complete copy, and the blob's size. See `BlobFetcher.open` for the errors."""
+
+
+class BlobFetcher(RangeFetcher, Protocol):
     """Fetches blobs from peers. Implemented by `PeerBlobFetcher`, and by `NoPeers` without a cluster."""
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> BlobStream:
@@ -127,10 +134,3 @@ class BlobFetcher(Protocol):
         Raises:
             RoutingError: no peer was found, or none sent a manifest with the right digest.
         """
-
-
-class RangeFetcher(Protocol):
-    """Fetches parts of blobs for replication. Implemented by `PeerBlobFetcher`."""
-
-    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
-        """Return a range of a complete copy, and the blob's size. See `BlobFetcher.open` for the errors."""

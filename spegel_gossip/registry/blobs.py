@@ -22,12 +22,17 @@ from spegel_gossip.registry.responses import (
     ResponseOutcome,
     content_headers,
 )
+from spegel_gossip.util.bounded import BoundedTable
+
+MAX_NON_MANIFESTS = 1_024
 
 
 class Blobs:
     def __init__(self, *, store: ContentStore, fetcher: BlobFetcher) -> None:
         self._store = store
         self._fetcher = fetcher
+        self._non_manifests: BoundedTable[Digest, None] = BoundedTable(MAX_NON_MANIFESTS)
+        """Blobs whose first bytes have left no doubt. A resumed download does not show those again."""
 
     async def head(self, digest: Digest) -> RegistryResponse:
         """Return the response to a `HEAD` request for a blob.
@@ -66,8 +71,11 @@ class Blobs:
                 await guard_manifest()  # the error tells the blob's size
             raise
         try:
-            if guard_manifest is not None and await may_be_manifest(body):
-                await guard_manifest()
+            if guard_manifest is not None and digest not in self._non_manifests:
+                if await may_be_manifest(body):
+                    await guard_manifest()
+                else:
+                    self._non_manifests[digest] = None
             return _blob_response(digest, body.size, outcome, source, requested, body)
         except BaseException:
             await close_source(body)

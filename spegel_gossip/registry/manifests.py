@@ -25,7 +25,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, RoutingError, TagRouter
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidManifestError
+from spegel_gossip.oci.errors import InvalidManifestError, InvalidRangeError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicy
@@ -75,6 +75,10 @@ async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
             parse_manifest_untrusted(first)
         except InvalidManifestError:
             return False
+    return _may_be_json(first)
+
+
+def _may_be_json(first: bytes) -> bool:
     return first[:_SNIFFED_BYTES].lstrip()[:1] in b"{"
 
 
@@ -124,14 +128,20 @@ class Manifests:
     async def is_manifest(self, digest: Digest) -> bool:
         """Return whether a blob on this node or on a peer is a manifest, judging by its content.
 
+        A peer's first bytes usually tell. No pull's deadline covers this read, so it must stay small.
+
         Raises:
             RoutingError: a node may have the blob, but none responds.
         """
         try:
+            if not (self.is_local(digest) or digest in self._cached):
+                first, _ = await self._fetcher.read(digest, start=0, stop=_SNIFFED_BYTES)
+                if not _may_be_json(first):
+                    return False
             await self.get(digest, may_lease=False)
         except HoldersSkippedError:
             raise
-        except (NotAManifestError, NoHolderError):
+        except (NotAManifestError, NoHolderError, InvalidRangeError):  # an empty blob has no range
             return False
         return True
 

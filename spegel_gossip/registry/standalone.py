@@ -27,6 +27,9 @@ class NoPeers:
     ) -> BlobStream:
         raise NotInRegistryError(digest)
 
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:  # noqa: ARG002
+        raise NotInRegistryError(digest)
+
     async def size(self, digest: Digest) -> int:
         raise NotInRegistryError(digest)
 

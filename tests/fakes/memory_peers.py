@@ -107,6 +107,11 @@ class MemoryFetcher:
         self.streams.append(stream)
         return stream
 
+    async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
+        """Return a range of a blob, and the blob's size."""
+        data, _ = await self._find(digest, may_lease=False)
+        return data[start:stop], len(data)
+
     async def size(self, digest: Digest) -> int:
         """Return the size of a blob."""
         data, _ = await self._find(digest)

@@ -4,8 +4,11 @@ import trio
 from fakes.memory_peers import MemoryFetcher
 from fakes.memory_store import MemoryStore
 from lab import images
+from spegel_gossip.net.splice.pump import close_source
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.responses import ForeignManifestError
@@ -51,3 +54,35 @@ async def test_without_the_directory_a_blobs_content_decides(autojump_clock, nur
     assert all([await allows(blob) for blob in image.blobs])
     assert (facts.lookups == 0) == is_local
     assert not await allows(image.root)
+
+
+class SlowHolder(MemoryFetcher):
+    async def open(self, digest, *, start=0, stop=None):
+        stream = await super().open(digest, start=start, stop=stop)
+        stream.head = stream.data[start : start + 2]
+        return stream
+
+    async def fetch_manifest(self, digest, *, may_lease=True):
+        raise AssertionError("the whole blob was read")
+
+
+async def test_a_peers_layer_is_told_from_a_manifest_by_its_first_bytes(nursery):
+    fetcher = SlowHolder(nursery)
+    layer = fetcher.add_blob(b"\x1f\x8b" + bytes(100_000))
+
+    assert not await Manifests(store=MemoryStore(), fetcher=fetcher).is_manifest(layer)
+
+
+@pytest.mark.parametrize(("content", "checks"), [(b"\x1f\x8b layer", 0), (images.image(1).root.head, 2)])
+async def test_a_resumed_blob_is_checked_again_only_if_it_may_be_a_manifest(nursery, content, checks):
+    fetcher, checked = SlowHolder(nursery), []
+    blobs, digest = Blobs(store=MemoryStore(), fetcher=fetcher), fetcher.add_blob(content)
+
+    async def guard():
+        checked.append(digest)
+
+    for header in (None, "bytes=3-"):
+        response = await blobs.get(digest, parse_range_header(header), guard_manifest=guard)
+        await close_source(response.body.source)
+
+    assert len(checked) == checks
