@@ -9,7 +9,7 @@ from statistics import median
 from benchmarks.harness import RESULTS, ROOT
 
 CHART = ROOT / "docs" / "benchmark.svg"
-TITLE = "Four nodes on 50 Mbit/s links pull a new image of 40 MB. Shorter is better."
+TITLE = "Four nodes on 50 Mbit/s links pull a new image of 80 MB. Shorter is better."
 CONTESTANTS = {"no_mirror": "no mirror", "spegel": "Spegel", "ours": "spegel-gossip"}
 PANELS = (
     ("Copies from the registry", "runtime-slow", "cold, copies", ""),
