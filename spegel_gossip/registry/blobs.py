@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from spegel_gossip.interfaces.content import BlobReader, ContentStore, ContentStoreError
+from spegel_gossip.interfaces.content import BlobReader, ContentStore, ContentStoreError, is_committed
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream, SlotYieldedError
 from spegel_gossip.net.splice.pump import close_source
 from spegel_gossip.oci.digest import Digest
@@ -71,8 +71,10 @@ class Blobs:
                 await guard_manifest()  # the error tells the blob's size
             raise
         try:
-            if guard_manifest is not None and digest not in self._non_manifests:
+            is_resumed = not is_committed(body) and body.start > 0
+            if guard_manifest is not None and not (is_resumed and digest in self._non_manifests):
                 if await may_be_manifest(body):
+                    self._non_manifests.pop(digest, None)  # the earlier copy may have been corrupt
                     await guard_manifest()
                 else:
                     self._non_manifests[digest] = None

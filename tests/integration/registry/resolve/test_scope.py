@@ -86,3 +86,19 @@ async def test_a_resumed_blob_is_checked_again_only_if_it_may_be_a_manifest(nurs
         await close_source(response.body.source)
 
     assert len(checked) == checks
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_a_corrupt_copy_does_not_exempt_the_intact_manifest_from_its_check(nursery, is_local):
+    store, fetcher, manifest, checked = MemoryStore(), SlowHolder(nursery), images.image(1).root.head, []
+    blobs = Blobs(store=store, fetcher=fetcher)
+    digest = fetcher.add_blob(bytes(len(manifest)), digest=Digest.of(manifest))
+
+    async def guard():
+        checked.append(digest)
+
+    await close_source((await blobs.get(digest, None, guard_manifest=guard)).body.source)
+    (store if is_local else fetcher).add_blob(manifest)
+    await close_source((await blobs.get(digest, None, guard_manifest=guard)).body.source)
+
+    assert checked == [digest]
