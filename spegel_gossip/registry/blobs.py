@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from spegel_gossip.interfaces.content import BlobReader, ContentStore, ContentStoreError, is_committed
+from spegel_gossip.interfaces.content import BlobReader, ContentStore, ContentStoreError
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream, SlotYieldedError
 from spegel_gossip.net.splice.pump import close_source
 from spegel_gossip.oci.digest import Digest
@@ -22,17 +22,12 @@ from spegel_gossip.registry.responses import (
     ResponseOutcome,
     content_headers,
 )
-from spegel_gossip.util.bounded import BoundedTable
-
-MAX_NON_MANIFESTS = 1_024
 
 
 class Blobs:
     def __init__(self, *, store: ContentStore, fetcher: BlobFetcher) -> None:
         self._store = store
         self._fetcher = fetcher
-        self._non_manifests: BoundedTable[Digest, None] = BoundedTable(MAX_NON_MANIFESTS)
-        """Blobs whose first bytes have left no doubt. A resumed download does not show those again."""
 
     async def head(self, digest: Digest) -> RegistryResponse:
         """Return the response to a `HEAD` request for a blob.
@@ -71,13 +66,8 @@ class Blobs:
                 await guard_manifest()  # the error tells the blob's size
             raise
         try:
-            is_resumed = not is_committed(body) and body.start > 0
-            if guard_manifest is not None and not (is_resumed and digest in self._non_manifests):
-                if await may_be_manifest(body):
-                    self._non_manifests.pop(digest, None)  # the earlier copy may have been corrupt
-                    await guard_manifest()
-                else:
-                    self._non_manifests[digest] = None
+            if guard_manifest is not None and await may_be_manifest(body):
+                await guard_manifest()
             return _blob_response(digest, body.size, outcome, source, requested, body)
         except BaseException:
             await close_source(body)

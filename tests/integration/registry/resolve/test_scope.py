@@ -73,23 +73,9 @@ async def test_a_peers_layer_is_told_from_a_manifest_by_its_first_bytes(nursery)
     assert not await Manifests(store=MemoryStore(), fetcher=fetcher).is_manifest(layer)
 
 
-@pytest.mark.parametrize(("content", "checks"), [(b"\x1f\x8b layer", 0), (images.image(1).root.head, 2)])
-async def test_a_resumed_blob_is_checked_again_only_if_it_may_be_a_manifest(nursery, content, checks):
-    fetcher, checked = SlowHolder(nursery), []
-    blobs, digest = Blobs(store=MemoryStore(), fetcher=fetcher), fetcher.add_blob(content)
-
-    async def guard():
-        checked.append(digest)
-
-    for header in (None, "bytes=3-"):
-        response = await blobs.get(digest, parse_range_header(header), guard_manifest=guard)
-        await close_source(response.body.source)
-
-    assert len(checked) == checks
-
-
+@pytest.mark.parametrize("header", [None, "bytes=1-"])
 @pytest.mark.parametrize("is_local", [True, False])
-async def test_a_corrupt_copy_does_not_exempt_the_intact_manifest_from_its_check(nursery, is_local):
+async def test_a_corrupt_copy_does_not_exempt_the_intact_manifest_from_its_check(nursery, is_local, header):
     store, fetcher, manifest, checked = MemoryStore(), SlowHolder(nursery), images.image(1).root.head, []
     blobs = Blobs(store=store, fetcher=fetcher)
     digest = fetcher.add_blob(bytes(len(manifest)), digest=Digest.of(manifest))
@@ -99,6 +85,8 @@ async def test_a_corrupt_copy_does_not_exempt_the_intact_manifest_from_its_check
 
     await close_source((await blobs.get(digest, None, guard_manifest=guard)).body.source)
     (store if is_local else fetcher).add_blob(manifest)
-    await close_source((await blobs.get(digest, None, guard_manifest=guard)).body.source)
+    await close_source(
+        (await blobs.get(digest, parse_range_header(header), guard_manifest=guard)).body.source
+    )
 
     assert checked == [digest]
