@@ -16,8 +16,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from benchmarks.harness import Bench, run
-from kubelab.cgroups import own_cgroups
 from lab import images
+from lab.cgroups import own_cgroups
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import NEWEST
 from lab.images import MIB

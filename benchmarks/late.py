@@ -21,8 +21,8 @@ from benchmarks.harness import Bench, run
 from e2e import herds
 from e2e.fault_recoveries import corrupt
 from kubelab.archives import write_archive
-from kubelab.cgroups import own_cgroups
 from lab import images, kubelet
+from lab.cgroups import own_cgroups
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.front import Front

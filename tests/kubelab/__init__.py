@@ -2,10 +2,9 @@
 
 Each node runs k3s in its own network, mount, PID, UTS and cgroup namespaces. A hostPath is therefore a
 different file on each node, and the host is never modified. The registry and the bridge come from `lab`. This
-needs root, cgroup v1, and the programs that scripts/build-k3s puts in .tools/.
+needs root, and the programs that scripts/build-k3s puts in .tools/.
 
 - `programs`: locates the executables
-- `cgroups`: creates and removes the lab's cgroups
 - `machine`: a simulated machine (`machine.sh` boots it, and `pause.go` is its init)
 - `runtime`: a node's containerd, either embedded in k3s or external
 - `node`: a machine that runs k3s, and its configuration

@@ -12,11 +12,11 @@ from types import TracebackType
 from typing import Any, Self
 
 from kubelab.archives import program_image
-from kubelab.cgroups import Cgroup, own_cgroups
 from kubelab.dns import ClusterDns, SiteDns
 from kubelab.node import API_PORT, KubeNode
 from kubelab.programs import ProgramMissingError, cni_directory, program
 from kubelab.runtime import PAUSE_IMAGE, runtime
+from lab.cgroups import Cgroup
 from lab.cluster import missing_for_lab
 from lab.images import Artifact
 from lab.network import Namespace, Network
@@ -37,8 +37,6 @@ def missing_for_cluster(containerd: str) -> str | None:
     """Why a cluster cannot run on this machine, with the remedy; None when it can."""
     if reason := missing_for_lab():
         return reason
-    if "memory" not in own_cgroups():
-        return "the nodes need the hierarchies of cgroup v1, and this host has only cgroup v2"
     try:
         for name in _PROGRAMS:
             program(name)

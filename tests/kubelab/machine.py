@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from kubelab.cgroups import Cgroup
+from lab.cgroups import Cgroup
 from lab.network import Namespace
 from lab.process import WAIT_TIMEOUT, Process, run, tail, wait_until
 
@@ -26,9 +26,8 @@ _SYSCTLS = {
     "kernel/keys/root_maxkeys": "1000000",
     "kernel/keys/root_maxbytes": "25000000",
 }
-# Moves a program into the machine's cgroups, and records its PID in the machine's namespace.
-_ENTER = 'for file in /sys/fs/cgroup/*/cgroup.procs; do echo $$ >"$file"; done; exec "$@"'
-_ENTER_AS_DAEMON = f'echo $$ >"/run/programs/$0"; {_ENTER}'
+# Records a program's PID in the machine's namespace.
+_AS_DAEMON = ("sh", "-c", 'echo $$ >"/run/programs/$0"; exec "$@"')
 
 
 class Machine:
@@ -106,6 +105,7 @@ class Machine:
             "private",
             *boot,
         )
+        self._cgroup.create()
         self._init = Process(self._cgroup.argv(*argv), log=self.directory / "boot.log")
 
     def wait_booted(self) -> None:
@@ -127,15 +127,16 @@ class Machine:
             logs=[init.log],
             still_possible=init.is_running,
         )
+        self._cgroup.delegate()
 
     def run(self, *argv: str, timeout: float = WAIT_TIMEOUT) -> str:
         """Run a command on the machine and return its output."""
-        return run(*self._argv(_ENTER, "run", *argv), timeout=timeout)
+        return run(*self._argv(*argv), timeout=timeout)
 
     def start(self, name: str, *argv: str) -> Process:
         """Start a background program. `name` identifies it to `stop` and `is_up`."""
         log = self.directory / f"{name}.log"
-        self._daemons[name] = process = Process(self._argv(_ENTER_AS_DAEMON, name, *argv), log=log)
+        self._daemons[name] = process = Process(self._argv(*_AS_DAEMON, name, *argv), log=log)
         return process
 
     def is_up(self, name: str) -> bool:
@@ -158,6 +159,7 @@ class Machine:
                 os.kill(self._init_pid, signal.SIGKILL)
         for process in (*self._daemons.values(), *([self._init] if self._init else [])):
             process.kill()
+        self._cgroup.delete()
         self._daemons.clear()
         self._init = None
         self._init_pid = 0
@@ -165,7 +167,6 @@ class Machine:
     def delete(self) -> None:
         """Power the machine off and delete its disk, keeping only the logs."""
         self.power_off()
-        self._cgroup.delete()
         for part in ("upper", "work", "var", "tmp"):
             shutil.rmtree(self.directory / part, ignore_errors=True)
 
@@ -184,8 +185,9 @@ class Machine:
         is_plain = any(inside.is_relative_to(one) for one in _PLAIN)
         return self.directory / inside if is_plain else self.directory / "upper" / inside
 
-    def _argv(self, enter: str, name: str, *argv: str) -> list[str]:
+    def _argv(self, *argv: str) -> list[str]:
         spaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--wd=/")
         environment = (f"PATH={BIN}:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
         target = ("nsenter", "--target", str(self._init_pid), *spaces)
-        return [*target, "--", "env", "--ignore-environment", *environment, "bash", "-c", enter, name, *argv]
+        # With systemd's mount option nsdelegate, a process can enter the cgroup only before its namespace.
+        return self._cgroup.argv(*target, "--", "env", "--ignore-environment", *environment, *argv)

@@ -2,13 +2,18 @@
 # Boots a simulated machine: sets up the new namespaces that this script runs in, then executes INIT.
 #   machine.sh DIRECTORY NAME INIT PLAIN,... HIERARCHY...
 # PLAIN lists the directories kept off the overlay. Each HIERARCHY is a cgroup v1 name from /proc/self/cgroup.
+# Without any, the machine gets cgroup v2.
 set -euo pipefail
 directory=$1 name=$2 init=$3 plain=$4
 shift 4
 
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
-mount -t tmpfs -o mode=755 cgroup /sys/fs/cgroup
+if [ $# -eq 0 ]; then
+    mount -t cgroup2 cgroup2 /sys/fs/cgroup
+else
+    mount -t tmpfs -o mode=755 cgroup /sys/fs/cgroup
+fi
 for hierarchy in "$@"; do
     point=/sys/fs/cgroup/${hierarchy#name=}
     mkdir "$point"

@@ -4,10 +4,10 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from kubelab.cgroups import Cgroup
 from kubelab.machine import BIN, Machine
 from kubelab.programs import cni_directory, program
 from kubelab.runtime import Runtime
+from lab.cgroups import Cgroup
 from lab.network import Namespace
 from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 

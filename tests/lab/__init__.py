@@ -6,7 +6,7 @@ cleans up after itself.
 The code is synchronous. Every wait has a timeout, whose error shows the relevant logs. Timeouts are generous,
 because tests assert bytes, counts and results rather than times.
 
-- `process`: child processes, waits and resource usage
+- `process`: child processes, waits and resource usage; `cgroups`: cgroups of v1 and v2
 - `network`: namespaces on a bridge, bandwidth limits and faults; `sites`: a second site behind a slow link
 - `images`: images and artifacts generated from a seed; `pushing`: uploads them to a registry
 - `registry`: docker-registry and its access log; `tokens`: its token service

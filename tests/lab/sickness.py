@@ -8,9 +8,8 @@ import subprocess
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from lab.cgroups import Cgroup, cgroup_of
 from lab.process import Process, run, wait_until
-
-_CGROUPS = Path("/sys/fs/cgroup")
 
 
 @contextmanager
@@ -27,11 +26,8 @@ def few_descriptors(pid, free=0):
 
 @contextmanager
 def no_new_threads(pid):
-    paths = dict(line.split(":", 2)[1:] for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines())
-    is_version_1 = "pids" in paths
-    home = Path(f"{_CGROUPS}/pids{paths['pids']}" if is_version_1 else f"{_CGROUPS}{paths['']}")
-    # In version 2, a cgroup with processes cannot pass a controller on to its children.
-    (limited := (home if is_version_1 else home.parent) / f"spegel-gossip-lab-{pid}").mkdir()
+    cgroup = Cgroup(f"spegel-gossip-lab-{pid}")  # in a container, this can move the process
+    home, limited = cgroup_of(pid, "pids"), cgroup.path("pids")
     try:
         (limited / "pids.max").write_text("0")
         (limited / "cgroup.procs").write_text(str(pid))
@@ -40,7 +36,7 @@ def no_new_threads(pid):
         with suppress(ProcessLookupError):
             (home / "cgroup.procs").write_text(str(pid))
         wait_until(lambda: not (limited / "cgroup.procs").read_text(), what="the cgroup to be empty")
-        limited.rmdir()
+        cgroup.delete()
 
 
 class LogPipe:
