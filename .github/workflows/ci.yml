@@ -1,7 +1,6 @@
-# Runs scripts/ci, and scripts/test-all once a week. Hosted runners have only cgroup v2, so the latter skips tests/kube
-# and says so. A runner booted with cgroup v1 runs them too (CONTRIBUTING.md).
+# Runs scripts/ci, and scripts/test-all once a week.
 #
-# This file has not run yet.
+# This file has not run on GitHub yet (CONTRIBUTING.md).
 name: ci
 on:
   push:
@@ -14,7 +13,7 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 240 || 60 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
       image: golang:1.26-bookworm # Debian 12 with Python 3.11, and the Go that containerd 2.x needs
       options: --privileged # for network namespaces, overlay mounts and containerd
@@ -23,4 +22,9 @@ jobs:
     steps:
       - run: chmod 1777 /tmp # apt drops its privileges, and fails unless /tmp is world-writable
       - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" # the runner's user owns it
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: sh ${{ github.event_name == 'schedule' && 'scripts/test-all' || '.ci/run' }}

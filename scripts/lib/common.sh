@@ -43,11 +43,23 @@ need_packages() {
     retry apt_install --no-install-recommends $missing || fail "apt-get install$missing failed; run it by hand to see why."
 }
 
-# need_lab [PROGRAM=PACKAGE...]: requires root and the packages for nodes in network namespaces. Assumes procps and util-linux.
+# need_lab [PROGRAM=PACKAGE...]: requires root and the packages for nodes in network namespaces. Assumes util-linux.
 need_lab() {
     is_root || fail "network namespaces need root. Run: sudo $0"
     need_packages containerd=containerd runc=runc docker-registry=docker-registry skopeo=skopeo ip=iproute2 iptables=iptables \
-        mkfs.ext4=e2fsprogs "$@"
+        mkfs.ext4=e2fsprogs sysctl=procps openssl=openssl zstd=zstd "$@"
+}
+
+need_micromamba() {
+    command -v micromamba >/dev/null 2>&1 ||
+        fail "micromamba is missing, and Debian does not package it. Install it (https://mamba.readthedocs.io), and run this again."
+}
+
+# conda_install DIRECTORY PACKAGE...: installs packages from conda-forge into a new directory.
+conda_install() {
+    need_micromamba
+    retry micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$@" ||
+        fail "micromamba could not install $2; the lines above say why."
 }
 
 # apt_install OPTION-OR-PACKAGE...: updates the package lists first, because stale ones refer to deleted files.

@@ -10,7 +10,7 @@ import pytest
 
 from lab import images, kubelet
 from lab.absent import not_run
-from lab.containerd import ANY
+from lab.containerd import ANY, TOOLS
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
 from lab.registry import HOST
@@ -117,11 +117,10 @@ def test_a_moved_tag_is_never_stale_and_does_not_roll_back_in_an_outage(scene):
 
 
 @pytest.mark.matrix
+@pytest.mark.parametrize("scene", ["skopeo"], indirect=True)
 def test_a_signed_image_pulls_and_verifies(scene, tmp_path):
-    if scene.program != "skopeo" or "generate-sigstore-key" not in scene.node.namespace.run(
-        "skopeo", "--help"
-    ):
-        pytest.skip("needs a skopeo that creates and verifies cosign signatures")
+    if not (program := TOOLS / "skopeo/bin/skopeo").exists():
+        not_run("a skopeo that creates cosign signatures is not here: scripts/fetch-skopeo")
     scene.registry.start()
     unsigned, image = scene.push()
     name, key, secret = unsigned.replace(":v1", ":signed"), tmp_path / "key", tmp_path / "passphrase"
@@ -130,7 +129,10 @@ def test_a_signed_image_pulls_and_verifies(scene, tmp_path):
     rule = {"type": "sigstoreSigned", "keyPath": f"{key}.pub", "signedIdentity": {"type": "matchRepository"}}
     (tmp_path / "policy.json").write_text(json.dumps({"default": [rule]}))
     skopeo = partial(
-        scene.node.namespace.run, "skopeo", f"--registries.d={tmp_path}", f"--registries-conf={scene.conf}"
+        scene.node.namespace.run,
+        str(program),
+        f"--registries.d={tmp_path}",
+        f"--registries-conf={scene.conf}",
     )
     skopeo("generate-sigstore-key", f"--output-prefix={key}", f"--passphrase-file={secret}")
     skopeo(

@@ -1,12 +1,9 @@
-"""Skips a test whose prerequisites are missing, or fails it in CI."""
+"""Skips a test whose prerequisites are missing. With CI=true, tests/conftest.py makes that a failure."""
 
-import os
 from typing import NoReturn
 
 import pytest
 
 
 def not_run(reason: str) -> NoReturn:
-    if os.environ.get("CI") == "true":
-        pytest.fail(f"CI must run this, but {reason}")
     pytest.skip(f"not run: {reason}")
