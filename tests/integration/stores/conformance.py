@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from lab import images
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import (
     Availability,
     AvailabilityChanged,
@@ -32,8 +33,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 
 MIB = 1024 * 1024
-WAIT_TIMEOUT = 15.0
-"""Seconds to wait for an event. It is generous because containerd syncs before it lists a blob."""
 
 
 class IngestInHand(Protocol):

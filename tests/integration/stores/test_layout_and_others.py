@@ -295,7 +295,7 @@ async def test_a_replaced_layout_is_reloaded(bench: LayoutBench, tmp_path: Path)
     await bench.witness.until(lambda: after in bench.witness.blobs)
 
 
-async def test_writes_by_another_process_are_seen_promptly(bench: LayoutBench) -> None:
+async def test_writes_by_another_process_are_seen_before_and_after_the_commit(bench: LayoutBench) -> None:
     program = """
 import sys, time, trio
 from pathlib import Path

@@ -7,6 +7,7 @@ import trio
 import trio.testing
 
 from integration.stores.descriptors import descriptors_below
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.stores.layout.directory import LockedError, lock_directory, locked, retry_while_locked
 
 
@@ -56,5 +57,5 @@ async def test_retrying_ends_when_the_lock_is_released(tmp_path: Path, nursery: 
     await trio.testing.wait_all_tasks_blocked()
     assert not got.is_set()
     os.close(held)
-    with trio.fail_after(5):
+    with trio.fail_after(WAIT_TIMEOUT):
         await got.wait()

@@ -62,6 +62,8 @@ async def test_failures_are_classified(
     assert "\n" not in caught.value.detail
 
 
+# On a busy machine the process exits so slowly that trio warns and sends SIGKILL, which ends it too.
+@pytest.mark.filterwarnings("ignore:process .* ignored SIGTERM:RuntimeWarning")
 async def test_a_cancelled_pull_ends_its_process(nursery: trio.Nursery, tmp_path: Path) -> None:
     asked_once = trio.Event()
 

@@ -13,6 +13,7 @@ import trio
 from integration.stores import layout_scribblers as scribblers
 from integration.stores.conformance import read_all
 from integration.stores.layout_bench import blob_path
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ContentNotFoundError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.layout.directory import LayoutDirectory
@@ -103,7 +104,7 @@ async def go_on(root: Path, rng: random.Random) -> None:
     left = sorted(path.name for path in (root / "ingest").iterdir())
     chosen = [Digest.parse(rng.choice(left).replace("-", ":", 1))] if left else []
     for digest in (*chosen, rng.choice(list(CONTENT))):
-        with trio.fail_after(10):
+        with trio.fail_after(WAIT_TIMEOUT):
             await scribblers.put(writer, rng, CONTENT[digest])
         assert blob_path(root, digest).read_bytes() == CONTENT[digest]
 

@@ -18,6 +18,7 @@ import pytest
 import trio
 
 from integration.stores.layout_bench import blob_path, open_new, put, ref_of
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import (
     ContentMismatchError,
     ContentNotFoundError,
@@ -221,7 +222,7 @@ async def test_a_second_writer_waits_and_finds_the_blob(writer: LayoutWriter, nu
     await first.write(DATA)
     assert not results
     await first.commit()
-    with trio.fail_after(5):
+    with trio.fail_after(WAIT_TIMEOUT):
         await waited.wait()
 
     assert results == [None]
@@ -292,7 +293,7 @@ async def test_a_cancelled_wait_leaves_nothing_locked(writer: LayoutWriter) -> N
 
     await first.abort()
 
-    with trio.fail_after(5):
+    with trio.fail_after(WAIT_TIMEOUT):
         await put(writer, DATA)
 
 

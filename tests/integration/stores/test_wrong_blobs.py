@@ -9,6 +9,7 @@ from structlog.testing import CapturingLogger
 
 from integration.stores.conformance import Witness
 from integration.stores.fake_containerd import FakeContainerd
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import PartialRemoved
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd import verifier
@@ -18,7 +19,6 @@ DATA = bytes(range(256)) * 40
 DIGEST = Digest.of(DATA)
 WRONG = DATA[:-1] + b"!"
 MARKER = Digest.of(b"marker")
-WAIT_TIMEOUT = 10.0
 REST = 0.2
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.membership.gossip.joining import MemberCache
 from spegel_gossip.net.wire.client import PeerClient
@@ -32,7 +33,6 @@ FAST = SwimConfig(
     suspicion_alpha=4.0,
     suspicion_beta=1.0,
 )
-WAIT_TIMEOUT = 10.0
 KEYRING = Keyring((bytes(range(32)),))
 
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from integration.membership.gossip.nodes import Node, Nodes
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import joining
 from spegel_gossip.swim.address import Address
@@ -51,11 +52,11 @@ async def test_the_working_address_of_two_is_found_and_kept(nodes: Nodes) -> Non
     await a.until_live("a", "b")
     await b.until_live("a", "b")
 
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while address_in_use(a, "b").host != "::1":
             await trio.lowlevel.checkpoint()
     rounds = a.gossip.status().counters.probes + 5
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while a.gossip.status().counters.probes < rounds:
             await trio.lowlevel.checkpoint()
 
@@ -71,13 +72,13 @@ async def test_the_working_address_is_cached(nodes: Nodes, monkeypatch: pytest.M
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
     b = await nodes.start("b", [a.address], hosts=[NOWHERE, "::1"], listens_on="::1")
     await a.until_live("a", "b")
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while address_in_use(a, "b").host != "::1":
             await trio.lowlevel.checkpoint()
 
     c = await nodes.start("c", [a.address])  # triggers a write of the cache
 
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while {*a.member_cache.addresses} != {Address("::1", b.address.port), c.address}:
             await trio.lowlevel.checkpoint()
 
@@ -109,7 +110,7 @@ async def test_a_hanging_seed_does_not_block_joining(nodes: Nodes, monkeypatch: 
         b = await nodes.start("b", [Address("127.0.0.1", port), a.address])
 
         await b.until_live("a", "b")
-        with trio.fail_after(10):
+        with trio.fail_after(WAIT_TIMEOUT):
             while b.gossip.status().counters.push_pulls_failed == 0:
                 await trio.lowlevel.checkpoint()
 

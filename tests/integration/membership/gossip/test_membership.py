@@ -11,6 +11,7 @@ from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
 from integration.membership.gossip.nodes import FAST, KEYRING, Node, Nodes
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import driver, joining, streams
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH
@@ -99,7 +100,7 @@ async def test_a_rejection_warning_clears_once_the_key_is_fixed(nodes: Nodes) ->
             if one.check is Check.CLUSTER_KEY and one.level is not Level.OK
         ]  # fmt: skip
 
-    with trio.fail_after(5.0):
+    with trio.fail_after(WAIT_TIMEOUT):
         while not problems():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
     await b.stop()
@@ -122,7 +123,7 @@ async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> 
     # A headless service lists the node itself, perhaps at an address it does not advertise.
     a = await nodes.start("a", seed_hosts=[host])
 
-    with trio.fail_after(5.0):
+    with trio.fail_after(WAIT_TIMEOUT):
         while not a.gossip.is_only_seed:  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
 
@@ -146,7 +147,7 @@ async def test_mismatched_nodes_do_not_join_and_both_report_why(
     assert outsider.live() == {"s"}
     assert not outsider.gossip.has_reached_seed
     assert b.live() == {"a", "b"}
-    with trio.fail_after(5.0):
+    with trio.fail_after(WAIT_TIMEOUT):
         while not outsider.gossip.seed_failures():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
     [failure] = outsider.gossip.seed_failures()
@@ -198,7 +199,7 @@ async def test_a_restarted_node_finds_the_others_without_any_seed(
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
-    with trio.fail_after(5):
+    with trio.fail_after(WAIT_TIMEOUT):
         while joining.MemberCache(tmp_path / "b").addresses != (a.address,):
             await trio.lowlevel.checkpoint()
     await b.stop()
@@ -235,10 +236,10 @@ async def test_tcp_pings_keep_a_member_alive_when_udp_is_blocked(nodes: Nodes) -
 async def test_leaving_takes_a_second_at_most(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "LEAVE_TIMEOUT", 0.05)
     a = await nodes.start("a")
-    b = await nodes.start("b", [a.address], config=replace(FAST, gossip_interval=60.0))
+    b = await nodes.start("b", [a.address], config=replace(FAST, gossip_interval=3600.0))
     await b.until_live("a", "b")
 
-    with trio.fail_after(5.0):  # without the leave timeout, the next gossip round takes a minute
+    with trio.fail_after(WAIT_TIMEOUT):  # without the leave timeout, the next gossip round takes an hour
         await b.gossip.leave()
 
 
@@ -268,7 +269,7 @@ async def test_a_deeply_nested_ping_is_dropped_and_the_node_survives(
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.sendto(envelope.seal(DatagramKind.GOSSIP, ping, target="a"), (a.address.host, a.address.port))
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while dropped("body") == before:
             await trio.lowlevel.checkpoint()
 
@@ -320,7 +321,7 @@ async def test_an_unhandled_exception_fails_only_its_push_pull(
 
 
 async def until_one_failed(node: Node) -> None:
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while node.gossip.status().counters.push_pulls_failed == 0:
             await trio.lowlevel.checkpoint()
 
@@ -349,7 +350,8 @@ async def test_push_pulls_beyond_the_concurrency_limit_are_queued(
 OUTCOMES = ("_acked", "_acked_by_relay", "_acked_by_tcp", "_failed")
 
 
-async def test_metrics_are_exported_while_gossip_runs(nodes: Nodes) -> None:
+async def test_metrics_are_exported_while_gossip_runs(nodes: Nodes, mock_clock: trio.abc.Clock) -> None:
+    # The clock is stopped, so no probe times out, and the join is the only push-pull.
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await a.until_live("a", "b")

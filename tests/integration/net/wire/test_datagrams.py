@@ -10,6 +10,7 @@ from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
 from integration.net.wire.endpoints import Endpoint, Endpoints, make_keyring
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.net.wire.datagrams import BURST, MAX_DATAGRAM, DatagramKind, Sender
 from spegel_gossip.net.wire.keyring import Keyring
@@ -24,7 +25,7 @@ class Inbox:
         endpoint.datagrams.handle(kind, lambda body, sender: self._send.send_nowait((body, sender)))
 
     async def get(self) -> tuple[bytes, Sender]:
-        with trio.fail_after(5):
+        with trio.fail_after(WAIT_TIMEOUT):
             return await self._receive.receive()
 
 
@@ -42,7 +43,7 @@ def dropped(reason: str) -> float:
 
 
 async def until_dropped(reason: str, before: float) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(WAIT_TIMEOUT):
         while dropped(reason) <= before:
             await trio.lowlevel.checkpoint()
 

@@ -7,12 +7,13 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.net.wire.credentials import Credentials, run_keyring_reload
 from spegel_gossip.net.wire.keyring import load_keyring, new_key
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(WAIT_TIMEOUT):
         while not condition():
             await trio.lowlevel.checkpoint()
 

@@ -14,6 +14,7 @@ from structlog.testing import CapturingLogger
 from fakes.blob_sources import FileReader
 from integration.net.wire.certificates import Authority
 from integration.net.wire.endpoints import make_keyring
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.limits import Limits
@@ -117,7 +118,7 @@ async def test_a_request_that_arrives_with_the_end_of_the_handshake_is_read(
         with await node.accept(theirs) as near:
             plain.append(await near.recv(100))
 
-    with trio.fail_after(30), ours:
+    with trio.fail_after(WAIT_TIMEOUT), ours:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve)
             await ours.send(await _handshake(ours, authority.issue("client"), then=b"GET /blob"))
@@ -169,7 +170,7 @@ async def test_a_client_without_a_trusted_certificate_is_rejected(
     peer = await bench.serve(authority.issue("server"))
     client = await bench.client(files)
 
-    with trio.fail_after(10), pytest.raises(PeerUnreachableError):
+    with trio.fail_after(WAIT_TIMEOUT), pytest.raises(PeerUnreachableError):
         await fetch(client, peer)
 
     assert await fetch(await bench.client(authority.issue("friend")), peer) == BLOB
@@ -230,12 +231,12 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
 
     first = await shown()
     authority.issue("server")
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while (second := await shown()) == first:  # noqa: ASYNC110 # seen from outside only
             await trio.sleep(0.05)
     monkeypatch.setattr(tls, "log", log := CapturingLogger())
     files.certificate.write_text("nonsense")
-    with trio.fail_after(10):
+    with trio.fail_after(WAIT_TIMEOUT):
         while not any(call.method_name == "warning" for call in log.calls):  # noqa: ASYNC110 # no event
             await trio.sleep(0.01)
 
@@ -250,7 +251,10 @@ async def test_a_stalled_handshake_times_out(
     with socket.create_server(("127.0.0.1", 0)) as silent:
         peer = Peer("server", "", (Address("127.0.0.1", silent.getsockname()[1]),))
 
-        with trio.fail_after(5), pytest.raises(PeerUnreachableError, match="TLS handshake timed out"):
+        with (
+            trio.fail_after(WAIT_TIMEOUT),
+            pytest.raises(PeerUnreachableError, match="TLS handshake timed out"),
+        ):
             await fetch(client, peer)
 
 

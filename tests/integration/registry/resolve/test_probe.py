@@ -1,3 +1,5 @@
+"""Probes time out only when a test advances `mock_clock`. pytest-trio uses it only if it is an argument."""
+
 import socket
 import ssl
 from contextlib import suppress
@@ -16,11 +18,6 @@ from spegel_gossip.registry.resolve.probe import Depth, Outcome
 from spegel_gossip.registry.resolve.prober import Prober
 
 NAME = Reference.parse("registry.test/team/app:v1")
-
-
-@pytest.fixture(autouse=True)
-def _stopped_clock(mock_clock):
-    """Probes time out only when a test advances the clock."""
 
 
 def response(status, header="X-Test: 1", body=""):
@@ -94,7 +91,7 @@ _, _, CONNECTED, RESPONDED, COMPLETED = Progress
     ],
     ids=lambda value: getattr(value, "name", ""),
 )
-async def test_responses_are_classified(serve, responses, outcome, progress):
+async def test_responses_are_classified(serve, responses, outcome, progress, mock_clock):
     url, requests = await serve(*responses)
 
     result = await probe(url)
@@ -102,7 +99,7 @@ async def test_responses_are_classified(serve, responses, outcome, progress):
     assert len(requests) == len(responses)
 
 
-async def test_a_check_requests_neither_a_manifest_nor_a_token(serve):
+async def test_a_check_requests_neither_a_manifest_nor_a_token(serve, mock_clock):
     url, requests = await serve(CHALLENGE, "")
 
     assert (await probe(url, depth=Depth.PING)).progress is RESPONDED
@@ -110,7 +107,7 @@ async def test_a_check_requests_neither_a_manifest_nor_a_token(serve):
     assert [one.partition(" HTTP")[0] for one in requests if one] == ["GET /v2/?ns=registry.test"]
 
 
-async def test_an_anonymous_token_is_not_sent_to_another_host(serve):
+async def test_an_anonymous_token_is_not_sent_to_another_host(serve, mock_clock):
     other, redirected = await serve(response(200))
     url, requests = await serve(CHALLENGE, TOKEN, response(307, f"Location: {other}/x"))
 
@@ -121,7 +118,7 @@ async def test_an_anonymous_token_is_not_sent_to_another_host(serve):
 
 
 @pytest.mark.parametrize(("status", "outcome"), [(200, Outcome.FOUND), (401, Outcome.DENIED)])
-async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status, outcome):
+async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status, outcome, mock_clock):
     cache, _ = await serve(response(status))
     registry, requests = await serve()
 
@@ -133,7 +130,9 @@ async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status
     ("path", "status", "goes_on"),
     [("", 404, False), ("/hub", 404, False), ("/hub", 500, False), ("", 503, True)],
 )
-async def test_a_check_does_not_pass_a_cache_that_merely_lacks_an_api_root(serve, path, status, goes_on):
+async def test_a_check_does_not_pass_a_cache_that_merely_lacks_an_api_root(
+    serve, path, status, goes_on, mock_clock
+):
     cache, _ = await serve(response(status))
     registry, requests = await serve(response(200))
 
@@ -145,7 +144,7 @@ async def test_a_check_does_not_pass_a_cache_that_merely_lacks_an_api_root(serve
 HEADERS = (("x-key", "secret"), ("host", "ignored"))
 
 
-async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_nothing(serve):
+async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_nothing(serve, mock_clock):
     other, redirected = await serve(response(503))
     url, requests = await serve(response(200), response(503), response(307, f"Location: {other}/x"))
 
@@ -156,14 +155,14 @@ async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_n
     assert ["X-Key: secret" in one for one in (*requests, *redirected)] == [True, True, True, False]
 
 
-async def test_headers_are_not_sent_to_an_unverified_server(serve, tls):
+async def test_headers_are_not_sent_to_an_unverified_server(serve, tls, mock_clock):
     url, requests = await serve(response(503), tls=tls)
 
     assert (await probe(url, headers=HEADERS)).outcome is Outcome.INCONCLUSIVE
     assert requests == []
 
 
-async def test_a_rewritten_repository_is_probed_under_its_new_name_or_not_at_all(serve):
+async def test_a_rewritten_repository_is_probed_under_its_new_name_or_not_at_all(serve, mock_clock):
     url, requests = await serve(CHALLENGE, TOKEN, response(200))
 
     assert (await probe(url, rewrites=(("^team", "hub"),))).outcome is Outcome.FOUND
@@ -171,7 +170,7 @@ async def test_a_rewritten_repository_is_probed_under_its_new_name_or_not_at_all
     assert ["hub" in one and "team" not in one for one in requests] == [True] * 3
 
 
-async def test_a_refused_connection_is_named():
+async def test_a_refused_connection_is_named(mock_clock):
     host = f"127.0.0.1:{free_port()}"
     result = await probe(f"http://{host}")
 
@@ -183,7 +182,7 @@ class NoRecords:
         raise socket.gaierror(socket.EAI_NONAME, "unknown")
 
 
-async def test_a_name_that_does_not_resolve_is_an_outage_unless_a_proxy_reaches_it(serve):
+async def test_a_name_that_does_not_resolve_is_an_outage_unless_a_proxy_reaches_it(serve, mock_clock):
     trio.socket.set_custom_hostname_resolver(NoRecords())
     proxy, _ = await serve(response(200), response(407), response(502))
     proxies = {"HTTP_PROXY": proxy, "https_proxy": proxy}
@@ -195,7 +194,7 @@ async def test_a_name_that_does_not_resolve_is_an_outage_unless_a_proxy_reaches_
     assert (result.outcome, result.progress) == (Outcome.FAILED, Progress.NONE)
 
 
-async def test_the_nodes_hosts_file_is_used_and_each_address_is_tried(serve, tmp_path):
+async def test_the_nodes_hosts_file_is_used_and_each_address_is_tried(serve, tmp_path, mock_clock):
     trio.socket.set_custom_hostname_resolver(NoRecords())
     url, _ = await serve(response(200))
     (tmp_path / "etc").mkdir()
@@ -216,7 +215,9 @@ def tls(files):
     return context
 
 
-async def test_the_cas_of_hosts_toml_of_containerd_and_of_the_node_are_trusted(serve, files, tls, tmp_path):
+async def test_the_cas_of_hosts_toml_of_containerd_and_of_the_node_are_trusted(
+    serve, files, tls, tmp_path, mock_clock
+):
     url, _ = await serve(*[response(200)] * 4, tls=tls)
     (tmp_path / "etc/ssl").mkdir(parents=True)
     (tmp_path / "etc/ssl/cert.pem").write_text(files.authority.read_text())
@@ -235,7 +236,7 @@ async def test_the_cas_of_hosts_toml_of_containerd_and_of_the_node_are_trusted(s
     [(200, Outcome.INCONCLUSIVE, True), (404, Outcome.INCONCLUSIVE, False), (503, Outcome.FAILED, False)],
 )
 async def test_behind_an_unknown_ca_only_a_failure_is_believed(
-    serve, tls, tmp_path, status, outcome, is_named
+    serve, tls, tmp_path, status, outcome, is_named, mock_clock
 ):
     url, _ = await serve(response(status, f"Docker-Content-Digest: sha256:{'0' * 64}"), tls=tls)
 
@@ -244,7 +245,9 @@ async def test_behind_an_unknown_ca_only_a_failure_is_believed(
     assert (result.outcome, result.digest, result.has_bad_certificate) == (outcome, None, is_named)
 
 
-async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_outage(serve, files, tls):
+async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_outage(
+    serve, files, tls, mock_clock
+):
     tls.verify_mode = ssl.CERT_REQUIRED
     tls.load_verify_locations(files.authority)
     url, _ = await serve(response(200), tls=tls)
@@ -254,7 +257,7 @@ async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_out
         assert (await probe(url, skip_verify=True, client_files=client)).outcome is outcome
 
 
-async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve):
+async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve, mock_clock):
     url, _ = await serve("")
 
     assert (await probe(url.replace("http", "https"))).outcome is Outcome.FAILED
@@ -293,7 +296,7 @@ async def test_a_stalled_mirror_does_not_report_an_outage(serve, mock_clock, fre
 @pytest.mark.parametrize(
     ("body", "outcome"), [("", Outcome.FOUND), ("{}", Outcome.FOUND), ("<p>", Outcome.FAILED)]
 )
-async def test_a_check_takes_only_markup_for_a_web_page(serve, body, outcome):
+async def test_a_check_takes_only_markup_for_a_web_page(serve, body, outcome, mock_clock):
     url, _ = await serve(response(200, "Content-Type: text/html", body=body))
 
     assert (await probe(url, depth=Depth.PING)).outcome == outcome

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from fakes.swim_values import make_detail
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.diagnostics.admin.shapes import PurgeShape
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.keys import Key, pack_key
@@ -49,7 +50,7 @@ class CountingDatagrams(Datagrams):
 
 async def until_true(holds: Callable[[], bool]) -> None:
     """Wait for what happens elsewhere."""
-    with trio.fail_after(10.0):
+    with trio.fail_after(WAIT_TIMEOUT):
         while True:
             if holds():
                 return

@@ -8,6 +8,7 @@ import trio
 import trio.testing
 
 from integration.routing.lookup.nodes import Node, Nodes, until_true
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
 from spegel_gossip.interfaces.routing import (
     Holders,
@@ -28,9 +29,6 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 BLOBS = [Digest.of(str(number).encode()) for number in range(100)]
 BLOB = BLOBS[0]
 TAG = TagName("docker.io", "library/nginx", "1.27")
-
-WAIT_TIMEOUT = 10.0
-"""Seconds for what takes up to two, on a machine that does other things too."""
 
 
 T = TypeVar("T")

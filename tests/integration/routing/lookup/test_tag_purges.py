@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from integration.routing.lookup.nodes import Node, Nodes, until_true
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.interfaces.content import BlobAdded, TagChanged
 from spegel_gossip.interfaces.routing import NoHolderError
@@ -19,7 +20,6 @@ from spegel_gossip.oci.reference import TagName
 TAG = TagName("docker.io", "library/nginx", "1.27")
 ALIAS = TagName("docker.io", "library/nginx", "stable")
 OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
-WAIT_TIMEOUT = 10.0
 DAY = 86_400
 
 
