@@ -1,7 +1,7 @@
 """Finds the real cause of a failed prefetch.
 
-containerd reports the error of the first host that it tried. That is the mirror, whose response can hide a
-missing login, a rate limit or an outage at the registry.
+containerd reports the error of the first host that it tried. Where the mirror cannot redirect, or another
+mirror is listed, that can hide a missing login, a rate limit or an outage at the registry.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.resolve.causes import MESSAGE_SCHEME
+from spegel_gossip.registry.decline import MESSAGE_SCHEME
 from spegel_gossip.registry.resolve.probe import Outcome, Probe, ProbeResult
 
 

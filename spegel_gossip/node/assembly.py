@@ -18,6 +18,7 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.hosts.next_hosts import next_hosts
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
 from spegel_gossip.membership.clock import ClusterClock
@@ -39,8 +40,10 @@ from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.resolution import make_prober, make_resolver
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.clients import Client
+from spegel_gossip.registry.decline import Decliner
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
@@ -55,6 +58,7 @@ from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
 from spegel_gossip.util.findings import Diagnosis, FindingSource
+from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.version import __version__
 
 _Value = TypeVar("_Value")
@@ -176,6 +180,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         filters=config.content_filter,
         config=registry_config,
         resolver=resolver,
+        decliner=Decliner(partial(_next_hosts, config), resolver.upstreams.is_responding),
         pump=pump,
         reach=reach if needs_reach else None,
         ledger=ledger,
@@ -324,6 +329,11 @@ def _make_routing(
     membership.events.connect(lookup.on_membership)
     membership.events.connect(declarations.on_membership)
     return declarations, lookup
+
+
+async def _next_hosts(config: NodeConfig, registry: str, *, by_tag: bool) -> list[RegistryEndpoint]:
+    read = partial(next_hosts, config.hosts_dir.directories, config.mirror, registry, by_tag=by_tag)
+    return await run_in_thread(read, abandon_on_cancel=True)
 
 
 def _registry_config(config: NodeConfig) -> RegistryConfig:

@@ -130,7 +130,7 @@ async def start(
         parts.diagnosis.add(retention.findings)
         start_spares(parts, retention, reporter.inventory, explainer, tasks)
     tasks.start_soon("store", parts.store.run, tasks.emit)
-    tasks.start_soon("resolver", parts.resolver.run, tasks.supervise)
+    tasks.start_soon("resolver", parts.resolver.run)
     await _join_cluster(parts, tasks)
 
     app = create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)

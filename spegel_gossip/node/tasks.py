@@ -74,7 +74,6 @@ TASKS: Final = {
     "file-checks": Task("checks the state directory, the key file and the free space"),
     "member-log": Task("logs changes of membership"),
     "inbound-check": Task("checks that other members can reach this node"),
-    "pull-errors": Task("finds out why pulls fail"),
     "pull-log": Task("records pulls"),
     "early-pulls": Task("counts the pulls from before the mirror ran"),
     "mirror-use": Task("checks that containerd uses the mirror"),

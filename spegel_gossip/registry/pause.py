@@ -40,13 +40,13 @@ class _Pull:
 
 class PauseGate:
     def __init__(self, is_paused: Callable[[], bool]) -> None:
-        self.is_paused = is_paused
+        self._is_paused = is_paused
         self._pulls: BoundedTable[tuple[str, str], _Pull] = BoundedTable(MAX_PULLS)
         """The pulls whose name the mirror resolved, by registry and repository."""
 
     def admit(self, request: DistributionRequest, client: Client, *, is_head: bool) -> None:
         """Raise `DeferredToRegistryError` if the pause applies to a request."""
-        if isinstance(request, ApiRequest) or not self.is_paused():
+        if isinstance(request, ApiRequest) or not self._is_paused():
             return
         if client.is_sticky and isinstance(request, BlobRequest):
             return  # Such a client asks only the host that served its manifest.

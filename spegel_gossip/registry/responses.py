@@ -1,6 +1,6 @@
 """The mirror's response types, and the table that maps exceptions to HTTP error responses.
 
-A 404 makes a client fall back to the upstream registry; `resolve/causes.py` rewords it for containerd. 408
+A 404 makes a client fall back to the upstream registry; `decline.py` rewords it for containerd. 408
 and 429 are never sent, because containerd would retry the request against the mirror. Errors from the local
 content store are not in the table, because the mirror handles them by fetching from peers.
 """

@@ -39,6 +39,7 @@ from spegel_gossip.oci.request import (
 )
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.clients import Client, ContainerdRelease, identify, is_lazy_probe, split_location
+from spegel_gossip.registry.decline import Decliner
 from spegel_gossip.registry.mirror import Mirror
 from spegel_gossip.registry.pause import PauseGate
 from spegel_gossip.registry.resolve.resolver import Resolver
@@ -60,6 +61,10 @@ log = structlog.get_logger(__name__)
 METHODS = frozenset({"GET", "HEAD"})
 QUART_PATHS = frozenset({"/readyz", "/livez"})
 
+_LAZY_SNAPSHOTTERS = (
+    "lazy-loading snapshotters must read layers from the registry, so that running containers do not depend "
+    "on the mirror"
+)
 _KINDS = {ApiRequest: Kind.OTHER, BlobRequest: Kind.BLOB, ManifestRequest: Kind.MANIFEST}
 
 
@@ -77,6 +82,7 @@ class RegistryServer:
         pump: Pump,
         reach: Reach | None = None,
         resolver: Resolver | None = None,
+        decliner: Decliner | None = None,
         tags_of: TagsOf | None = None,
         ledger: Ledger | None = None,
         store_client: Client = Client.RUNTIME,
@@ -88,8 +94,8 @@ class RegistryServer:
         `reach` records which digests belong to each repository. It is needed to apply image filters and
         `--repository-scope` to requests by digest.
 
-        Pass `resolver` to run as a mirror. To run as a standalone registry, pass `tags_of`, which lists a
-        repository's tags. `wall_clock` returns the cluster's Unix time.
+        Pass `resolver` and `decliner` to run as a mirror. To run as a standalone registry, pass `tags_of`,
+        which lists a repository's tags. `wall_clock` returns the cluster's Unix time.
 
         `ledger` records the requests of `store_client`, the kind of client that writes to `store`.
         """
@@ -110,7 +116,7 @@ class RegistryServer:
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
         """A hook that is awaited with the digest of each blob that the container runtime requests.
 
-        It runs before any response, even a 404. It is used to protect layers from garbage collection.
+        It runs before any response, even a decline. It is used to protect layers from garbage collection.
         """
         self.before_pull: Callable[[], Awaitable[None]] | None = None
         """A hook that is awaited before a pull's first request, the HEAD for its manifest, is answered."""
@@ -124,7 +130,7 @@ class RegistryServer:
         self._pump = pump
         self._gate = PauseGate(is_paused)
         self._is_mirror = resolver is not None
-        self._causes = None if resolver is None else resolver.causes
+        self._decliner = decliner
         self._default_registry = config.default_registry
         self._tags_of = tags_of
         self.http = HttpServer(listener, self._serve, sheds_load=self._is_mirror)
@@ -150,7 +156,7 @@ class RegistryServer:
             return
         response = None
         with exchange.cancel_on_disconnect():
-            response = await self._respond(request, client, until_sent)
+            response = await self._respond(exchange, client, until_sent)
         if response is None:
             raise trio.BrokenResourceError("the client disconnected before the response was ready")
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
@@ -199,9 +205,9 @@ class RegistryServer:
             )
         return delivery.moved
 
-    async def _respond(self, request: Request, client: Client, until_sent: ExitStack) -> RegistryResponse:
+    async def _respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
         """Return the response to any request. An unexpected exception is logged and becomes a 500."""
-        kind, is_head = Kind.OTHER, request.method == "HEAD"
+        request, kind, decliner = exchange.request, Kind.OTHER, self._decliner
         containerd = ContainerdRelease.of(request.headers.get("user-agent", ""))
         parsed: DistributionRequest | None = None
         try:
@@ -215,40 +221,51 @@ class RegistryServer:
                     return tag_list
             parsed, client = self._parse(request, client)
             kind = _KINDS[type(parsed)]
-            if is_head and not isinstance(parsed, ApiRequest) and self.intercept(parsed.name):
-                return error_response(DeferredToRegistryError("this is a test pull"), kind)
-            if self._is_mirror and kind is Kind.BLOB:
-                _refuse_lazy_probe(request)
-            if containerd and is_head and isinstance(parsed, ManifestRequest) and self.before_resolve:
-                await self.before_resolve(parsed.name)
-            if client in self._ledgers and not isinstance(parsed, ApiRequest):
-                _record(self._ledgers[client], parsed, request)
-            if self._causes and containerd and is_head and isinstance(parsed, ManifestRequest):
-                self._causes.pull_began(parsed.name)
-            self._gate.admit(parsed, client, is_head=is_head)
-            until_sent.enter_context(self._gate.serving(parsed))
-            if is_head and isinstance(parsed, ManifestRequest) and self.before_pull is not None:
-                await self.before_pull()
-            if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
-                await self.before_blob(parsed.digest)
-            response = await self._mirror.respond(
-                parsed,
-                is_head=is_head,
-                may_hang=containerd is not None and not containerd.has_response_timeout,
-                range_header=request.headers.get("range"),
-                client=client,
-            )
+            if not isinstance(parsed, ApiRequest):
+                if request.method == "HEAD" and self.intercept(parsed.name):
+                    return error_response(DeferredToRegistryError("this is a test pull"), kind)
+                if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
+                    return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)
+                if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):
+                    return response
+            return await self._look_up(parsed, request, client, containerd, until_sent)
         except Exception as exc:
             response = error_response(exc, kind)
             if response.status == 500:
                 log.exception("unhandled exception in request handler", path=request.path)
-            is_miss = response.status in {404, 503}
-            if self._causes and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
-                return await self._causes.decline(
-                    response, parsed, containerd, is_head=is_head, is_paused=self._gate.is_paused()
-                )
-        else:
-            self._gate.served(parsed, client, is_head=is_head)
+        is_miss = response.status in {404, 503}
+        if decliner and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
+            return await decliner.decline(response, parsed, exchange, containerd)
+        return response
+
+    async def _look_up(
+        self,
+        parsed: DistributionRequest,
+        request: Request,
+        client: Client,
+        containerd: ContainerdRelease | None,
+        until_sent: ExitStack,
+    ) -> RegistryResponse:
+        """Run the hooks, and return the content. A miss raises an exception."""
+        is_head = request.method == "HEAD"
+        if containerd and is_head and isinstance(parsed, ManifestRequest) and self.before_resolve:
+            await self.before_resolve(parsed.name)
+        if client in self._ledgers and not isinstance(parsed, ApiRequest):
+            _record(self._ledgers[client], parsed, request)
+        self._gate.admit(parsed, client, is_head=is_head)
+        until_sent.enter_context(self._gate.serving(parsed))
+        if is_head and isinstance(parsed, ManifestRequest) and self.before_pull is not None:
+            await self.before_pull()
+        if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
+            await self.before_blob(parsed.digest)
+        response = await self._mirror.respond(
+            parsed,
+            is_head=is_head,
+            may_hang=containerd is not None and not containerd.has_response_timeout,
+            range_header=request.headers.get("range"),
+            client=client,
+        )
+        self._gate.served(parsed, client, is_head=is_head)
         return response
 
     def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:
@@ -275,9 +292,5 @@ def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:
     return ledger.open_relay(Digest.parse(digest), part.start, part.stop)
 
 
-def _refuse_lazy_probe(request: Request) -> None:
-    if is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", "")):
-        raise DeferredToRegistryError(
-            "lazy-loading snapshotters must read layers from the registry, so that running containers do not "
-            "depend on the mirror"
-        )
+def _is_lazy_probe(request: Request) -> bool:
+    return is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", ""))

@@ -143,6 +143,11 @@ class SwarmNode:
             lease.queued_at = lease.started_at = now
             self._finish(fetch, Ending.REGISTRY)
             return fetch
+        if lease is not None and lease.is_waiting and (lease.fetch.pull, lease.offset) == (pull, offset):
+            # containerd repeats a redirected request at the mirror after a challenge or a 429.
+            fetch.owner, lease.fetch = lease.fetch.owner, fetch
+            self._finish(fetch, Ending.REGISTRY)
+            return fetch
         if lease is not None:  # containerd is back from the registry
             self.slots.leases.pop(digest).is_active = False
         # A starved mirror cannot afford to serve the requests that are queued ahead of its trial.

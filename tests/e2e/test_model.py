@@ -37,6 +37,10 @@ def status(code):
     return lambda _response: Response(code)
 
 
+def redirect(_response):
+    return Response(307)
+
+
 def cut(count):
     return lambda response: Response(response.status, response.headers, response.body, ends_after=count)
 
@@ -67,6 +71,7 @@ class Script:
         }
         self._layers = {blob.digest for one in images for blob in one.blobs[1:]}
         self._lock = threading.Lock()
+        self.registry_url = f"http://{HOST}"
         self.requests = []
         """The host, offset and reference of each request for the subject."""
         self.before_first_response = None
@@ -86,7 +91,10 @@ class Script:
             self.requests.append((host, request.offset, reference))
         changes = self._changes[host]
         result = changes[min(turn, len(changes) - 1)](response)
-        return result if isinstance(result, tuple) else (0, result)
+        delay, response = result if isinstance(result, tuple) else (0, result)
+        if response.status == 307:
+            response = Response(307, {"location": self.registry_url + request.path})
+        return delay, response
 
     def delay_ended(self, response):
         if response.status == 200 and self.before_first_response is None:
@@ -174,6 +182,7 @@ def pull_with_containerd(script, node):
         mirror, registry = (
             stack.enter_context(Server(node.namespace, host, script)) for host in ("mirror", "registry")
         )
+        script.registry_url = registry.url
         stack.callback(mirror.shutdown)
         stack.callback(registry.shutdown)
         (node.hosts / HOST / "hosts.toml").write_text(f'server = "{registry.url}"\n[host."{mirror.url}"]\n')
@@ -204,6 +213,9 @@ REQUESTS = {
         f"registry responds with {code}": {"mirror": [status(404)], "registry": [status(code)]}
         for code in (429, 503)
     },
+    "mirror redirects the tag": {"mirror": [redirect], "subject": "tag"},
+    "resumes after a redirect": {"mirror": [redirect], "registry": [cut(1_500_000), whole]},
+    **{f"redirect gets {code}": {"mirror": [redirect], "registry": [status(code)]} for code in (429, 503)},
     "mirror resolves the tag": {"mirror": [whole], "subject": "tag"},
     **{f"tag gets {code}": {"mirror": [status(code)], "subject": "tag"} for code in (404, 502)},
     "resumes at the mirror": {"mirror": [cut(1_500_000), whole]},
@@ -234,6 +246,7 @@ def test_the_same_hosts_are_asked_for_the_same_offsets(node, case):
         pytest.param(
             1, {"mirror": [late(HOLD / 2, status(404))], "registry": [late(HOLD)]}, id="a 404 frees its slot"
         ),
+        pytest.param(1, {"mirror": [redirect], "registry": [late(HOLD)]}, id="a redirect keeps its slot"),
     ],
 )
 def test_the_same_number_of_requests_run_at_once(node, pulls, changes):

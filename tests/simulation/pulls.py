@@ -6,6 +6,7 @@ import math
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass, field
+from urllib.parse import urlsplit
 
 import trio
 
@@ -40,6 +41,9 @@ class Read:
     started_at: float
     received_at: float
     ended_at: float = math.inf
+
+    def end(self):
+        self.ended_at = min(self.ended_at, trio.current_time())
 
 
 @dataclass
@@ -121,12 +125,18 @@ class _Pull:
 
     def close(self):
         self._containerd.snapshots.pop(self._extraction, None)
+        self._disconnect()
+
+    def _disconnect(self):
         for connection in itertools.chain(*self._idle.values()):
             connection.end.close()
+        self._idle.clear()
+        self._token = None
 
     async def run(self, on_resolved):
         containerd = self._containerd
         built = containerd.catalog.parse(await self._resolve(on_resolved))
+        self._disconnect()  # The downloads get a new HTTP client.
         if built.index:
             await self._fetch(built.index, "index")
         await self._fetch(built.manifest, "manifest")
@@ -157,8 +167,8 @@ class _Pull:
         errors = []
         for host in self._hosts:
             try:
-                async with self._request(host, "HEAD", f"manifests/{self._tag}") as (response, _):
-                    on_resolved(host)
+                async with self._request(host, "HEAD", f"manifests/{self._tag}") as (response, _, source):
+                    on_resolved(source)
                     return {
                         "mediaType": response.headers["content-type"],
                         "digest": response.headers["docker-content-digest"],
@@ -216,14 +226,14 @@ class _Pull:
                 async with (
                     self._queue_for(self._request_slots or nullcontext()),
                     self._logged(host, buffer) as read,
-                    self._request(host, "GET", path, buffer.offset) as (response, connection),
+                    self._request(host, "GET", path, buffer.offset, read) as (response, connection, source),
                 ):
                     offset = buffer.offset
                     skipped = offset * (response.status == 200)
                     while data := await connection.read():
-                        read.received_at = trio.current_time()
+                        read.received_at = min(read.ended_at, trio.current_time())
                         await self._containerd.wait_until_thawed()
-                        if host != self._puller.mirror:
+                        if source != self._puller.mirror:
                             self._puller.fetched[buffer.ingest.digest] += len(data)
                         await buffer.add(data[skipped:])
                         skipped = max(0, skipped - len(data))
@@ -236,7 +246,7 @@ class _Pull:
             else:
                 if buffer.offset < buffer.ingest.total:
                     raise PullError("short read: the response is complete, but the blob is not")
-                if host != self._puller.mirror and buffer.offset - offset >= SAMPLE_BYTES:
+                if source != self._puller.mirror and buffer.offset - offset >= SAMPLE_BYTES:
                     self._puller.measured.add(self._registry)
                 return
         raise errors[0]
@@ -257,27 +267,23 @@ class _Pull:
         try:
             yield read
         finally:
-            read.ended_at = trio.current_time()
+            read.end()
 
     @asynccontextmanager
-    async def _request(self, host, method, path, offset=0):
-        """Yield a successful response and its connection, after the retries that containerd makes."""
+    async def _request(self, host, method, path, offset=0, read=None):
+        """Yield a successful response, its connection and its host, after containerd's retries."""
         is_last, statuses = host == self._hosts[-1], []
         is_patient = is_last and self._containerd.release >= (2, 3)
         attempts = 5 if self._containerd.release >= (2, 3) else 6
         target = f"/v2{self._paths.get(host[0], '')}/{self._repository}/{path}"
         target += "" if is_last else f"?ns={self._registry}"
-        role = "registry" if is_last else "mirror" if host == self._puller.mirror else "cache"
         self._log.paths.add(path)
         what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
-        what += f" from byte {offset}" * bool(offset) + f" at the {role}"
+        what += f" from byte {offset}" * bool(offset)
+        headers = {"accept": f"{MANIFEST}, {INDEX}, */*"} | ({"range": f"bytes={offset}-"} if offset else {})
         while True:
-            headers = {"accept": f"{MANIFEST}, {INDEX}, */*"}
-            headers |= {"range": f"bytes={offset}-"} if offset else {}
-            if is_last and self._token:
-                headers["authorization"] = f"Bearer {self._token}"
             try:
-                response, connection = await self._round_trip(host, Request(method, target, headers))
+                response, connection, source = await self._follow(host, method, target, headers, what, read)
             except (OSError, trio.TooSlowError) as error:
                 self._puller.trace(f"{what}: {str(error) or 'timeout'}")
                 statuses.append(0)
@@ -286,26 +292,41 @@ class _Pull:
                     raise PullError(f"failed to do request: {str(error) or 'timeout'}") from error
                 await trio.sleep(0.05)
                 continue
-            self._puller.trace(f"{what}: {response.status}")
             try:
                 if response.status < 300:
-                    yield response, connection
+                    yield response, connection, source
                     return
                 await _read_all(connection)
             finally:
-                self._release(host, connection)
+                self._release(source, connection)
             status, is_repeated = response.status, statuses[-1:] == [response.status]
             statuses.append(status)
-            if status == 401 and is_last and not is_repeated:
-                await self._log_in(host)
+            if status == 401 and source == self._hosts[-1] and not is_repeated:
+                await self._log_in(source)
             elif status == 401:
                 raise PullError("pull access denied")
-            elif status == 307:  # to a message, or to the host that comes next anyway
-                raise PullError(f"failed to do request: {response.headers['location']}")
             elif len(statuses) >= attempts or not (
                 status in {408, 429} or (status in {500, 503, 504} and is_patient and not is_repeated)
             ):
                 raise PullError("not found", 2) if status == 404 else PullError(f"status {status}", 3)
+
+    async def _follow(self, host, method, target, headers, what, read):
+        """Send one request, and follow its redirects."""
+        while True:
+            role = {self._hosts[-1]: "registry", self._puller.mirror: "mirror"}.get(host, "cache")
+            token = {"authorization": f"Bearer {self._token}"} if role == "registry" and self._token else {}
+            response, connection = await self._round_trip(host, Request(method, target, headers | token))
+            self._puller.trace(f"{what} at the {role}: {response.status}")
+            if response.status != 307:
+                return response, connection, host
+            await _read_all(connection)
+            self._release(host, connection)
+            if read is not None:
+                read.end()
+            url = urlsplit(response.headers["location"])
+            if url.scheme != "http":
+                raise PullError(f"failed to do request: {url.geturl()}")
+            host, target = (url.hostname, url.port or 80), url._replace(scheme="", netloc="").geturl()
 
     async def _log_in(self, host):
         request = Request("GET", "/token", {"authorization": LOGIN} if self._has_login else {})

@@ -257,6 +257,10 @@ class Exchange:
         self._declared_length = 0
 
     @property
+    def connection(self) -> Connection:
+        return self._connection
+
+    @property
     def peer(self) -> object:
         """The client's address, as returned by accept()."""
         return self._connection.peer

@@ -10,6 +10,5 @@ content. While the registry is down, the cluster resolves the names of the image
 - `access`: remembers what the responses prove about a repository.
 - `catalog`: finds the image, and determines whether it was pulled or imported.
 - `local_images`: publishes this node's images to the catalog.
-- `causes`: explains a pull that fails at the registry.
 - `scope`: serves a manifest only under the repositories that it was pulled from.
 """

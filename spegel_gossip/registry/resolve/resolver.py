@@ -28,7 +28,6 @@ from spegel_gossip.registry import metrics
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.catalog import Catalog, PullSources
-from spegel_gossip.registry.resolve.causes import Causes
 from spegel_gossip.registry.resolve.decision import (
     Action,
     Origin,
@@ -49,7 +48,6 @@ from spegel_gossip.registry.responses import (
 )
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.concurrency import Supervise, unsupervised
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
@@ -114,7 +112,6 @@ class Resolver:
             pull_sources=pull_sources,
         )
         self.upstreams = Upstreams(probe, endpoints_of, facts, self.catalog.cluster_ms, is_declared_down)
-        self.causes = Causes(probe, endpoints_of, self._may_probe)
         self._pulls = Resolutions()
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
@@ -385,9 +382,10 @@ class Resolver:
             return await self.upstreams.assess_for_import(
                 name, may_hang=may_hang and origin is Origin.RETAGGED
             )
-        # Waiting helps only if the cluster can step in.
-        may_hang = may_hang and candidate is not None and await self._is_in_scope(name, candidate)
-        is_retry = self._pulls.is_retry(name, self._unix_ms()) and not self.causes.is_redirecting(name)
+        is_retry = self._pulls.is_retry(name, self._unix_ms())
+        # Probing and waiting help only if the cluster can step in.
+        if (is_retry or may_hang) and (candidate is None or not await self._is_in_scope(name, candidate)):
+            is_retry = may_hang = False
         registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
         if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
             # Another pull has just got through, so the limit does not apply to containerd.
@@ -404,11 +402,7 @@ class Resolver:
     def _defer(
         self, name: Reference, known: Sequence[Candidate], registry: Assessment, *, is_held: bool = False
     ) -> None:
-        if self.causes.is_redirecting(name):
-            return
         state = registry.state
-        if registry.probe is not None:
-            self.causes.name_probed(name, registry.probe)
         self._pulls.deferred(
             DeferredPull(
                 name,
@@ -423,14 +417,12 @@ class Resolver:
             )
         )
 
-    async def run(self, supervise: Supervise = unsupervised) -> None:
+    async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.upstreams.run)
-            nursery.start_soon(supervise, "pull-errors", self.causes.run)
             await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:
-        self.causes.on_content(event)
         await self._local.on_content(event)
 
     @property

@@ -14,6 +14,7 @@ import trio
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.resolve.access import Access
@@ -258,6 +259,11 @@ class Upstreams:
         if known is None or known.breaker.state(trio.current_time()) is State.CLOSED:
             return Assessment(RegistryState.UNDISCLOSED, _NO_RESULT.detail)
         return self._assessment(registry, Step.FALL_BACK)
+
+    def is_responding(self, registry: str, host: RegistryEndpoint) -> bool:
+        """Return whether `host` answered the latest check or probe of `registry`."""
+        result = self._registries.get(registry, _Registry()).result
+        return result.endpoint == host and bool(result.status) and not result.outcome.is_failure
 
     def considered_down(self) -> list[str]:
         return [name for name in self._registries if self.last_assessment(name).state is RegistryState.DOWN]

@@ -29,7 +29,8 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
-from spegel_gossip.registry.resolve import causes, upstreams
+from spegel_gossip.registry.decline import Decliner
+from spegel_gossip.registry.resolve import upstreams
 from spegel_gossip.registry.resolve.breaker import Progress
 from spegel_gossip.registry.resolve.probe import Depth, Outcome, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
@@ -53,7 +54,9 @@ def _no_pauses(monkeypatch):
 
 def result_of(outcome, depth, endpoint=SERVER):
     progress = Progress.RESPONDED if depth.is_check else Progress.COMPLETED
-    return ProbeResult(outcome, "test", Progress.NONE if outcome.is_failure else progress, endpoint)
+    if outcome.is_failure:
+        return ProbeResult(outcome, "test", Progress.NONE, endpoint)
+    return ProbeResult(outcome, "test", progress, endpoint, status=200)
 
 
 class Mirror:
@@ -61,7 +64,7 @@ class Mirror:
         self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
         self.outcome, self.server_outcome, self.probes = Outcome.DENIED, None, 0
         self.is_declared, self.clock_offset, self.signatures = False, 0, set()
-        self.sources, self.correction = {}, 0
+        self.sources, self.correction, self.may_redirect = {}, 0, True
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
             facts=node.lookup.facts,
@@ -84,6 +87,7 @@ class Mirror:
             pump=Pump(),
             reach=Reach(),
             resolver=self.resolver,
+            decliner=Decliner(self._next_hosts, self.resolver.upstreams.is_responding),
             **shared,
         )
 
@@ -101,6 +105,9 @@ class Mirror:
 
     async def _endpoints_of(self, _registry):
         return [SERVER] if self.server_outcome is None else [CACHE, SERVER]
+
+    async def _next_hosts(self, registry, **_):
+        return await self._endpoints_of(registry) if self.may_redirect else []
 
     async def _pull_sources(self, digest):
         return self.sources[digest]
@@ -608,41 +615,57 @@ async def test_a_dotted_repository_of_the_default_registry_is_not_taken_for_a_lo
     assert (reply.status, mirror.probes) == (200, 0)
 
 
-@pytest.mark.parametrize(("release", "status"), [("1.7.27", 404), ("2.0.0", 307)])
+LAYER = f"blobs/{OLD.blobs[1].digest}"
+MESSAGE = "registry-error"
+
+
+async def declined(mirror, method, path, *, release="2.4.3", wanted=None):
+    """Return the host to which containerd is redirected, `MESSAGE`, or else the status."""
+    headers = [("User-Agent", f"containerd/v{release}"), *([("Range", wanted)] if wanted else [])]
+    reply = await mirror.client.ask(f"/v2/team/app/{path}?ns={NAME.registry}", method=method, headers=headers)
+    hosts = {
+        f"{SERVER.url}/team/app/{path}": SERVER,
+        f"{CACHE.url}/team/app/{path}?ns=registry.test%3A5000": CACHE,
+    }
+    location = reply.headers.get("location", "")
+    return hosts.get(location) or location.partition(":")[0] or reply.status
+
+
+@pytest.mark.parametrize(
+    ("release", "may_redirect", "name", "download"),
+    [("1.7.27", True, 404, SERVER), ("2.0.0", True, SERVER, SERVER), ("2.0.0", False, MESSAGE, 502)],
+)
 @pytest.mark.parametrize("outcome", [Outcome.DENIED, Outcome.FAILED])
-async def test_a_name_is_declined_with_the_error_that_containerd_ranks_lowest(
-    start, outcome, release, status
+async def test_a_request_is_declined_with_the_response_that_hides_least(
+    start, outcome, release, may_redirect, name, download
 ):
     mirror = await start()
-    mirror.outcome = outcome
+    mirror.outcome, mirror.may_redirect = outcome, may_redirect
 
-    assert await mirror.resolve(agent=f"containerd/v{release}") == status
+    assert await declined(mirror, "HEAD", "manifests/v1", release=release) == name
+    assert await declined(mirror, "GET", LAYER, release=release) == download
 
 
-@pytest.mark.parametrize("has_moved", [False, True])
-async def test_a_retry_is_redirected_only_to_the_host_that_containerd_tries_next(
-    start, monkeypatch, has_moved
-):
-    monkeypatch.setattr(causes, "RETRY_AFTER", 0)
+@pytest.mark.parametrize(("outcome", "expected"), [(Outcome.FOUND, CACHE), (Outcome.UNREACHABLE, MESSAGE)])
+async def test_a_cache_is_neither_skipped_nor_waited_for_twice(start, outcome, expected):
     mirror = await start()
+    mirror.outcome, mirror.server_outcome = outcome, Outcome.DENIED
 
-    async def is_redirected():
-        reply = await mirror.request("HEAD", "manifests/v1", agent="containerd/v2.4.3")
-        return reply.headers["location"] == f"{SERVER.url}/team/app/manifests/v1"
-
-    assert not await is_redirected()
-    mirror.clock_offset += RETRY_AFTER
-    assert await is_redirected()
-    mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.DENIED if has_moved else None
-    assert await is_redirected() != has_moved
+    assert await declined(mirror, "HEAD", "manifests/v1") == expected
 
 
-async def test_a_download_that_failed_unnoticed_is_probed_once_on_its_retry(start, monkeypatch):
-    monkeypatch.setattr(causes, "RETRY_AFTER", 0)
-    mirror, agent = await start(), "containerd/v1.7.27"
-    await mirror.resolve(agent=agent)
-    mirror.probes = 0
+@pytest.mark.parametrize("reference", ["v1", OLD.root.digest])
+async def test_a_redirected_name_stays_with_the_registry_when_another_pull_finishes(start, reference):
+    mirror, path = await start(), f"manifests/{reference}"
+    assert await declined(mirror, "HEAD", path) == SERVER
+    await mirror.add(OLD, SOURCE)
 
-    for probes in (0, 1, 1):
-        reply = await mirror.request("GET", f"blobs/{OLD.blobs[1].digest}", agent=agent)
-        assert (reply.status, mirror.probes) == (502, probes)
+    assert [await declined(mirror, one, path) for one in ("HEAD", "GET", "HEAD")] == [SERVER, SERVER, MESSAGE]
+
+
+async def test_a_download_that_containerd_may_split_into_ranges_is_not_redirected(start):
+    mirror, ranges = await start(), ["bytes=9-", None, "bytes=9-", "bytes=0-", "bytes=9-"]
+
+    replies = [await declined(mirror, "GET", LAYER, wanted=wanted) for wanted in ranges]
+
+    assert replies == [502, SERVER, SERVER, 502, 502]
