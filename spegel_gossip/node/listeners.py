@@ -23,7 +23,7 @@ MAX_FILES = 65_536
 _REMEDIES = {
     errno.EADDRINUSE: "stop the process that uses this port, or choose another port",
     errno.EADDRNOTAVAIL: "use an address of this node",
-    errno.EACCES: "choose a port above 1023",
+    errno.EACCES: "choose a port above 1023, or give the mirror the capability NET_BIND_SERVICE",
 }
 
 

@@ -3,6 +3,9 @@
 Operators choose which images to share by name, but a content store knows only digests. One layer can also
 belong to both a shared and an excluded image. A digest is therefore served only after an image or request
 with an allowed name has referenced it. Such a digest is called "reached".
+
+Anyone can list any digest in an allowed image, so that proves nothing about a layer that a filtered
+repository references too. Such a digest is "private", and is not reached, whichever reference came first.
 """
 
 from __future__ import annotations
@@ -34,6 +37,10 @@ class Reach:
         self._repositories: BoundedTable[Digest, dict[Repository, None]] = BoundedTable(MAX_DIGESTS)
         self.on_reached: Callable[[Digest], None] = lambda _digest: None
         """Called when `add` records a digest that was not known before."""
+        self.private: dict[Digest, Repository] = {}
+        """The first filtered repository that referenced each private digest, oldest first."""
+        self.on_excluded: Callable[[Digest], None] = lambda _digest: None
+        """Called when a digest becomes private."""
 
     def add(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
         """Record that an image or request in this repository references these digests."""
@@ -48,8 +55,19 @@ class Reach:
             if len(known) > MAX_REPOSITORIES:
                 del known[next(iter(known))]
 
+    def exclude(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
+        """Record that an image or request in this filtered repository references these digests."""
+        for digest in digests:
+            if digest not in self.private:
+                self.private[digest] = registry, repository
+                self.on_excluded(digest)
+
+    def forget(self, digest: Digest) -> None:
+        self.private.pop(digest, None)
+        self._repositories.pop(digest, None)
+
     def is_reached(self, digest: Digest) -> bool:
-        return digest in self._repositories
+        return digest in self._repositories and digest not in self.private
 
     def reaches(self, registry: str, repository: str, digest: Digest) -> bool:
         return (registry, repository) in self._repositories.get(digest, {})

@@ -95,10 +95,16 @@ class Mirror:
             return RegistryResponse(Kind.OTHER, 200, _API_HEADERS, b"{}", ResponseOutcome.LOCAL)
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
-        check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
+        try:
+            check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
+        except FilteredError:
+            if self._reach is not None and isinstance(reference, Digest):
+                # Before its first byte is stored. The image gets its name only when the pull ends.
+                self._reach.exclude(request.registry, request.repository, (reference,))
+            raise
         if isinstance(reference, Digest):
             if await self._is_excluded(reference):
-                raise FilteredError(f"no image that the filters allow references {reference}")
+                raise FilteredError(f"the filters keep {reference} private on this node")
             # Record the digest even on a miss: this node can share it once containerd has fetched it from the
             # registry.
             self._record_references(request, (reference,))
@@ -184,7 +190,7 @@ class Mirror:
             raise
 
     async def _is_excluded(self, digest: Digest) -> bool:
-        """Return whether this node stores a blob only for images that the filters exclude."""
+        """Return whether this node stores a blob that the filters keep private."""
         if self._reach is None or not self._filters.is_set or self._reach.is_reached(digest):
             return False
         try:

@@ -8,6 +8,7 @@ transport  sends messages over UDP or HTTP
 facts      a cluster-wide key-value store for image and registry metadata
 tags       advertises and timestamps tags
 indexer    records which digests each repository references
+private_blobs  saves which digests belong to filtered repositories
 views      collects data for diagnostic commands
 metrics    Prometheus metrics
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 
 import trio
@@ -24,18 +25,24 @@ class ImageIndexer:
         *,
         allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
     ) -> None:
-        """An image is indexed only if `allows(registry, repository, tag)` returns True."""
+        """`allows(registry, repository, tag)` applies the filters."""
         self.reach = reach
         self._read = read
         self._allows = allows
         # Bounded by the number of images in the store.
-        self._waiting: dict[Reference, Digest] = {}
+        self._waiting: OrderedDict[Reference, Digest] = OrderedDict()
         self._woken = trio.Event()
+
+    def is_filtered(self, registry: str, repository: str) -> bool:
+        return not self._allows(registry, repository, None)
 
     def enqueue(self, image: ImageChanged) -> None:
         name = image.name
-        if self._allows(name.registry, name.repository, name.tag):
+        is_filtered = self.is_filtered(name.registry, name.repository)
+        if is_filtered or self._allows(name.registry, name.repository, name.tag):
             self._waiting[name] = image.digest
+            # Filtered images go first, so that no waiting image shares their layers meanwhile.
+            self._waiting.move_to_end(name, last=not is_filtered)
             self._woken.set()
 
     async def run(self) -> None:
@@ -48,10 +55,12 @@ class ImageIndexer:
             await self._woken.wait()
 
     async def _walk(self, registry: str, repository: str, root: Digest) -> None:
+        record = self.reach.exclude if self.is_filtered(registry, repository) else self.reach.add
+
         async def read(digest: Digest) -> Manifest | None:
             if (manifest := await self._read(digest)) is not None:
-                self.reach.add(registry, repository, [child.digest for child in manifest.children])
+                record(registry, repository, [child.digest for child in manifest.children])
             return manifest
 
-        self.reach.add(registry, repository, (root,))
+        record(registry, repository, (root,))
         await walk(root, read)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -45,6 +46,7 @@ from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.driver import DirectoryDriver
 from spegel_gossip.routing.lookup.facts import FactTable
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
+from spegel_gossip.routing.lookup.private_blobs import PrivateBlobs
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.routing.lookup.tags import TagAdvertiser, read_saved_tags
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
@@ -139,9 +141,15 @@ class Lookup:
         self._tags = TagAdvertiser(self.directory, self.facts, purge_of=purge_of)
         self.facts.on_confirmation = self._tags.refresh
         self.saved_tags = read_saved_tags(state_dir)
-        self._unreached: dict[Digest, int] = {}
-        if indexer is not None:
+        self._sizes: dict[Digest, int] = {}
+        """The stored blobs, if filters decide which of them are advertised."""
+        self._private: PrivateBlobs | None = None
+        if indexer is not None and advertises_reached_only:
+            self._private = PrivateBlobs(
+                indexer.reach, state_dir, stored=self._sizes, is_filtered=indexer.is_filtered
+            )
             indexer.reach.on_reached = self._reached
+            indexer.reach.on_excluded = partial(self._excluded, self._private)
         datagrams.handle(DatagramKind.DIRECTORY, self._driver.receive_datagram)
         server.route(BATCH_PATH, self._driver.serve_batch, method="POST")
 
@@ -231,7 +239,9 @@ class Lookup:
             case BlobAdded(digest, size):
                 self._blob_added(digest, size, now)
             case BlobRemoved(digest):
-                self._unreached.pop(digest, None)
+                if self._private is not None:
+                    self._sizes.pop(digest, None)
+                    self._private.blob_removed(digest)
                 self.directory.withdraw(pack_key(digest), now)
             case TagChanged():
                 self._tag_changed(event)
@@ -284,6 +294,8 @@ class Lookup:
             nursery.start_soon(supervise, "facts-file", self.facts.state_file.run)
             if self._indexer is not None:
                 nursery.start_soon(self._indexer.run)
+            if self._private is not None:
+                nursery.start_soon(supervise, "facts-file", self._private.state_file.run)
             await self._driver.run(task_status=task_status)
 
     # Helpers.
@@ -301,15 +313,20 @@ class Lookup:
         self.directory.member_alive(record.name, record.boot, record.zone, now)
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
-        if not self.is_shared(digest):
-            self._unreached[digest] = size
-            return
-        self.directory.put(pack_key(digest), now, size=size)
+        if self._private is not None:
+            self._sizes[digest] = size
+        if self.is_shared(digest):
+            self.directory.put(pack_key(digest), now, size=size)
 
     def _reached(self, digest: Digest) -> None:
-        size = self._unreached.pop(digest, None)
-        if size is not None:
-            self.directory.put(pack_key(digest), trio.current_time(), size=size)
+        if (size := self._sizes.get(digest)) is not None:
+            self._blob_added(digest, size, trio.current_time())
+            self._driver.wake()
+
+    def _excluded(self, private: PrivateBlobs, digest: Digest) -> None:
+        private.added()
+        if digest in self._sizes:
+            self.directory.withdraw(pack_key(digest), trio.current_time())
             self._driver.wake()
 
     def _tag_changed(self, event: TagChanged) -> None:

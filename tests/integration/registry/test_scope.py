@@ -11,6 +11,7 @@ from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.registry.rules import RegistryConfig
@@ -59,6 +60,16 @@ async def test_the_decision_header_explains_the_response(
     assert await decision(f"manifests/{held}") == "the requested digest is on this node"
     assert await decision("manifests/1.27") == "tag policy cluster, seen 12 s ago"
     assert await decision(f"blobs/{elsewhere}") == "the requested digest is on a peer"
+
+
+@pytest.mark.parametrize("filters", [ContentFilter.make(["/secret/"])])
+async def test_a_filtered_request_makes_its_blob_private_before_any_image_names_it(client, store, filters):
+    allowed, filtered = (f"/v2/{name}/app/blobs/{Digest.of(LAYER)}" for name in ("public", "secret"))
+    await client.ask(allowed)
+    await client.ask(filtered)
+    store.add_blob(LAYER)
+
+    assert (await client.ask(allowed)).status == 404
 
 
 class TestRepositoryScope:

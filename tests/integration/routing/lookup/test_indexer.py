@@ -5,9 +5,10 @@ from collections.abc import Callable
 
 import pytest
 import trio
+import trio.testing
 
 from integration.routing.lookup.nodes import Nodes, until_true
-from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, TagChanged
+from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageChanged, TagChanged
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
@@ -15,6 +16,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.routing.lookup import private_blobs
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 
 SHOWN = TagName("docker.io", "library/nginx", "1.27")
@@ -101,5 +103,56 @@ async def test_with_a_filter_an_image_pulled_by_its_digest_is_advertised_after_a
         pinned = Reference(name.registry, name.repository, None, Digest.of(content))
         await node.lookup.on_content(ImageChanged(pinned, Digest.of(content), 0.0))
 
-    await until_true(lambda: node.lookup.counts().advertised == 3)
+    await until_true(lambda: node.lookup.counts().advertised == 2)  # both images list the config
     assert not indexer.reach.is_reached(Digest.of(SECRET))
+
+
+DECOY, PRIVATE = manifest(SECRET, LAYER), manifest(SECRET)
+
+
+async def holder(nodes, names, *, name="a", filtered=HIDDEN.repository, state_dir=None):
+    indexer = reader(DECOY, PRIVATE, allows=lambda _registry, repository, _tag: repository != filtered)
+    node = await nodes.make(name, indexer=indexer, state_dir=state_dir)
+    for content in (SECRET, LAYER):
+        await node.lookup.on_content(BlobAdded(Digest.of(content), len(content)))
+    for image in names:
+        root = Digest.of(DECOY if image == SHOWN else PRIVATE)
+        await node.lookup.on_content(ImageChanged(Reference.parse(str(image)), root, 0.0))
+        await trio.testing.wait_all_tasks_blocked()
+    return node.lookup, indexer.reach
+
+
+@pytest.mark.parametrize("names", [(SHOWN, HIDDEN), (HIDDEN, SHOWN)])
+async def test_a_layer_of_a_filtered_image_is_private_until_it_is_removed(nodes, names):
+    lookup, reach = await holder(nodes, names)
+
+    assert [lookup.is_shared(Digest.of(one)) for one in (SECRET, LAYER)] == [False, True]
+    assert lookup.counts().advertised == 1
+
+    await lookup.on_content(BlobRemoved(Digest.of(SECRET)))
+    assert not lookup.is_shared(Digest.of(SECRET))
+    reach.add(SHOWN.registry, SHOWN.repository, [Digest.of(SECRET)])
+    assert lookup.is_shared(Digest.of(SECRET))
+
+
+async def test_a_layer_stays_private_without_its_image_until_the_filter_changes(nodes, tmp_path):
+    state = tmp_path / private_blobs.FILE_NAME
+    state.write_text("[damaged")
+    await holder(nodes, [HIDDEN], state_dir=tmp_path)
+    await until_true(lambda: HIDDEN.repository in state.read_text())
+
+    same, _ = await holder(nodes, [SHOWN], name="b", state_dir=tmp_path)
+    other, _ = await holder(nodes, [SHOWN], name="c", state_dir=tmp_path, filtered="other")
+
+    assert [one.is_shared(Digest.of(SECRET)) for one in (same, other)] == [False, True]
+
+
+async def test_many_filtered_digests_do_not_evict_a_stored_one(nodes, monkeypatch):
+    monkeypatch.setattr(private_blobs, "MAX_ABSENT", 10)
+    lookup, reach = await holder(nodes, [HIDDEN])
+
+    reach.exclude(HIDDEN.registry, HIDDEN.repository, (Digest.of(bytes(size)) for size in range(100)))
+    reach.add(SHOWN.registry, SHOWN.repository, [Digest.of(SECRET)])
+
+    assert len(reach.private) <= 12
+    assert not lookup.is_shared(Digest.of(SECRET))
