@@ -199,7 +199,7 @@ class Nginx:
 
     def cpu_seconds(self) -> float:
         """Return the CPU time of the master and the worker."""
-        pids = [self._process.pid, *_children(self._process.pid)]
+        pids = [self._process.pid, *children(self._process.pid)]
         return sum(cpu_seconds(pid) for pid in pids)
 
 
@@ -211,8 +211,8 @@ def cpu_seconds(pid: int) -> float:
 
 def peak_mebibytes(process: Process) -> int:
     """Return a process's peak resident memory, plus the private memory of its children."""
-    children = "".join(Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in _children(process.pid))
-    private = sum(int(kib) << 10 for kib in re.findall(r"^Private_\w+: +(\d+)", children, re.MULTILINE))
+    rollups = "".join(Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in children(process.pid))
+    private = sum(int(kib) << 10 for kib in re.findall(r"^Private_\w+: +(\d+)", rollups, re.MULTILINE))
     return (process.peak_resident_bytes() + private) >> 20
 
 
@@ -235,5 +235,5 @@ def write_key(directory: Path) -> Path:
     return key
 
 
-def _children(pid: int) -> list[int]:
+def children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import select
 import socket
@@ -142,7 +143,13 @@ async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_l
         headers[BACKGROUND_HEADER] = "1"
     give_up_at = trio.current_time() + time_limit
     response = await send_request(
-        client, peer, "GET", f"{BLOBS_PATH}{wanted.digest}", headers=headers, time_limit=time_limit
+        client,
+        peer,
+        "GET",
+        f"{BLOBS_PATH}{wanted.digest}",
+        headers=headers,
+        time_limit=time_limit,
+        streamed_bytes=(wanted.stop or wanted.size or math.inf) - wanted.start,
     )
     try:
         opened = _check(response, wanted)
@@ -216,7 +223,14 @@ def early_end(response: PeerResponse, stall_timeout: float) -> HolderFailedError
 
 
 async def send_request(
-    client: PeerClient, peer: Peer, method: str, path: str, *, headers: Mapping[str, str], time_limit: float
+    client: PeerClient,
+    peer: Peer,
+    method: str,
+    path: str,
+    *,
+    headers: Mapping[str, str],
+    time_limit: float,
+    streamed_bytes: float = 0,
 ) -> PeerResponse:
     """Send a GET or HEAD request, and return a 200 or 206 response once its headers have arrived.
 
@@ -228,7 +242,7 @@ async def send_request(
     """
     try:
         with trio.move_on_after(time_limit):
-            response = await client.open(peer, method, path, headers=headers)
+            response = await client.open(peer, method, path, headers=headers, streamed_bytes=streamed_bytes)
             if response.status in {200, 206}:
                 return response
             response.close(drained=len(response.head) == response.content_length)

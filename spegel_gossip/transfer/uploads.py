@@ -42,6 +42,9 @@ class SourceLink:
         self._supply, self._source, self._writer, self._pump = supply, source, writer, pump
         self._is_sending = False
         self._unsent = b""
+        self._unwritten: dict[int, bytes] = {}
+        """The pieces of the current run that containerd has not written. The window may drop them."""
+
         self._heard_at = trio.current_time()
         supply.uploads.add(self.upload)
 
@@ -80,6 +83,8 @@ class SourceLink:
     def check(self, now: float) -> None:
         """Offer what was held back or did not fit, and end an idle link. Call this periodically."""
         self.tell()
+        written = self._supply.layout.pieces_within(self._supply.stored)
+        self._unwritten = {piece: data for piece, data in self._unwritten.items() if piece >= written}
         if not self._is_sending and now >= self._heard_at + IDLE_TIMEOUT:
             self.scope.cancel()
 
@@ -87,13 +92,18 @@ class SourceLink:
         """Send what containerd has written from its file, which copies nothing, and the rest from memory."""
         supply, layout, writer = self._supply, self._supply.layout, self._writer
         unwritten = range(max(run.first, layout.pieces_within(supply.stored)), sum(run))
-        in_memory = [supply.window.pieces[piece] for piece in unwritten if supply.window is not None]
-        in_file = layout.length_of(run.first, run.length - len(unwritten))
+        if supply.window is not None:
+            self._unwritten = {piece: supply.window.pieces[piece] for piece in unwritten}
+        piece, stop = run.first, sum(run)
         with writer.corked():
             await writer.write(frame)
-            await self._pump.send_part(writer, self._source, run.first * layout.piece_size, in_file)
-            for data in in_memory:
-                await writer.write_paced(data)
+            while piece < stop:
+                if in_file := min(self._unwritten, default=stop) - piece:
+                    length = layout.length_of(piece, in_file)
+                    await self._pump.send_part(writer, self._source, piece * layout.piece_size, length)
+                else:
+                    await writer.write_paced(self._unwritten.pop(piece))
+                piece += in_file or 1
         self.sent += layout.length_of(*run)
 
     async def _read_frame(self) -> bytes:

@@ -12,6 +12,9 @@ from contextlib import ExitStack, contextmanager
 from lab.network import Namespace
 from lab.process import run
 
+LARGEST_MTU = 65_000
+"""With frames of this size, the thread can carry gigabits."""
+
 _TUNSETIFF = 0x400454CA
 _TAP_WITHOUT_HEADER = 0x0002 | 0x1000
 
@@ -31,7 +34,7 @@ class SiteLink:
         while not self.is_stopped:
             timeout = max(0.001, in_flight[0][0] - time.monotonic()) if in_flight else 0.1
             for tap in select.select(list(self._other), [], [], timeout)[0]:
-                in_flight.append((time.monotonic() + self._delay, self._other[tap], os.read(tap, 2048)))
+                in_flight.append((time.monotonic() + self._delay, self._other[tap], os.read(tap, 1 << 16)))
             while in_flight and in_flight[0][0] <= time.monotonic():
                 self.bytes += os.write(*in_flight.popleft()[1:])
 
@@ -65,7 +68,7 @@ def _tap(switch, bridge, megabits):
         tap = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_WITHOUT_HEADER))
-        run("ip", "-n", switch.name, "link", "set", name, "master", bridge, "up")
+        run("ip", "-n", switch.name, "link", "set", name, "master", bridge, "mtu", str(LARGEST_MTU), "up")
         rate = ("rate", f"{megabits}mbit", "burst", "256kb", "latency", "50ms")
         run("tc", "-n", switch.name, "qdisc", "add", "dev", name, "root", "tbf", *rate)
         yield tap

@@ -186,7 +186,7 @@ class Connection:
                 continue
 
 
-async def send_all(sock: trio.socket.SocketType, data: bytes) -> None:
+async def send_all(sock: trio.socket.SocketType, data: bytes | bytearray) -> None:
     rest = memoryview(data)
     while rest:
         rest = rest[await sock.send(rest) :]

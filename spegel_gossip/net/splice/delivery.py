@@ -18,8 +18,9 @@ from enum import Enum
 import trio
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.net.buffers import MIN_QUEUE, SendQueues
 from spegel_gossip.net.http.limits import Permit
-from spegel_gossip.net.splice.kernel import TCP_CORK, TCP_NOTSENT_LOWAT
+from spegel_gossip.net.splice.kernel import TCP_CORK
 
 
 class TransferError(SpegelGossipError):
@@ -116,12 +117,6 @@ class Throttle:
             self._waiting -= 1
 
 
-QUEUE_BUDGET = 32 << 20
-"""Maximum total of unsent bytes in all client sockets. These bytes count against the pod's memory limit."""
-
-MIN_QUEUE, MAX_QUEUE = 32 << 10, 1 << 20
-
-
 class BodyWriter:
     """Wraps a client's socket while one response body is sent, to count bytes and detect stalls."""
 
@@ -129,10 +124,10 @@ class BodyWriter:
         self,
         sock: trio.socket.SocketType,
         *,
+        queues: SendQueues,
         progress_timeout: float,
         throttle: Throttle | None = None,
         permit: Permit | None = None,
-        count_transfers: Callable[[], int] = lambda: 1,
     ) -> None:
         """Wrap `sock` for one response body.
 
@@ -140,9 +135,6 @@ class BodyWriter:
 
         `permit` is this connection's slot under the server's connection limit. While the client is not
         reading, a server with no free slots may close the connection.
-
-        `count_transfers` returns the number of active transfers. The limit on unsent bytes (`QUEUE_BUDGET`)
-        is divided among them.
         """
         self._permit = permit
         self.on_blocked: Callable[..., None] = lambda **_: None
@@ -154,9 +146,17 @@ class BodyWriter:
         self._sock = sock
         self._progress_timeout = progress_timeout
         self._progress_at = trio.current_time()
-        self._count_transfers = count_transfers
-        self.queue_limit = 0
-        self._limit_queue()
+        self._queues = queues
+        self.queue_limit = MIN_QUEUE
+
+    @contextmanager
+    def budgeted(self) -> Iterator[None]:
+        """Hold a share of the budget for unsent bytes. All writes belong in this block."""
+        self.queue_limit = self._queues.renew(self._sock)
+        try:
+            yield
+        finally:
+            self._queues.release(self._sock)
 
     @property
     def deadline(self) -> float:
@@ -193,7 +193,8 @@ class BodyWriter:
 
     def record_sent(self, count: int) -> None:
         """Record that `count` bytes were written to the client's socket, and restart the progress timeout."""
-        self._limit_queue()
+        if count:
+            self.queue_limit = self._queues.renew(self._sock)
         self.moved += count
         self._progress_at = trio.current_time()
 
@@ -216,18 +217,6 @@ class BodyWriter:
                 self.on_blocked(is_blocked=False)
             return
         raise ClientStalledError(f"the client read nothing for {self._progress_timeout:g} s")
-
-    def _limit_queue(self) -> None:
-        """Limit the socket's unsent bytes to this transfer's share of `QUEUE_BUDGET`.
-
-        Unlike SO_SNDBUF, TCP_NOTSENT_LOWAT does not limit the bytes in flight, so links with high latency
-        keep their throughput.
-        """
-        limit = min(max(QUEUE_BUDGET // max(self._count_transfers(), 1), MIN_QUEUE), MAX_QUEUE)
-        if limit != self.queue_limit:
-            self.queue_limit = limit
-            with suppress(OSError):  # not TCP, or closed
-                self._sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, limit)
 
     def _cork(self, value: int) -> None:
         with suppress(OSError):  # not TCP, or closed

@@ -16,6 +16,7 @@ import trio
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreError, PartialBlob, is_committed
 from spegel_gossip.interfaces.transfer import BlobStream
+from spegel_gossip.net.buffers import SendQueues
 from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
     BodyWriter,
@@ -88,6 +89,7 @@ class Pump:
         self._progress_timeout, self._drop_cache_above = progress_timeout, drop_cache_above
         self.active = 0
         """The number of transfers in progress."""
+        self._queues = SendQueues()
         self._pipes = PipePool()
         self._files = FileSender(self._pipes, thread_time or ThreadTime())
         self._socket_copier = make_copier(self._pipes)
@@ -130,6 +132,7 @@ class Pump:
             if sock is None:
                 await close_source(source)
         sent_with_headers, delivery = len(first), Delivery(0, EndReason.COMPLETE)
+        del first  # hundreds of slow transfers would keep megabytes
         if sent_with_headers < part.length:
             delivery = await self.send(
                 sock,
@@ -202,14 +205,15 @@ class Pump:
             progress_timeout=self._progress_timeout,
             throttle=throttle,
             permit=permit,
-            count_transfers=lambda: self.active,
+            queues=self._queues,
         )
 
     async def deliver(self, writer: BodyWriter, work: Callable[[], Awaitable[None]]) -> Delivery:
         """Run `work`, which sends through `writer`, as an active transfer, and return how it ended."""
         self.active += 1
         try:
-            await work()
+            with writer.budgeted():
+                await work()
         except ClientGoneError as exc:
             return Delivery(writer.moved, EndReason.CLIENT_GONE, str(exc))
         except ClientStalledError as exc:
@@ -234,10 +238,10 @@ class Pump:
     async def _send_buffered(self, writer: BodyWriter, reader: BlobReader, offset: int, count: int) -> None:
         stop = offset + count
         while offset < stop:
-            data = b""
+            data, turn = b"", min(writer.turn(READ_CHUNK), writer.queue_limit, stop - offset)
             with trio.move_on_at(writer.deadline):
                 try:
-                    data = await reader.read_at(offset, min(writer.turn(READ_CHUNK), stop - offset))
+                    data = await reader.read_at(offset, turn)
                 except ContentStoreError as exc:
                     raise SourceFailedError(str(exc)) from exc
             if not data:

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import trio
 
@@ -111,37 +110,6 @@ BYTES_PER_ITERATION = 8 << 20
 """Maximum bytes that all transfers together may splice in one iteration of the event loop."""
 
 
-MAX_AUTOTUNED = 16
-"""Maximum number of concurrent transfers whose TCP receive buffers the kernel may grow automatically.
-
-The limit bounds memory use, because each buffer grows to megabytes if the client is slow.
-"""
-
-FIXED_RECEIVE_BUFFER = 128 << 10
-"""Receive buffer size (SO_RCVBUF) in bytes for transfers beyond the first `MAX_AUTOTUNED` concurrent ones.
-
-The kernel doubles this value.
-"""
-
-_SO_BUF_LOCK = 72
-
-
-@contextlib.contextmanager
-def _fixed_receive_buffer(fd: int) -> Iterator[None]:
-    """Turn off the kernel's autotuning of a socket's receive buffer for the duration of the context.
-
-    The socket is reused later, so autotuning must be turned back on. Linux before 5.14 cannot do that, so
-    there the socket is left unchanged.
-    """
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):
-            sock = stack.enter_context(socket.socket(fileno=os.dup(fd)))
-            locks = sock.getsockopt(socket.SOL_SOCKET, _SO_BUF_LOCK)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, FIXED_RECEIVE_BUFFER)
-            stack.callback(sock.setsockopt, socket.SOL_SOCKET, _SO_BUF_LOCK, locks)
-        yield
-
-
 class SocketCopier:
     """Relays blob bytes from peers to clients.
 
@@ -170,11 +138,9 @@ class SocketCopier:
         stop = writer.moved + count
         source = PeerReader(segment)
         self._active += 1
-        needs_fixed_buffer = self._active > MAX_AUTOTUNED
         try:
-            with _fixed_receive_buffer(source.fileno()) if needs_fixed_buffer else contextlib.nullcontext():
-                if count and not (self.can_splice and await self._try_splice(source, writer, stop)):
-                    await self._copy(source, writer, stop)
+            if count and not (self.can_splice and await self._try_splice(source, writer, stop)):
+                await self._copy(source, writer, stop)
         finally:
             self._active -= 1
 
@@ -238,7 +204,8 @@ class SocketCopier:
 
     async def _copy(self, source: PeerReader, writer: BodyWriter, stop: int) -> None:
         while writer.moved < stop and source.segment.is_wanted:
-            data = await source.receive(min(COPY_CHUNK, stop - writer.moved), until=writer.deadline)
+            count = min(COPY_CHUNK, writer.queue_limit, stop - writer.moved)
+            data = await source.receive(count, until=writer.deadline)
             if not data:
                 return
             await writer.write(data)

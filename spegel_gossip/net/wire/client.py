@@ -12,6 +12,7 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 
 import structlog
@@ -19,6 +20,7 @@ import trio
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.net.buffers import ReceiveBuffers
 from spegel_gossip.net.http.connection import disable_nagle, send_all
 from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, render_request
 from spegel_gossip.net.wire import metrics, signing
@@ -59,6 +61,9 @@ class OutgoingRequest:
 
     bypass_pool: bool = False
     """Whether to open a new connection for this request, and close it afterwards."""
+
+    streamed_bytes: float = 0
+    """The largest size of a response body that the caller may be slow to read."""
 
     @property
     def peer(self) -> str:
@@ -179,6 +184,7 @@ class PeerClient:
         self._sealer = BodySealer(credentials)
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()
+        self._buffers = ReceiveBuffers()
         self._tls = tls
         self._last_good_address: BoundedTable[str, Address] = BoundedTable(MAX_CACHED_PEERS)
         self.on_unreachable: Callable[[str], None] = lambda _name: None
@@ -227,14 +233,24 @@ class PeerClient:
             raise PeerUnreachableError(request.peer, f"the peer did not respond within {timeout:g} s")
 
     async def open(
-        self, to: Peer, method: str, path: str, *, headers: Mapping[str, str] = NO_HEADERS
+        self,
+        to: Peer,
+        method: str,
+        path: str,
+        *,
+        headers: Mapping[str, str] = NO_HEADERS,
+        streamed_bytes: float = 0,
     ) -> PeerResponse:
         """Send a request and return once the response headers arrive. The errors are those of `call`.
 
-        The caller applies a timeout, reads the body and closes the response.
+        The caller applies a timeout, reads the body and closes the response. A body of up to
+        `streamed_bytes` gets a share of the budget for receive buffers.
         """
+        request = OutgoingRequest(
+            to, method, path, headers, b"", is_sealed=False, streamed_bytes=streamed_bytes
+        )
         with self._reporting_failures(to):
-            return await self._exchange(OutgoingRequest(to, method, path, headers, b"", is_sealed=False))
+            return await self._exchange(request)
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
         """Record how far a peer's clock is ahead of ours, for the timestamps of signed requests."""
@@ -296,7 +312,9 @@ class PeerClient:
         last_good = self._last_good_address.get(request.peer)
         addresses = sorted(request.to.addresses, key=lambda address: address != last_good)
         for address in () if request.bypass_pool else addresses:
-            kept = self._pool.take(address)
+            kept = self._pool.take(
+                address, lambda sock: self._buffers.fits(self._tcp_socket(sock), request.streamed_bytes)
+            )
             if kept is not None:
                 try:
                     return await self._round_trip(request, address, kept)
@@ -315,16 +333,23 @@ class PeerClient:
     ) -> PeerResponse:
         """Send the request and read the response head; the socket is closed if that fails."""
         nonce, data = self._signer.sign(request)
+        tcp_socket = self._tcp_socket(sock)
+        self._buffers.reserve(tcp_socket, request.streamed_bytes)
         try:
             await send_all(sock, data)
             response = await read_response_head(sock, peer=request.peer, nonce=nonce)
         except BaseException:
+            self._buffers.release(tcp_socket)
             sock.close()
             raise
+        response.release_buffer = partial(self._buffers.release, tcp_socket)
         metrics.REQUESTS.labels("sent", f"{response.status // 100}xx").inc()
         if not request.bypass_pool:
             response.release_to(self._pool, address)
         return response
+
+    def _tcp_socket(self, sock: trio.socket.SocketType) -> trio.socket.SocketType:
+        return sock if self._tls is None else self._tls.tcp_sockets[sock]
 
     async def _connect(
         self, request: OutgoingRequest, addresses: list[Address]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import select
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import trio
@@ -58,10 +58,12 @@ class ConnectionPool:
     def __init__(self) -> None:
         self._idle: dict[trio.socket.SocketType, tuple[Address, float]] = {}
 
-    def take(self, address: Address) -> trio.socket.SocketType | None:
-        """Remove and return an idle connection to `address` that still appears open, or return None."""
+    def take(
+        self, address: Address, fits: Callable[[trio.socket.SocketType], bool] = lambda _sock: True
+    ) -> trio.socket.SocketType | None:
+        """Remove and return an idle connection to `address` that fits and still appears open, if any."""
         self._expire()
-        for sock in reversed([sock for sock, (to, _) in self._idle.items() if to == address]):
+        for sock in filter(fits, reversed([sock for sock, (to, _) in self._idle.items() if to == address])):
             del self._idle[sock]
             if _is_reusable(sock):
                 return sock
@@ -152,6 +154,9 @@ class PeerResponse:
         self.nonce = nonce
         """The nonce of the request, which is needed to verify and decrypt this response."""
 
+        self.release_buffer: Callable[[], bool] = lambda: True
+        """Called on closing. It returns whether the connection is fit for reuse."""
+
         self._release_to: tuple[ConnectionPool, Address] | None = None
         self._is_closed = False
 
@@ -168,7 +173,7 @@ class PeerResponse:
         if self._is_closed:
             return
         self._is_closed = True
-        if drained and self._release_to is not None:
+        if self.release_buffer() and drained and self._release_to is not None:
             pool, address = self._release_to
             pool.put(address, self.socket)
         else:

@@ -16,13 +16,16 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import structlog
 import trio
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.buffers import MIN_QUEUE, SendQueues
 from spegel_gossip.net.http.connection import send_all
 from spegel_gossip.util.resources import run_in_thread
 
@@ -36,6 +39,15 @@ RELOAD_INTERVAL: Final = 10.0
 
 CHUNK: Final = 256 << 10
 """Maximum bytes to encrypt or decrypt at once: 16 TLS records, which take about 0.25 ms."""
+
+CHUNK_BUDGET: Final = 4 << 20
+"""Bytes in the chunks of all busy connections. The sockets and buffers on a chunk's way hold about five."""
+
+RECORD: Final = 16 << 10
+"""The largest TLS record. A memory BIO never shrinks, so it gets one at a time."""
+
+IDLE_AFTER: Final = 1.0
+"""Seconds without a chunk after which a connection returns its share of the budget."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +81,11 @@ class PeerTls:
         self._server, self._client = _contexts(files)
         self._read = files.fingerprint()
         self._nursery: trio.Nursery | None = None
+        self._chunks = SendQueues(CHUNK_BUDGET, largest=CHUNK)
+        self.tcp_sockets: WeakKeyDictionary[trio.socket.SocketType, trio.socket.SocketType] = (
+            WeakKeyDictionary()
+        )
+        """The connection behind each plaintext socket."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host the tasks that serve TLS connections, and reload changed certificates, until cancelled."""
@@ -98,7 +115,7 @@ class PeerTls:
         if self._nursery is None:
             sock.close()
             raise OSError("cannot open a TLS connection because this node is shutting down")
-        channel = _Channel(sock, context, server_side=server_side)
+        channel = _Channel(sock, context, self._chunks, server_side=server_side)
         is_established = False
         try:
             with trio.move_on_after(HANDSHAKE_TIMEOUT):
@@ -112,9 +129,8 @@ class PeerTls:
         if not is_established:
             raise TimeoutError(f"TLS handshake timed out after {HANDSHAKE_TIMEOUT:g} s")
         caller_end, relay_end = trio.socket.socketpair()
-        for end in (caller_end, relay_end):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK)
-        self._nursery.start_soon(channel.relay, relay_end)
+        self.tcp_sockets[caller_end] = sock
+        self._nursery.start_soon(channel.relay, relay_end, caller_end)
         return caller_end
 
     async def _reload(self) -> None:
@@ -144,10 +160,13 @@ class _Channel:
     trio's SSLStream handles one 16 KiB record per loop iteration, which takes five times the CPU.
     """
 
-    def __init__(self, sock: trio.socket.SocketType, context: ssl.SSLContext, *, server_side: bool) -> None:
-        self._sock = sock
+    def __init__(
+        self, sock: trio.socket.SocketType, context: ssl.SSLContext, chunks: SendQueues, *, server_side: bool
+    ) -> None:
+        self._sock, self._chunks = sock, chunks
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self._records: list[bytes] = []
         self._sending = trio.Lock()
 
     async def handshake(self) -> None:
@@ -168,61 +187,85 @@ class _Channel:
             else:
                 await self._flush()
                 return
-            data = await self._sock.recv(CHUNK)
+            data = await self._sock.recv(RECORD)
             if not data:
                 raise ConnectionResetError(errno.ECONNRESET, "connection closed during the TLS handshake")
             self._incoming.write(data)
 
-    async def relay(self, relay_end: trio.socket.SocketType) -> None:
+    async def relay(self, relay_end: trio.socket.SocketType, caller_end: trio.socket.SocketType) -> None:
         """Copy data both ways between the TLS connection and the plaintext socket `relay_end`.
 
         Both sockets are closed once both directions reach EOF, or either direction fails.
         """
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._until_broken, self._decrypt, relay_end, nursery.cancel_scope)
-                nursery.start_soon(self._until_broken, self._encrypt, relay_end, nursery.cancel_scope)
+                for direction in (
+                    (self._sock, partial(self._decrypt, relay_end), relay_end, relay_end),
+                    (relay_end, self._encrypt, self._sock, caller_end),
+                ):
+                    nursery.start_soon(self._copy, *direction, nursery.cancel_scope)
         finally:
             relay_end.close()
             self._sock.close()
 
-    async def _until_broken(
+    async def _copy(
         self,
-        copy: Callable[[trio.socket.SocketType], Awaitable[None]],
-        relay_end: trio.socket.SocketType,
+        source: trio.socket.SocketType,
+        forward: Callable[[bytes], Awaitable[None]],
+        target: trio.socket.SocketType,
+        sending_end: trio.socket.SocketType,
         both: trio.CancelScope,
     ) -> None:
+        """Relay one direction. `sending_end` is the end of the socket pair whose buffer it fills."""
         try:
-            await copy(relay_end)
+            await forward(b"")  # the first request may have arrived with the end of the handshake
+            while True:
+                _set_send_buffer(sending_end, chunk := MIN_QUEUE)
+                data: bytes | None = await source.recv(chunk)
+                while data:
+                    is_full = len(data) >= MIN_QUEUE
+                    await forward(data)
+                    if is_full and (share := self._chunks.renew(target)) != chunk:
+                        _set_send_buffer(sending_end, chunk := share)
+                    data = None
+                    with trio.move_on_after(IDLE_AFTER):
+                        data = await source.recv(chunk)
+                if data is not None:
+                    break
+                self._chunks.release(target)
+            # No close_notify is needed: Content-Length reveals any truncation.
+            target.shutdown(socket.SHUT_WR)
         except (OSError, trio.ClosedResourceError):  # a TLS error is an OSError too
             both.cancel()
+        finally:
+            self._chunks.release(target)
 
-    async def _decrypt(self, relay_end: trio.socket.SocketType) -> None:
-        # The first request may have arrived in the same read as the end of the handshake.
-        await self._forward_plaintext(relay_end)
-        while data := await self._sock.recv(CHUNK):
-            self._incoming.write(data)
-            await self._forward_plaintext(relay_end)
-        relay_end.shutdown(socket.SHUT_WR)
-
-    async def _forward_plaintext(self, relay_end: trio.socket.SocketType) -> None:
-        pieces = []
-        with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
-            while piece := self._tls.read(CHUNK):
-                pieces.append(piece)
-        await self._flush()  # reading can produce TLS control messages
-        await send_all(relay_end, b"".join(pieces))
-
-    async def _encrypt(self, relay_end: trio.socket.SocketType) -> None:
-        while data := await relay_end.recv(CHUNK):
-            self._tls.write(data)
+    async def _decrypt(self, relay_end: trio.socket.SocketType, data: bytes) -> None:
+        plaintext = bytearray()
+        for at in range(0, len(data) or 1, RECORD):
+            self._incoming.write(data[at : at + RECORD])
+            with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+                while piece := self._tls.read(RECORD):
+                    plaintext += piece
+        if self._outgoing.pending:  # reading can produce TLS control messages
             await self._flush()
-        # No close_notify is needed: Content-Length reveals any truncation.
-        self._sock.shutdown(socket.SHUT_WR)
+        await send_all(relay_end, plaintext)
+
+    async def _encrypt(self, data: bytes) -> None:
+        for at in range(0, len(data), RECORD):
+            self._tls.write(data[at : at + RECORD])
+            self._records.append(self._outgoing.read())
+        await self._flush()
 
     async def _flush(self) -> None:
         async with self._sending:
-            await send_all(self._sock, self._outgoing.read())
+            data, self._records = b"".join([*self._records, self._outgoing.read()]), []
+            await send_all(self._sock, data)
+
+
+def _set_send_buffer(sock: trio.socket.SocketType, size: int) -> None:
+    with suppress(OSError):  # the caller has closed its end
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
 
 
 def _contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:

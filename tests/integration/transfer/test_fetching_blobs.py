@@ -1,4 +1,5 @@
 import math
+import socket
 from collections.abc import Mapping
 
 import pytest
@@ -358,3 +359,21 @@ async def test_the_size_is_asked_of_the_next_holder_where_the_first_lacks_it(
 
     assert await fetcher.size(digest) == SIZE
     assert router.lookups == [digest]
+
+
+async def test_streams_share_one_budget_of_receive_buffers(fetcher, router, serve_store, blob) -> None:
+    store = MemoryStore()
+    digest = store.add_blob(blob(8 * MIB))
+    router.name_holders([await serve_store("a", store)])
+
+    for _ in range(2):  # the first streams must return their shares
+        streams, sizes = [await fetcher.open(digest) for _ in range(24)], []
+        for stream in streams:
+            sock = (await stream.next_segment(0)).opened.response.socket
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 3 * MIB)  # grows an autotuned buffer
+            sizes.append(sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF))
+        for stream in streams:
+            await stream.aclose(delivered=0)
+
+        assert sizes[0] >= 4 * MIB
+        assert sum(sizes) <= 42 * MIB

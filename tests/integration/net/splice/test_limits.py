@@ -1,7 +1,5 @@
 import fcntl
 import os
-import socket
-import stat
 import sys
 import termios
 from functools import partial
@@ -35,7 +33,7 @@ async def test_stalled_readers_pin_a_bounded_amount_of_memory(tcp_pair, blob, tm
             nursery.start_soon(pump.send, sock, FileReader(tmp_path / "blob"), 0, 8 * MIB)
 
     queues = [fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)) for sock in sockets]
-    assert 0 < sum(int.from_bytes(queue, sys.byteorder) for queue in queues) < 100 * MIB
+    assert 0 < sum(int.from_bytes(queue, sys.byteorder) for queue in queues) < 48 * MIB
 
 
 async def test_a_relay_copies_when_the_pipe_budget_is_used_up(tcp_pair, blob, nursery, monkeypatch):
@@ -51,19 +49,3 @@ async def test_a_relay_copies_when_the_pipe_budget_is_used_up(tcp_pair, blob, nu
 
         assert await relay(pump, blob(MIB), tcp_pair, nursery) == blob(MIB)
         assert bool(calls) is is_spliced
-
-
-async def test_a_relay_beyond_the_limit_has_a_fixed_receive_buffer(tcp_pair, blob, nursery, monkeypatch):
-    sizes = set()
-
-    def splice(source, *arguments, **options):
-        if stat.S_ISSOCK(os.fstat(source).st_mode):
-            with socket.socket(fileno=os.dup(source)) as sock:
-                sizes.add(sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF))
-        return os.splice(source, *arguments, **options)
-
-    monkeypatch.setattr("spegel_gossip.net.splice.socket_copy.MAX_AUTOTUNED", 0)
-    pump = Pump(make_copier=partial(SocketCopier, splice=splice))
-
-    assert await relay(pump, blob(4 * MIB), tcp_pair, nursery) == blob(4 * MIB)
-    assert sizes == {256 << 10}

@@ -1,0 +1,173 @@
+"""The memory that the kernel cannot reclaim from an overloaded mirror, and what its limits cost one stream.
+
+Parts are named CASE-CONTESTANT. The contestants are `ours`, and `before` for the checkout at $BEFORE.
+
+In `crowded`, one mirror has 60 downloads and all the uploads that it accepts. The downloads start fast, so
+that their buffers grow, and then all readers crawl. Its containerd also slowly pulls three layers in pieces.
+`tls` is the same with TLS between the nodes. `lone` is one stream, nearby and with a round trip of 30 ms.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import socket
+import sys
+import termios
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from benchmarks import contestants
+from benchmarks.harness import Bench, run
+from benchmarks.programs import checkouts, children
+from e2e.herds import Herd
+from integration.net.wire.certificates import Authority
+from lab import images, process
+from lab.cluster import Lab
+from lab.containerd import NEWEST
+from lab.node import MIRROR_PORT, Node
+from lab.registry import HOST
+from lab.sites import LARGEST_MTU, remote_site
+from spegel_gossip.transfer.config import TransferConfig
+
+MIB = 1 << 20
+LAYER = 64 * MIB
+DOWNLOADS = 60
+UPLOADS = TransferConfig().max_uploads
+FAST_START = 2 * MIB
+CRAWL = 256 << 10
+"""The bytes that a slow reader takes between two samples."""
+
+SAMPLES = 8
+STREAMS_PER_ROUND = 4
+
+
+def measure(bench: Bench) -> None:
+    with Lab(nodes=3, containerd=NEWEST) as lab:
+        held = [images.image(bench.seed + number, [LAYER]) for number in range(2)]
+        for node, image in zip(lab.nodes, held, strict=False):
+            node.containerd.pull(lab.registry.push(image, f"bench/{node.name}"))
+        digests = [image.blobs[-1].digest for image in held]
+        files = Authority(lab.directory).issue("node")
+        tls = [
+            f"--peer-tls-cert={files.certificate}",
+            f"--peer-tls-key={files.key}",
+            f"--peer-tls-ca={files.authority}",
+        ]
+        for case, flags in (("crowded", []), ("tls", tls)):
+            for name in checkouts():
+                bench.run_part(f"{case}-{name}", crowded, lab, name, digests, flags)
+        for name in checkouts():
+            bench.run_part(f"lone-{name}", lone, lab, name, digests[0])
+
+
+def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Sequence[str]) -> None:
+    holder, node, neighbour = lab.nodes
+    image = images.image(bench.seed + 2 + len(bench.finished_parts), [LAYER] * 3)
+    reference = lab.registry.push(image, "bench/herd")
+    holder.containerd.pull(reference)
+    with contestants.started(lab, name, flags=["--no-bypass-slow-peers", *flags]), ExitStack() as stack:
+        contestants.wait_advertised(name, holder, [node, neighbour], image)
+        node.wait_holders(digests[0], holder.name)
+        neighbour.wait_holders(digests[1], node.name)
+        bench.figure("idle MiB", sum(unreclaimable(node).values()))
+        readers, samples = [], []
+
+        def sample() -> None:
+            for reader in readers:
+                with suppress(BlockingIOError):
+                    os.read(reader.fileno(), CRAWL)
+            samples.append(unreclaimable(node))
+
+        for _ in range(DOWNLOADS):
+            readers.append(stack.enter_context(_read(node, digests[0], FAST_START)))
+        sample()
+        readers += [stack.enter_context(_read(neighbour, digests[1], 0)) for _ in range(UPLOADS)]
+        transfers = node.metrics()["spegel_gossip_transfer_in_flight"]
+        herd = stack.enter_context(Herd(lab, image, reference))
+        for puller in (node, neighbour):
+            loopback = ("dev", "lo", "root")
+            rate = ("tbf", "rate", "200mbit", "burst", "256kb", "limit", "64mb")
+            puller.namespace.run("tc", "qdisc", "add", *loopback, *rate)
+            stack.callback(puller.namespace.run, "tc", "qdisc", "del", *loopback)
+        herd.begin(node, neighbour)
+        for _ in range(SAMPLES):
+            herd.let_pass(1.0)
+            sample()
+    contestants.record_version(bench, name)
+    bench.figure("tcp_rmem", node.namespace.run("sysctl", "-n", "net.ipv4.tcp_rmem").split()[-1])
+    peak = max(samples, key=lambda parts: sum(parts.values()))
+    for part, mebibytes in peak.items():
+        bench.figure(f"{part}, MiB", mebibytes)
+    bench.at_least("slow transfers", transfers, DOWNLOADS + UPLOADS)
+    bench.at_most("peak MiB", sum(peak.values()), 160)
+
+
+def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:
+    holder, node, _ = lab.nodes
+    for end in (holder, node):
+        for inside, device in ((end.namespace.name, "eth0"), (lab.network.bridge_namespace, f"p-{end.name}")):
+            process.run("ip", "-n", inside, "link", "set", device, "mtu", str(LARGEST_MTU))
+
+    def megabits() -> float:
+        started_at = time.monotonic()
+        for _ in range(STREAMS_PER_ROUND):
+            _read(node, digest, LAYER).close()
+        return STREAMS_PER_ROUND * LAYER * 8e-6 / (time.monotonic() - started_at)
+
+    with contestants.started(lab, name, nodes=[holder, node]):
+        node.wait_holders(digest, holder.name)
+        contestants.record_version(bench, name)
+        bench.figure("nearby, Mbit/s", [megabits() for _ in range(bench.rounds)])
+        with remote_site(lab, [node], megabits=10_000, round_trip=0.03):
+            bench.figure("30 ms away, Mbit/s", [megabits() for _ in range(bench.rounds)])
+
+
+def _read(node: Node, digest: str, count: int) -> socket.socket:
+    """Request a blob from a node's mirror, discard the first `count` bytes, and return the connection."""
+    sock = node.namespace.connect("127.0.0.1", MIRROR_PORT, timeout=30.0)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CRAWL)
+    sock.sendall(f"GET /v2/bench/blobs/{digest}?ns={HOST} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    if (status := sock.recv(12)) != b"HTTP/1.1 200":
+        raise ConnectionError(f"node {node.name} responded with {status!r}")
+    buffer = bytearray(MIB)
+    while count > 0:
+        if not (moved := sock.recv_into(buffer, MIB, socket.MSG_TRUNC)):
+            raise ConnectionError(f"the response of node {node.name} ended early")
+        count -= moved
+    return sock
+
+
+def unreclaimable(node: Node) -> dict[str, float]:
+    """Return the MiB of a mirror and its watchdog by kind. Reading them from /proc needs no cgroup v2."""
+    pid = node.process.pid
+    status = "".join(Path(f"/proc/{one}/status").read_text() for one in (pid, *children(pid)))
+    sockets = node.namespace.run(
+        "ss", "--tcp", "--udp", "--unix", "--all", "--memory", "--processes", "--oneline"
+    )
+    pattern = rf"pid={pid},.*skmem:\(r(\d+),rb\d+,t(\d+),tb\d+,f(\d+),w(\d+)"
+    buffers = [tuple(map(int, found)) for found in re.findall(pattern, sockets)]
+    sizes = {
+        "process": sum(int(kib) << 10 for kib in re.findall(r"(?:RssAnon|RssShmem|VmPTE):\s+(\d+)", status)),
+        "receive buffers": sum(received + reserved for received, _, reserved, _ in buffers),
+        "send buffers": sum(max(sending, queued) for _, sending, _, queued in buffers),
+        "pipes": _bytes_in_pipes(pid),
+    }
+    return {kind: size / MIB for kind, size in sizes.items()}
+
+
+def _bytes_in_pipes(pid: int) -> int:
+    pending = {}
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(OSError), ExitStack() as stack:  # closed meanwhile
+            if path.is_fifo():
+                stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+                pending[path.readlink()] = fcntl.ioctl(fd, termios.FIONREAD, bytes(4))
+    return sum(int.from_bytes(count, sys.byteorder) for count in pending.values())
+
+
+if __name__ == "__main__":
+    run("memory", __doc__ or "", measure)
