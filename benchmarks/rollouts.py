@@ -141,6 +141,11 @@ class Cluster:
             self.figures[f"{case}, CPU seconds of all mirrors"] = self._cpu_seconds() - cpu_before
             self.figures["peak MiB"] = max(map(peak_mebibytes, self.mirrors.values()))
 
+    def remove(self) -> None:
+        """Remove the latest image everywhere, so that its writeback cannot slow the next pull."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(kubelet.remove, self._lab.nodes, repeat(self._reference)))
+
     def _cpu_seconds(self) -> float:
         return sum(mirror.cpu_seconds() for mirror in self.mirrors.values())
 

@@ -1,0 +1,130 @@
+"""Three nodes on 1 Gbit/s links pull through CRI with default settings. The registry has no link limit.
+
+The parts are the contestants: `no_mirror`, `spegel`, `ours`, and `before` for the checkout at $BEFORE. Each
+has its own cluster, and they take turns, so that a change in the machine's speed affects them alike. After
+one untimed herd, each round has the cases `cold`, `lone` and `held` of `rollouts`.
+
+A saved run also rewrites its table in docs/performance.md.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections import defaultdict
+from contextlib import ExitStack
+from statistics import median
+
+from benchmarks import contestants, shapes
+from benchmarks.contestants import BASELINES
+from benchmarks.harness import RESULTS, ROOT, Bench, run
+from benchmarks.rollouts import Cluster, Samples
+from lab.cluster import Lab
+from lab.containerd import NEWEST
+
+NODES = 3
+NODE_MEGABITS = 1000.0
+LAYERS = [2 * size for size in shapes.SHAPES["runtime"]]
+CASES = {"cold": "a new image", "held": "one node holds it"}
+PULLERS = {"cold": NODES, "held": NODES - 1}
+CPU = "CPU seconds per GB"
+PAGE = ROOT / "docs" / "performance.md"
+
+
+def measure(bench: Bench) -> None:
+    wanted = filter(bench.wants, (*BASELINES, "ours", "before"))
+    names = [name for name in wanted if contestants.is_available(bench, name)]
+    layers = [size // 20 for size in LAYERS] if bench.is_short else LAYERS
+    results: dict[str, Samples] = {name: defaultdict(list) for name in names}
+    load = os.getloadavg()[0]
+    with ExitStack() as stack:
+        clusters = {name: _start(name, layers, stack) for name in names}
+        for number in range(bench.rounds):
+            for name, (lab, cluster) in clusters.items():
+                bench.progress(f"round {number + 1}: {name}")
+                _run_round(name, lab, cluster, layers, f"{bench.seed}-{number}")
+                for figure, value in cluster.figures.items():
+                    results[name][figure].append(value)
+    for name in names:
+        with bench.part(name):
+            bench.figure("load at the start", load)
+            _report(bench, name, results)
+    if bench.path is not None:
+        PAGE.write_text(with_table(PAGE.read_text()))
+
+
+def _start(name: str, layers: list[int], stack: ExitStack) -> tuple[Lab, Cluster]:
+    lab = stack.enter_context(Lab(nodes=NODES, containerd=NEWEST, is_stock=True))
+    for node in lab.nodes:
+        node.namespace.limit_bandwidth(NODE_MEGABITS)
+    cluster = Cluster(lab, name, stack)
+    cluster.join(lab.nodes)
+    cluster.push("first", layers)
+    cluster.pull("first", lab.nodes)
+    cluster.remove()
+    cluster.figures.clear()
+    return lab, cluster
+
+
+def _run_round(name: str, lab: Lab, cluster: Cluster, layers: list[int], label: str) -> None:
+    holder, *readers = lab.nodes
+    cluster.push(f"cold-{label}", layers)
+    cluster.pull("cold", lab.nodes)
+    cluster.remove()
+    image = cluster.push(f"held-{label}", layers)
+    if cluster.mirrors:
+        cluster.pull("lone", [holder])
+        contestants.wait_advertised(name, holder, readers, image)
+    cluster.pull("held", readers)
+    cluster.remove()
+    for case in CASES if cluster.mirrors else ():
+        gigabytes = PULLERS[case] * sum(layers) / 1e9
+        cluster.figures[f"{case}, {CPU}"] = cluster.figures[f"{case}, CPU seconds of all mirrors"] / gigabytes
+
+
+def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
+    contestants.record_version(bench, name)
+    for figure, values in results[name].items():
+        bench.figure(figure, values)
+    for case in CASES if name == "ours" else ():
+        for figure, other, limit in (
+            (f"{case}, seconds", "no_mirror", 1.1),
+            (f"{case}, {CPU}", "spegel", 1.5),
+        ):
+            if other in results and (theirs := median(results[other][figure])):
+                bench.at_most(f"{figure} relative to {other}", median(results[name][figure]) / theirs, limit)
+
+
+def with_table(page: str) -> str:
+    """Return the page with the saved results between its markers."""
+    saved = json.loads((RESULTS / "gigabit.json").read_text())
+    columns = [saved[name]["figures"] for name in (*BASELINES, "ours")]
+    lines = [
+        "| case | | no mirror | Spegel | spegel-gossip | relative to no mirror | to Spegel |",
+        "|---" * 7 + "|",
+    ]
+    for case, title in CASES.items():
+        for figure in ("seconds", "download seconds", "copies", CPU):
+            *theirs, ours = rounds = [column.get(f"{case}, {figure}") for column in columns]
+            cells = [_spread(values) if values else "" for values in rounds]
+            cells += [
+                f"{median(ours) / median(values):.2f}" if values and figure != "copies" else ""
+                for values in theirs
+            ]
+            lines.append(f"| {' | '.join([title if figure == 'seconds' else '', figure, *cells])} |")
+    if (load := columns[-1]["load at the start"]) > 2:
+        lines += [
+            "",
+            f"**Other work shared the cores in this run (load {load:.0f}), so its times are unreliable.**",
+        ]
+    return re.sub(r"(?s)(?<=<!-- gigabit -->\n\n).*?(?=\n\n<!-- end -->)", "\n".join(lines), page)
+
+
+def _spread(values: list[float]) -> str:
+    low, middle, high = (f"{pick(values):.2f}" for pick in (min, median, max))
+    return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
+
+
+if __name__ == "__main__":
+    run("gigabit", __doc__ or "", measure)
