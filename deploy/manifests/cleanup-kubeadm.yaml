@@ -145,7 +145,7 @@ spec:
             - cleanup
             - node
             - --answer=[$(ADDRESS)]:29503
-            - "--hosts-dir=/etc/containerd/certs.d"
+            - "--hosts-dir=/etc/containerd/certs.d:/etc/docker/certs.d"
             - --registry-listen=127.0.0.1:29500
             - "--state-dir=/var/lib/spegel-gossip"
           env:
@@ -180,6 +180,8 @@ spec:
             
             - name: hosts
               mountPath: "/etc/containerd/certs.d"
+            - name: hosts-1
+              mountPath: "/etc/docker/certs.d"
             # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/containerd"
@@ -196,6 +198,10 @@ spec:
         - name: hosts
           hostPath:
             path: "/etc/containerd/certs.d"
+            type: DirectoryOrCreate
+        - name: hosts-1
+          hostPath:
+            path: "/etc/docker/certs.d"
             type: DirectoryOrCreate
         - name: containerd-config
           hostPath:

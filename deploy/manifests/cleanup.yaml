@@ -186,6 +186,9 @@ spec:
             - name: containerd-config
               mountPath: "/host/etc/containerd"
               readOnly: true
+            - name: later-hosts
+              mountPath: /host/etc/docker/certs.d
+              readOnly: true
             - name: state
               mountPath: "/var/lib/spegel-gossip"
       volumes:
@@ -200,6 +203,10 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/etc/containerd"
+            type: DirectoryOrCreate
+        - name: later-hosts
+          hostPath:
+            path: /etc/docker/certs.d
             type: DirectoryOrCreate
         - name: containerd
           hostPath:

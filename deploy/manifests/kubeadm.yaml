@@ -162,7 +162,7 @@ spec:
             - hosts
             - write
             - --lenient
-            - "--hosts-dir=/etc/containerd/certs.d"
+            - "--hosts-dir=/etc/containerd/certs.d:/etc/docker/certs.d"
             - --registry-listen=127.0.0.1:29500
           env:
             # Set by environment, because older images reject flags that they do not know.
@@ -190,6 +190,8 @@ spec:
             
             - name: hosts
               mountPath: "/etc/containerd/certs.d"
+            - name: hosts-1
+              mountPath: "/etc/docker/certs.d"
             # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/containerd"
@@ -205,7 +207,7 @@ spec:
             - run
             - --node-name=$(NODE_NAME)
             - --advertise-address=$(ADDRESS)
-            - "--hosts-dir=/etc/containerd/certs.d"
+            - "--hosts-dir=/etc/containerd/certs.d:/etc/docker/certs.d"
             - --registry-listen=127.0.0.1:29500
             - --peer-listen=[$(ADDRESS)]:29501
             - --status-listen=[$(ADDRESS)]:29502
@@ -222,7 +224,7 @@ spec:
             - name: SPEGEL_GOSSIP_STATE_DIR
               value: "/var/lib/spegel-gossip"
             - name: SPEGEL_GOSSIP_HOSTS_DIR
-              value: "/etc/containerd/certs.d"
+              value: "/etc/containerd/certs.d:/etc/docker/certs.d"
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
@@ -301,6 +303,8 @@ spec:
             
             - name: hosts
               mountPath: "/etc/containerd/certs.d"
+            - name: hosts-1
+              mountPath: "/etc/docker/certs.d"
             # Mount the directory, because the kubelet does not update single-file mounts.
             - name: key
               mountPath: /etc/spegel-gossip
@@ -316,6 +320,10 @@ spec:
         - name: hosts
           hostPath:
             path: "/etc/containerd/certs.d"
+            type: DirectoryOrCreate
+        - name: hosts-1
+          hostPath:
+            path: "/etc/docker/certs.d"
             type: DirectoryOrCreate
         - name: containerd-config
           hostPath:

@@ -309,6 +309,9 @@ spec:
             - name: containerd-config
               mountPath: "/host/etc/containerd"
               readOnly: true
+            - name: later-hosts
+              mountPath: /host/etc/docker/certs.d
+              readOnly: true
             - name: content
               mountPath: "/var/lib/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -331,6 +334,10 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/etc/containerd"
+            type: DirectoryOrCreate
+        - name: later-hosts
+          hostPath:
+            path: /etc/docker/certs.d
             type: DirectoryOrCreate
         - name: containerd
           hostPath:

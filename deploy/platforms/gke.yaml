@@ -8,8 +8,17 @@
 #       hosts:
 #         - host: http://127.0.0.1:29500
 #           capabilities: [HOST_CAPABILITY_PULL, HOST_CAPABILITY_RESOLVE]
+#     - server: docker.io
+#       hosts:
+#         - host: http://127.0.0.1:29500
+#           capabilities: [HOST_CAPABILITY_PULL, HOST_CAPABILITY_RESOLVE]
+#         - host: https://registry-1.docker.io
+#           capabilities: [HOST_CAPABILITY_PULL, HOST_CAPABILITY_RESOLVE]
+#
+# Docker Hub needs its second host: containerd takes `server` literally, and docker.io is only a web site.
 #
 # The mirror keeps the layers that containerd would discard.
 priorityClassQuota: true
 spegelGossip:
+  containerdRegistryConfigPath: /etc/containerd/hosts.d
   containerdMirrorAdd: false

@@ -8,5 +8,6 @@
 #
 # `spegel-gossip doctor` prints the exact edit for a node, including any settings to remove first.
 spegelGossip:
-  containerdRegistryConfigPath: /etc/containerd/certs.d
+  # containerd's default. The mirror edits the second directory only where containerd reads it.
+  containerdRegistryConfigPath: /etc/containerd/certs.d:/etc/docker/certs.d
   containerdConfigPathLink: true

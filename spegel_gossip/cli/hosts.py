@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,6 +19,9 @@ from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.config_toml import node_root
 from spegel_gossip.util.findings import Level
+
+if TYPE_CHECKING:
+    from spegel_gossip.stores.containerd.hosts_check import Configuration
 
 HOSTS_SETTINGS = ("hosts_dir", "registry_listen", "mirror_address", "mirror_registries")
 
@@ -51,13 +54,14 @@ def write(lenient: bool, link: bool, **flags: object) -> None:
     If containerd is running, also check that it reads the files, and print the fix if it does not.
     """
     values = load_settings(flags)
-    config, address = hosts_config(values), values["containerd_address"]
+    address = values["containerd_address"]
+    config, configuration = _ask_containerd(values)
     is_complete = False
     with _tolerating_errors(lenient):
         is_complete = _write_and_report(config)
     if link:
         try:
-            _link(address, config)
+            _link(address, config, configuration)
         except SpegelGossipError as exc:
             print_line(exc, err=True)
             is_complete = False
@@ -89,11 +93,11 @@ def remove(lenient: bool, marked_only: bool, **flags: object) -> None:
 
 
 @hosts.command("show")
-@setting_options(*HOSTS_SETTINGS)
+@setting_options(*HOSTS_SETTINGS, "containerd_address")
 @json_option
 def show(as_json: bool, **flags: object) -> None:
     """Show whether the mirror is configured in each registry's hosts.toml."""
-    config = hosts_config(load_settings(flags))
+    config, _ = _ask_containerd(load_settings(flags))
     entries = show_hosts(config)
     if as_json:
         print_json(
@@ -118,6 +122,17 @@ def hosts_config(values: Mapping[str, Any]) -> HostsConfig:
     )
 
 
+def _ask_containerd(values: Mapping[str, Any]) -> tuple[HostsConfig, Configuration | None]:
+    """Return the settings with the directories that containerd may read, and its configuration if it runs."""
+    # Imported here because grpc is slow to import.
+    from spegel_gossip.stores.containerd.hosts_check import read_once, search_path
+
+    config = hosts_config(values)
+    directories = config.hosts_dir.directories
+    configuration = read_once(values["containerd_address"], directories)
+    return dataclasses.replace(config, search_path=search_path(configuration, directories)), configuration
+
+
 @contextmanager
 def _tolerating_errors(lenient: bool) -> Iterator[None]:
     """If `lenient`, print an error about the hosts directory instead of raising it."""
@@ -139,20 +154,20 @@ def _write_and_report(config: HostsConfig) -> bool:
     return all(entry.state is HostsState.CURRENT for entry in entries if entry.is_wanted)
 
 
-def _link(address: Path, config: HostsConfig) -> None:
+def _link(address: Path, config: HostsConfig, configuration: Configuration | None) -> None:
     """Create the symlink that containerd 2.x needs in order to find hosts.toml with its default settings.
 
     `address` is containerd's socket. Nothing is created if its configuration does not call for the link.
     """
     # Imported here because grpc is slow to import.
-    from spegel_gossip.stores.containerd.hosts_check import read_configuration
-    from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
+    from spegel_gossip.stores.containerd.service import diagnose_socket
 
-    if (problem := diagnose_socket(address)) is not None:
+    if configuration is None:
+        problem = diagnose_socket(address) or "it does not respond, so check its log"
         raise LinkError(f"--link needs a running containerd: {problem}")
-    with closing(ContainerdService(ContainerdConfig(address=address))) as service:
-        configuration = read_configuration(service, address, config.hosts_dir.directories)
-    known = configuration.known if configuration and configuration.has_cri else None
+    known = configuration.known if configuration.has_cri else None
+    if known is None and configuration.has_cri:
+        raise LinkError(f"--link needs containerd's configuration ({configuration.unseen}): make it readable")
     first = config.hosts_dir.first
     if known and known.link_target == first and create_link(known.config_path, node_root(first)):
         print_line(f"linked {known.config_path} to {first}")

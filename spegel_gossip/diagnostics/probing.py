@@ -9,8 +9,9 @@ from spegel_gossip.hosts.endpoints import registry_endpoints
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.registry.resolve.dial import OWN_ROOT, RuntimeView
 from spegel_gossip.registry.resolve.prober import Prober
-from spegel_gossip.stores.containerd.config_toml import NODE_ROOT, environment_of
+from spegel_gossip.stores.containerd.config_toml import environment_of
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.node_files import NODE_ROOT
 
 
 def runtime_prober(hosts_dir: ConfigPath, mirror: Address, containerd_address: Path) -> Prober:

@@ -8,17 +8,21 @@ import fcntl
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
-from spegel_gossip.hosts.document import mirror_url
+from spegel_gossip.hosts.document import WantedMirror, mirror_url
 from spegel_gossip.hosts.plan import (
     Folder,
     HostsEntry,
+    HostsState,
     RemoveFile,
     Step,
     describe,
+    hides,
+    is_preexisting,
     plan_remove,
     plan_write,
     unremovable_folders,
@@ -27,6 +31,7 @@ from spegel_gossip.hosts.plan import (
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
+from spegel_gossip.util.node_files import locate
 from spegel_gossip.util.selinux import permission_remedy
 
 MIN_REPAIR_DELAY = 0.05
@@ -44,6 +49,9 @@ class HostsConfig:
 
     registries: tuple[RegistryUrl, ...] = ()
     """The registries to mirror; empty for all."""
+
+    search_path: tuple[Path, ...] = ()
+    """The directories that containerd may read, in order. Empty if they are those of `hosts_dir`."""
 
     recheck_interval: float = 60.0
     """Seconds between checks of the hosts.toml files, which other programs such as k3s may rewrite."""
@@ -76,11 +84,10 @@ def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
     Raises:
         ConfigError: the directory is missing or a file is not writable. Other files are still updated.
     """
-    url, registries = config.mirror_url, config.registries
     with _locked(config.hosts_dir) as directories:
         changes = _apply_plan(
             directories,
-            lambda seen: plan_write(url, wanted_folders(url, registries, directories, seen), seen),
+            lambda seen: plan_write(config.mirror_url, _wanted(config, directories, seen)[0], seen),
         )
         return changes, _describe_folders(config, directories)
 
@@ -120,8 +127,40 @@ def _existing(config_path: ConfigPath) -> list[Path]:
 
 def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
     seen = read_folders(*directories)
-    wanted = wanted_folders(config.mirror_url, config.registries, directories, seen)
-    return describe(config.mirror_url, wanted, directories, seen)
+    wanted, withheld = _wanted(config, directories, seen)
+    entries = [
+        HostsEntry(path.name, HostsState.FOREIGN, is_wanted=True, note=note, directory=str(path.parent))
+        for path, note in withheld.items()
+    ]
+    return entries + describe(config.mirror_url, wanted, directories, seen)
+
+
+def _wanted(
+    config: HostsConfig, directories: Sequence[Path], seen: Mapping[Path, Folder]
+) -> tuple[dict[Path, WantedMirror], dict[Path, str]]:
+    """Return the folders that should list the mirror, and those that must not be created, with the reason."""
+    read = [directory for directory in config.search_path if directory in directories] or directories
+    wanted = wanted_folders(config.mirror_url, config.registries, read, seen)
+    withheld = {
+        path: f"skipped, so containerd bypasses the mirror: it {harm}: give --hosts-dir "
+        f"{ConfigPath(config.search_path)} (in the chart, containerdRegistryConfigPath)"
+        for path in wanted
+        if not (path in seen and is_preexisting(seen[path]))
+        for later in dropwhile(path.parent.__ne__, config.search_path)
+        if later not in directories and (harm := _harm(path.name, later))
+    }
+    return {path: mirror for path, mirror in wanted.items() if path not in withheld}, withheld
+
+
+def _harm(folder: str, later: Path) -> str:
+    """Return how a new folder would affect a later directory that the mirror does not edit, or ""."""
+    with contextlib.suppress(OSError):
+        if (visible := locate(later)) is not None:
+            names = (
+                [path.name for path in visible.iterdir() if not path.is_file()] if visible.exists() else []
+            )
+            return f"would hide the settings in {later}" if hides(folder, names) else ""
+    return f"may hide settings in {later}, which the mirror cannot see"
 
 
 def _apply_plan(

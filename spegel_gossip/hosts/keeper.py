@@ -5,9 +5,10 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, NoReturn, Protocol
 
 import structlog
 import trio
@@ -18,6 +19,7 @@ from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.inotify import Inotify, Mask
+from spegel_gossip.util.node_files import locate
 from spegel_gossip.util.resources import run_in_thread
 
 CHANGES = Counter(
@@ -46,6 +48,14 @@ CONFLICT_REPAIRS: Final = 5
 """How many times in a row hosts.toml is restored before warning that another program keeps changing it."""
 
 
+class Runtime(Protocol):
+    """containerd's configuration, as far as it decides where hosts.toml goes."""
+
+    changed: trio.Event
+
+    async def search_path(self, hosts_dirs: Sequence[Path]) -> tuple[Path, ...]: ...
+
+
 class HostsKeeper:
     """Watches the hosts.toml files, and adds the mirror back when another program removes it.
 
@@ -53,8 +63,12 @@ class HostsKeeper:
     exponentially, until the files stay unchanged for a full interval.
     """
 
-    def __init__(self, config: HostsConfig, *, remove_on_exit: bool = False) -> None:
+    def __init__(
+        self, config: HostsConfig, runtime: Runtime | None = None, *, remove_on_exit: bool = False
+    ) -> None:
         self._config = config
+        self._runtime = runtime
+        self._reconfigured = trio.Event()
         self._remove_on_exit = remove_on_exit
         self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
@@ -90,7 +104,7 @@ class HostsKeeper:
             task_status.started()
             repaired_at = trio.current_time()
             while True:
-                await watch.wait(self._config.recheck_interval)
+                await self._wait(watch)
                 await trio.sleep(self._config.repair_delay(self._repairs))
                 watch.drain()
                 if await self._repair(watch):
@@ -103,10 +117,26 @@ class HostsKeeper:
                 elif trio.current_time() - repaired_at >= self._config.recheck_interval:
                     self._repairs = 0
 
+    async def _wait(self, watch: Watch) -> None:
+        """Wait until a file or containerd's configuration changes, or the next check is due."""
+
+        async def wait_for_files() -> None:
+            await watch.wait(self._config.recheck_interval)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_for_files)
+            await self._reconfigured.wait()
+            nursery.cancel_scope.cancel()
+
     async def _repair(self, watch: Watch) -> bool:
         """Add the mirror to every hosts.toml that lacks it, and return whether any file changed."""
+        own = self._config.hosts_dir.directories
+        if self._runtime is not None:
+            self._config = replace(self._config, search_path=await self._runtime.search_path(own))
+            self._reconfigured = self._runtime.changed
         # Watch before reading, so that no change is missed.
-        await run_in_thread(watch.renew, self._config.hosts_dir.directories)
+        await run_in_thread(watch.renew, [*own, *filter(None, map(locate, self._config.search_path))])
         if watch.error and not self._watch_error:
             log.warning("cannot watch hosts.toml with inotify; polling instead", reason=watch.error)
         self._watch_error = watch.error
@@ -183,7 +213,7 @@ class Watch:
 
     def _watch(self, inotify: Inotify, directory: Path) -> None:
         if not directory.exists():
-            inotify.watch(directory.parent, _FOLDER_EVENTS)
+            inotify.watch(next(filter(Path.exists, directory.parents)), _FOLDER_EVENTS)
         inotify.watch(directory, _FOLDER_EVENTS | Mask.MOVE_SELF)
         for folder in directory.iterdir():
             if folder.is_dir() and not folder.is_symlink():

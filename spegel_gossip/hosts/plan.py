@@ -7,7 +7,7 @@ be listed in every folder.
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -117,6 +117,13 @@ def wanted_folders(
         folder: WantedMirror(mirror=mirror, registry=None if folder.name == DEFAULT_FOLDER else registry)
         for folder, registry in effective.items()
     }
+
+
+def hides(folder: str, later: Collection[str]) -> bool:
+    """Return whether a folder would override one of the folders of a later `config_path` directory."""
+    registries = {_registry_of(name) for name in later if is_registry_folder(name)}
+    is_named = bool(registries) if folder == DEFAULT_FOLDER else _registry_of(folder) in registries
+    return is_named or DEFAULT_FOLDER in later
 
 
 def is_preexisting(folder: Folder) -> bool:

@@ -142,7 +142,7 @@ async def start(
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
     # Write hosts.toml after the registry endpoint is up, and before reporting ready.
     if config.write_hosts:
-        keeper = HostsKeeper(_hosts_config(config), remove_on_exit=config.remove_hosts_on_exit)
+        keeper = HostsKeeper(_hosts_config(config), configuration, remove_on_exit=config.remove_hosts_on_exit)
         await tasks.start("hosts", _keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
     parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)

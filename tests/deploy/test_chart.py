@@ -14,8 +14,8 @@ from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
-from spegel_gossip.stores.containerd.config_toml import NODE_ROOT
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
+from spegel_gossip.util.node_files import NODE_ROOT
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
@@ -397,7 +397,7 @@ def test_remove_state_works_even_if_the_chart_does_not_manage_hosts_files(render
     cleaning = named(render("--set", settings), "DaemonSet", "mirror-spegel-gossip-cleanup")
     spec = cleaning["spec"]["template"]["spec"]
 
-    assert [volume["name"] for volume in spec["volumes"]] == ["state", "containerd"]
+    assert [volume["name"] for volume in spec["volumes"]] == ["state", "containerd-config", "containerd"]
     assert spec["containers"][0]["args"] == [
         *("cleanup", "node", "--answer=[$(ADDRESS)]:29503", "--keep-hosts"),
         *("--state-dir=/var/lib/spegel-gossip", "--remove-state"),

@@ -215,6 +215,12 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- if regexMatch "^/[^/]+/." $directory }}{{ $directory }}{{ end }}
 {{- end }}
 
+{{/* By default containerd reads Docker's directory after its own. The mirror must see that it hides nothing there. */}}
+{{- define "spegel-gossip.laterDirectory" -}}
+{{- $settings := .Values.spegelGossip }}
+{{- if and $settings.containerdMirrorAdd (eq (clean $settings.containerdRegistryConfigPath) "/etc/containerd/certs.d") }}/etc/docker/certs.d{{ end }}
+{{- end }}
+
 {{/* Mounts for containerd's socket and configuration. Takes (list ROOT CONFIG_IS_WRITABLE). */}}
 {{- define "spegel-gossip.containerdMounts" -}}
 {{- $root := index . 0 }}
@@ -222,10 +228,15 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 # Mount the directory, because containerd recreates its socket on restart.
 - name: containerd
   mountPath: {{ dir $root.Values.spegelGossip.containerdSock | quote }}
-{{- if and $root.Values.spegelGossip.containerdMirrorAdd $directory }}
+{{- if $directory }}
 - name: containerd-config
   mountPath: {{ printf "/host%s" $directory | quote }}
-  readOnly: {{ not (index . 1) }}
+  readOnly: {{ not (and (index . 1) $root.Values.spegelGossip.containerdMirrorAdd) }}
+{{- end }}
+{{- with include "spegel-gossip.laterDirectory" $root }}
+- name: later-hosts
+  mountPath: /host{{ . }}
+  readOnly: true
 {{- end }}
 {{- end }}
 
@@ -243,11 +254,17 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
     path: {{ $directory | quote }}
     type: DirectoryOrCreate
 {{- end }}
+{{- end }}
 {{- with include "spegel-gossip.configDirectory" $settings.containerdRegistryConfigPath }}
 - name: containerd-config
   hostPath:
     path: {{ . | quote }}
     type: DirectoryOrCreate
 {{- end }}
+{{- with include "spegel-gossip.laterDirectory" . }}
+- name: later-hosts
+  hostPath:
+    path: {{ . }}
+    type: DirectoryOrCreate
 {{- end }}
 {{- end }}

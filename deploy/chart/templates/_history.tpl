@@ -46,7 +46,7 @@ A path counts once a container has run with it, so that a path that cannot be mo
 {{- $count := 0 -}}
 initContainers:
 {{- range $path, $isLinked := last . | mustFromJson }}
-{{- $isInUse := and $settings.containerdMirrorAdd (eq $path $settings.containerdRegistryConfigPath) }}
+{{- $isInUse := and $settings.containerdMirrorAdd (hasPrefix (print $path ":") (print $settings.containerdRegistryConfigPath ":")) }}
 {{- if not (and $isInUse (or $settings.containerdConfigPathLink (not $isLinked))) }}
 {{- $count = add1 $count }}
 {{- $name := printf "former-hosts-%d" $count }}

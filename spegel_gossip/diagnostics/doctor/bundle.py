@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.stores.containerd.config_toml import NODE_ROOT
 from spegel_gossip.util.durable import write_new_file
+from spegel_gossip.util.node_files import NODE_ROOT
 
 MAX_FILES: Final = 100
 MAX_FILE_BYTES: Final = 1 << 20

@@ -16,12 +16,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate
 from spegel_gossip.util.textfiles import decode_text, parse_toml
 
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
 
-NODE_ROOT: Final = Path("/host")
-"""The directory in the pod under which the Helm chart mounts the node's containerd configuration."""
+DEFAULT_DIRECTORIES: Final = (Path("/etc/containerd/certs.d"), Path("/etc/docker/certs.d"))
+"""Where containerd 2.2 and later, and nerdctl, look for hosts.toml by default."""
 
 MAX_FILES: Final = 64
 """The maximum number of configuration files to read, including imports."""
@@ -43,7 +44,7 @@ The transfer service reads `config_path` as one directory, even if the value is 
 
 _WITH_DEFAULT_PATH: Final = (2, 2)
 _WITH_FORMAT_4: Final = (2, 3)
-_DEFAULT_PATH: Final = "/etc/containerd/certs.d:/etc/docker/certs.d"
+_DEFAULT_PATH: Final = ":".join(map(str, DEFAULT_DIRECTORIES))
 _DEFAULT_DOWNLOADS: Final = 3
 
 _NAMES: Final = ("config.toml", "containerd.toml", "cri.toml")
@@ -98,7 +99,7 @@ class RegistrySettings:
     @property
     def directories(self) -> list[Path]:
         """The directories in which containerd actually looks for hosts.toml files."""
-        found = [stable_path(Path(part)) for part in self.config_path.split(":") if part]
+        found = split_path(self.config_path)
         if self.link_target is not None:
             return found[:1] if self.is_linked else []
         return found
@@ -141,13 +142,16 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
     default = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
     with suppress(OSError):  # the process belongs to another user
         if (process := _listening_process(address)) is not None:
-            roots = [process / "root"]
+            # Without capabilities, as under systemd, only the command line is readable.
+            own = NODE_ROOT if is_in_pod() else OWN_ROOT
+            root = process / "root" if os.access(process / "root", os.X_OK) else own
+            roots = [root]
             arguments = (process / "cmdline").read_bytes().decode(errors="replace")
             if named := _CONFIG_FLAG.search(arguments):
-                # A relative path is resolved against containerd's working directory.
-                return (process / "cwd").readlink() / named[1], process / "root"
-            if not arguments.endswith("\0\0"):  # not blanked
-                default = DEFAULT_FILE, process / "root"
+                file = Path(named[1])
+                return file if file.is_absolute() else (process / "cwd").readlink() / file, root
+            if not arguments.endswith("\0\0") and root != NODE_ROOT:  # not blanked
+                default = DEFAULT_FILE, root
     candidates = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
     return next(
         ((path, root) for root in roots for path in candidates if _under_root(path, root).is_file()), default
@@ -231,10 +235,18 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
                 raise
             # containerd would not start without the import, so it exists but is not mounted here.
             continue
-        imports = document.get("imports")
-        for pattern in imports if isinstance(imports, list) else []:
-            pending += _matching(path.parent / str(pattern), root)
+        for pattern in _imports(path, document):
+            pending += _matching(pattern, root)
     return list(found.items())
+
+
+def unmounted_imports(files: ConfigFiles) -> list[Path]:
+    return [pattern for file in files for pattern in _imports(*file) if locate(pattern) is None]
+
+
+def _imports(file: Path, document: Mapping[str, Any]) -> list[Path]:
+    imports = document.get("imports")
+    return [file.parent / str(pattern) for pattern in imports] if isinstance(imports, list) else []
 
 
 def _matching(pattern: Path, root: Path) -> list[Path]:
@@ -252,6 +264,10 @@ def _under_root(path: Path, root: Path) -> Path:
 def _text(path: Path, root: Path) -> str:
     with _under_root(path, root).open("rb") as content:
         return decode_text(content.read(MAX_FILE_BYTES))
+
+
+def split_path(config_path: str) -> list[Path]:
+    return [stable_path(Path(part)) for part in config_path.split(":") if part]
 
 
 def stable_path(path: Path) -> Path:

@@ -6,6 +6,7 @@ A failed check includes the configuration change that fixes the problem.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import Final, NoReturn
@@ -17,9 +18,15 @@ from spegel_gossip.interfaces.content import (
     ContentStoreUnavailableError,
 )
 from spegel_gossip.stores.containerd import config_toml
+from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
-from spegel_gossip.stores.containerd.config_toml import PluginTable, RegistrySettings, Release
-from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
+from spegel_gossip.stores.containerd.config_toml import (
+    DEFAULT_DIRECTORIES,
+    PluginTable,
+    RegistrySettings,
+    Release,
+)
+from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService, diagnose_socket
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.textfiles import TextFileError
 
@@ -31,7 +38,8 @@ RELOAD_INTERVAL: Final = 60.0
 RETRY_INTERVAL: Final = 1.0
 """Seconds between attempts to read the configuration while containerd is unavailable."""
 
-_DEFAULT_DIRECTORY: Final = Path("/etc/containerd/certs.d")
+FIRST_READ_TIMEOUT: Final = 5.0
+"""Seconds for which the first write of hosts.toml waits for a running containerd's configuration."""
 
 CRI_NAMESPACE: Final = "k8s.io"
 """The containerd namespace that Kubernetes uses. The CRI plugin's settings apply to no other namespace."""
@@ -54,6 +62,12 @@ class Configuration:
 
     containerd applies changes to these files only when it restarts.
     """
+
+    exported_path: str = ""
+    """`config_path` from the API of containerd 2.4, even if it is unknown whether containerd splits it."""
+
+    unseen: str = ""
+    """Why the mirror has read none or only some of the configuration files."""
 
     has_cri: bool = True
 
@@ -88,6 +102,7 @@ def read_configuration(
     if release is None:
         return None
     written, text, target = None, None, config_toml.default_table(release)
+    unseen = "its file was not found"
     try:
         if (found := config_toml.find_file(address, hosts_dirs)) is not None:
             files = config_toml.read_files(*found)
@@ -96,9 +111,11 @@ def read_configuration(
             )
             written = config_toml.from_files(release, files)
             text = config_toml.read_text(target, found[1])
-    except (OSError, TextFileError):
+            imports = [*map(str, config_toml.unmounted_imports(files))]
+            unseen = f"it imports {format_names(imports)}, which is not mounted" if imports else ""
+    except (OSError, TextFileError) as exc:
         # The file is not readable by this user, or became invalid after containerd loaded it.
-        pass
+        unseen = f"{exc.filename}: {exc.strerror}" if isinstance(exc, OSError) else "a file is not valid TOML"
     status = service.cri_config()
     reported = config_toml.from_status(status or {})
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
@@ -115,9 +132,37 @@ def read_configuration(
         target=target,
         reported=reported,
         written=written,
+        exported_path=exported.config_path if exported else "",
+        unseen=unseen,
         has_cri=status is not None,
         text=text,
     ).with_links()
+
+
+def read_once(address: Path, hosts_dirs: Sequence[Path]) -> Configuration | None:
+    """Connect to containerd and read its configuration. Return None if it does not respond. This blocks."""
+    if diagnose_socket(address) is None:
+        config = ContainerdConfig(address=address)
+        with suppress(ContentStoreUnavailableError), closing(ContainerdService(config)) as service:
+            return read_configuration(service, address, hosts_dirs)
+    return None
+
+
+def search_path(configuration: Configuration | None, hosts_dirs: Sequence[Path]) -> tuple[Path, ...]:
+    """Return the directories in which containerd may look for hosts.toml, in order.
+
+    In doubt the list is the longer one, because a new folder hides those of later directories.
+    """
+    given = {config_toml.stable_path(path): path for path in hosts_dirs}
+    found: Sequence[Path] = ()
+    if configuration is not None and configuration.has_cri:
+        known = configuration.known
+        found = config_toml.split_path(known.config_path if known else configuration.exported_path)
+        if known and known.link_target and not configuration.unseen:
+            found = found[:1]
+    if given.keys().isdisjoint(found):
+        found = DEFAULT_DIRECTORIES if [*given] == [DEFAULT_DIRECTORIES[0]] else [*given]
+    return tuple(dict.fromkeys(given.get(path, path) for path in found))
 
 
 def check_configuration(
@@ -128,9 +173,8 @@ def check_configuration(
 ) -> Iterator[Finding]:
     """Check that containerd reads `hosts_dirs`, and that layers stay on disk after unpacking.
 
-    Yields nothing if containerd's settings are unknown. `hosts_dirs` are the directories in which the mirror
-    writes hosts.toml, if any. `keeps_layers` is True if the mirror protects layers from deletion by
-    containerd.
+    `hosts_dirs` are the directories in which the mirror writes hosts.toml, if any. `keeps_layers` is True if
+    the mirror protects layers from deletion by containerd.
     """
     if configuration is None:
         return
@@ -143,6 +187,14 @@ def check_configuration(
                 f"{_migration_advice(configuration, written.conflicts)}, and restart containerd",
             )
         return
+    # Only the files tell whether containerd splits a list.
+    if known is None or (known.link_target and configuration.unseen):
+        yield Check.HOSTS_READ.warn(
+            f"the mirror cannot read containerd's configuration ({configuration.unseen}), so it is unknown "
+            "whether pulls use the mirror",
+            "make the files readable (in a pod, mount their directory at its path under /host); "
+            "`spegel-gossip doctor --pull` tests a pull",
+        )
     if known is None:
         return
     if hosts_dirs:
@@ -163,9 +215,9 @@ def _check_directories(
     """Check that containerd reads the mirror's directories, and suggest a fix if it does not."""
     read, written = known.directories, configuration.written or RegistrySettings()
     joined, name = _joined(hosts_dirs), f"containerd {configuration.version}"
-    if set(read) == set(hosts_dirs):
+    if read and set(read) <= set(hosts_dirs):
         how = f" through the link {known.config_path}" if known.is_linked else ""
-        return Check.HOSTS_READ.ok(f"{name} reads {joined}{how}")
+        return Check.HOSTS_READ.ok(f"{name} reads {_joined(read)}{how}")
     if not set(read).isdisjoint(hosts_dirs):
         return Check.HOSTS_READ.warn(
             f"{name} reads {_joined(read)}, but the mirror writes to {joined}, so another hosts.toml may "
@@ -207,6 +259,8 @@ def _config_change(
         configuration.target,
         configuration.written or configuration.reported or RegistrySettings(),
     )
+    if tuple(hosts_dirs) == DEFAULT_DIRECTORIES:
+        hosts_dirs = hosts_dirs[:1]  # Docker's files must not begin to apply.
     edits = [Edit(target.registry, "config_path", _joined(hosts_dirs))]
     if len(hosts_dirs) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
         edits.append(_local_pull(target))
@@ -286,21 +340,33 @@ class ConfigurationFollower:
     def __post_init__(self) -> None:
         self._configuration: Configuration | None = None
         self._logged = ""
+        self.changed = trio.Event()
+        """Set, and then replaced, when the configuration changes."""
 
     async def run(self) -> NoReturn:
         while True:
             connection = self.link.connected
             delay = RELOAD_INTERVAL
             try:
-                self._configuration = await self.link.call(
+                configuration = await self.link.call(
                     lambda service: read_configuration(service, self.address, self.hosts_dirs)
                 )
+                if configuration != self._configuration:
+                    self._configuration = configuration
+                    self.changed.set()
+                    self.changed = trio.Event()
                 self._log_bypass()
             except ContentStoreUnavailableError:
                 # The store reports the outage.
                 delay = RETRY_INTERVAL
             with trio.move_on_after(delay):
                 await connection.wait()
+
+    async def search_path(self, hosts_dirs: Sequence[Path]) -> tuple[Path, ...]:
+        if self._configuration is None and diagnose_socket(self.address) is None:
+            with trio.move_on_after(FIRST_READ_TIMEOUT):
+                await self.changed.wait()
+        return search_path(self._configuration, hosts_dirs)
 
     @property
     def directories(self) -> Sequence[Path]:
@@ -333,7 +399,7 @@ class ConfigurationFollower:
         files = configuration.written or (known if configuration.release < (2, 0) else None)
         if known.directories or files is None or files.conflicts:
             return None
-        return _check_directories(configuration, known, [known.link_target or _DEFAULT_DIRECTORY])
+        return _check_directories(configuration, known, [known.link_target or DEFAULT_DIRECTORIES[0]])
 
     def bypass_remedy(self) -> str:
         """Return advice for an operator whose pulls bypass the mirror for an unknown reason."""

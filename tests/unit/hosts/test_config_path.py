@@ -224,3 +224,33 @@ def test_a_shadowed_folder_names_the_folder_that_containerd_reads(tmp_path, firs
 
     assert f"containerd reads {used} instead" in notes[shadowed]
     assert ("hosts write" in notes[shadowed]) == was_written
+
+
+@pytest.mark.parametrize(
+    ("mirrored", "theirs", "written"),
+    [
+        ([], "private.test", []),
+        ([], "_default", []),
+        ([], "_backup", ["_default"]),
+        (["private.test:5000", "public.test"], "private.test_5000_", ["public.test"]),
+        (["public.test"], "_default", []),
+    ],
+)
+def test_no_folder_hides_one_in_a_directory_that_the_mirror_was_not_given(
+    tmp_path, mirrored, theirs, written
+):
+    own, later = tmp_path / "own", tmp_path / "later"
+    own.mkdir()
+    settings = HostsConfig(
+        hosts_dir=ConfigPath((own,)),
+        mirror=Address("127.0.0.1", 29500),
+        registries=tuple(map(RegistryUrl.parse, mirrored)),
+        search_path=(own, later),
+    )
+    assert write_hosts(settings)[0]
+    (later / theirs).mkdir(parents=True)
+
+    _, entries = write_hosts(settings)
+
+    assert [folder.name for folder in own.iterdir()] == written
+    assert all(f"--hosts-dir {own}:{later}" in one.note for one in entries if one.folder not in written)

@@ -18,7 +18,7 @@ from spegel_gossip.stores.containerd.config_toml import (
     read_files,
     table_to_edit,
 )
-from spegel_gossip.stores.containerd.hosts_check import Configuration, check_configuration
+from spegel_gossip.stores.containerd.hosts_check import Configuration, check_configuration, search_path
 from spegel_gossip.util.findings import Check, Level
 
 FILE = Path("/etc/containerd/config.toml")
@@ -184,8 +184,29 @@ def configuration(**changes: object) -> Configuration:
     return Configuration(**values)  # type: ignore[arg-type]
 
 
-def test_an_unknown_configuration_is_not_reported() -> None:
-    assert list(check_configuration(configuration(), [CERTS])) == []
+def test_an_unknown_configuration_is_a_warning() -> None:
+    (finding,) = check_configuration(configuration(unseen="its file was not found"), [CERTS])
+
+    assert finding.level is Level.WARN
+    assert "its file was not found" in finding.summary
+
+
+UNSPLIT = RegistrySettings(config_path=f"{CERTS}:/later", accepts_path_list=False)
+
+
+@pytest.mark.parametrize(
+    ("known", "later"),
+    [
+        ({"written": RegistrySettings(config_path=str(CERTS))}, []),
+        ({"written": RegistrySettings(config_path=f"{CERTS}:/later")}, ["/later"]),
+        ({"written": UNSPLIT}, []),
+        ({"written": UNSPLIT, "unseen": "an import"}, ["/later"]),
+        ({"exported_path": f"{CERTS}:/later"}, ["/later"]),
+        ({}, ["/etc/docker/certs.d"]),
+    ],
+)
+def test_a_later_directory_counts_unless_containerd_is_known_to_ignore_it(known, later):
+    assert search_path(configuration(**known), [CERTS]) == (CERTS, *map(Path, later))
 
 
 def test_a_snap_revision_is_replaced_by_the_current_symlink() -> None:
