@@ -170,6 +170,7 @@ class Cluster:
         for host in self._registries if self.directory else ():
             (folder := self.directory / "certs.d" / host).mkdir(parents=True, exist_ok=True)
             text = f'server = "http://{host}"\n[host."http://{MIRROR[0]}:{MIRROR[1]}"]\n'
+            text += 'dial_timeout = "1s"\n' * (not self.scenario.can_redirect)
             if host in self.caches:
                 name, path = self.caches[host]
                 text += f'[host."http://{name}/v2{path}"]\n' + "override_path = true\n" * bool(path)

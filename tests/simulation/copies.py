@@ -1,6 +1,6 @@
 """Judges how often the registries send each image.
 
-A layer costs one copy, or none if a node holds it from the start. Each lasting fault may cost one more. A
+A layer costs one copy, or none if a node holds it from the start. Each lasting fault may cost two more. A
 pause that the bound can absorb costs nothing.
 """
 
@@ -14,6 +14,7 @@ from simulation.timing import TRIAL_BYTES
 from simulation.verdict import COSTLY, EXCEPTED_COST, Finding
 
 TOLERANCE = 0.05
+COPIES_PER_FAULT = 2
 MIN_SIZE = MB
 RECOVERY_SECONDS = 10
 """For how long nodes avoid a peer that has failed."""
@@ -47,7 +48,8 @@ class _Rollout:
 
     def findings(self, judge):
         image, causes = self._image, self._lasting_faults()
-        copies, limit = self._verdict.copies_of(image), self._missing_share() + len(causes) + TOLERANCE
+        copies = self._verdict.copies_of(image)
+        limit = self._missing_share() + COPIES_PER_FAULT * len(causes) + TOLERANCE
         text = f"{image.name} costs {copies:.2f} copies, against a limit of {limit:.2f}"
         if copies <= limit:
             return

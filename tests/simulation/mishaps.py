@@ -116,6 +116,7 @@ class Mishaps(Dice):
             tuple(settings.items()),
             # For a minute after nodes have joined, the former owners of keys still decide.
             age=65 if self._chance(0.1) else self._pick(2, 3),
+            can_redirect=self._chance(0.75),
             seed=self._seed,
         )
 

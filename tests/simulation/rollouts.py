@@ -79,6 +79,7 @@ class Rollout(Dice):
             tuple(sorted([*samples, *pulls, *faults], key=lambda event: event.at)),
             (self._registry,),
             age=2,
+            can_redirect=self._chance(0.75),
             seed=self._seed,
         )
 
@@ -88,7 +89,7 @@ class Rollout(Dice):
         scale = self._seconds * self._rate * MBIT / decisive
         return Image(
             f"registry.test/{name}:v1",
-            layers(name, *(size if size < MB else round(size * scale, -3) for size in sizes)),
+            layers(name, *_scaled(sizes, scale)),
             held_by=(0,) * self._chance(0.35),
             has_index=self._chance(0.7),
         )
@@ -136,3 +137,27 @@ class Rollout(Dice):
     def _slowed_to(self, share):
         """Return the factor at which the registry gives a share of the bottleneck's rate."""
         return round(share * self._rate / (self._registry.per_connection or self._registry.rate), 4)
+
+
+class SlowHolder(Dice):
+    """A herd on faster links, whose only holder has a fraction of their rate."""
+
+    def scenario(self):
+        node, shape = Node(down=100, **self._containerd() | {"discards_layers": False}), self._pick(*SHAPES)
+        scale = self._pick(50, 150) * MB / sum(SHAPES[shape])
+        sizes = self._pick([MB] * 60, *[_scaled(SHAPES[shape], scale)] * 2)
+        image = Image("registry.test/app:v1", layers("app", *sizes), held_by=(0,))
+        spell = [ChangeRate(0, 0.025), *measuring_pulls(), ChangeRate(4.4, 1)]
+        before, count = self._pick(measuring_pulls(), measuring_pulls(), spell, []), self._pick(2, 6)
+        return Scenario(
+            (replace(node, up=self._pick(10, 25)), *[node] * (count - 1)),
+            (*SAMPLES, image),
+            (*before, *(Pull(4.5, number, image.name) for number in range(1, count))),
+            can_redirect=self._chance(0.75),
+            age=2,
+            seed=self._seed,
+        )
+
+
+def _scaled(sizes, scale):
+    return [size if size < MB else round(size * scale, -3) for size in sizes]

@@ -252,6 +252,8 @@ class Scenario(_Value):
     registries: tuple[Registry, ...] = (Registry(),)
     settings: tuple[tuple[str, str], ...] = ()
     """The mirrors' flags without dashes, such as `("min-copies", "2")`."""
+    can_redirect: bool = True
+    """If False, the mirror's entry in hosts.toml has a setting, so a declined download queues again."""
     age: float = 5
     """Seconds for which the mirrors run before time 0."""
     seed: int = 0

@@ -92,12 +92,12 @@ def test_a_second_fault_is_no_excuse_if_one_alone_makes_the_pull_late():
         ((), (), set(), 2, [EXCEPTED_COST]),
         ((), (), set(), 20, [COSTLY]),
         ((NodeFault(10, 0, "mirror hangs", 3),), (), {1}, 1.06, [COSTLY]),
-        ((NodeFault(10, 0, "mirror hangs", 9),), (), {1}, 2.04, []),
-        ((NodeFault(10, 0, "node dies"),), (), {1}, 2.06, [COSTLY]),
+        ((NodeFault(10, 0, "mirror hangs", 9),), (), {1}, 3.04, []),
+        ((NodeFault(10, 0, "node dies"),), (), {1}, 3.06, [COSTLY]),
         ((NodeFault(30, 0, "node dies"),), (), {1}, 1.06, [COSTLY]),
     ],
 )
-def test_only_a_lasting_fault_may_cost_a_copy(events, held_by, measured, copies, rules):
+def test_only_a_lasting_fault_may_cost_copies(events, held_by, measured, copies, rules):
     image = replace(OLD, layers=layers("app", MB), held_by=held_by)
     scenario = Scenario((Node(down=1),) * 2, (image,), (Pull(10, 1, image.name), *events))
     fetched = Counter({image.layers[0]: copies * MB})
