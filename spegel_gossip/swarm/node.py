@@ -395,7 +395,10 @@ class SwarmNode:
         untried = (name for name in sources if name not in fetch.failed and name not in fetch.forgiven)
         unusable = {name: Failure.BROKEN for name in untried if not self._can_reach(name)}
         fetch.failed |= unusable
-        holders = sorted(self._names(deal.holders), key=lambda name: self._was_silent(name, now))
+        holders = sorted(
+            self._names(deal.holders),
+            key=lambda name: (fetch.pull.has_failed(name), self._was_silent(name, now)),
+        )
         self._set_sources(fetch, sources, holders)
         if unusable:
             self._ask(fetch, now)

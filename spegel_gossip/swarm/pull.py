@@ -213,6 +213,9 @@ class Pull:
         is_cheap = sum(self._work().sizes) <= CHEAP_BYTES
         return self._cause is not Reason.UNMEASURED or self.schedule.is_slipping or is_cheap
 
+    def has_failed(self, source: str) -> bool:
+        return source in self._failures
+
     def waits_for(self, source: str, now: float) -> bool:
         """Return whether to try a failed source again, when the only alternative is the registry."""
         may_have_paused = self._failures.get(source) is Failure.SILENT
