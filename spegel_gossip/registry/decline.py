@@ -21,6 +21,7 @@ from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
 from spegel_gossip.net.http.connection import Connection, Exchange
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
@@ -94,27 +95,26 @@ class Decliner:
         if name.digest is not None and exchange.request.method == "GET":
             # All ranges of a split download would pass the mirror, and they cannot fall back if it stops.
             may_split = "range" in exchange.request.headers and self._is_split.get(repository_of(name), True)
-            url = None if may_split else await self._next_url(request)
+            url = None if may_split else await self._next_url(name, exchange.request)
             return _bad_gateway(miss) if url is None else _redirect(miss, url)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")
-        if isinstance(request, BlobRequest) or (url := await self._next_url(request)) is None:
+        if isinstance(request, BlobRequest) or (url := await self._next_url(name, exchange.request)) is None:
             return _failed_request(miss, name)
         redirected = self._names[exchange.connection] = _RedirectedName(name, _redirect(miss, url))
         return redirected.response
 
-    async def _next_url(self, request: ManifestRequest | BlobRequest) -> str | None:
+    async def _next_url(self, name: Reference, request: Request) -> str | None:
         """Return the URL that containerd would request next, or None if it must not be redirected."""
-        name = request.name
-        if not (hosts := await self._next_hosts(name.registry, by_tag=name.digest is None)):
+        # `name` is normalized, but containerd chooses its hosts.toml and its URL by the pod's spelling.
+        registry = request.query().get("ns")
+        if not registry or not (hosts := await self._next_hosts(registry, by_tag=name.digest is None)):
             return None
         host, *others = hosts
         # A pull that the registry would finish must not wait twice for a dead cache.
         if others and host.is_cache and not self._is_responding(name.registry, host):
             return None
-        route = "manifests" if isinstance(request, ManifestRequest) else "blobs"
-        path = f"{name.repository}/{route}/{name.digest or name.tag}"
-        return f"{escape_message(host.url)}/{path}{query_for(host, name.registry)}"
+        return escape_message(host.url + request.path.removeprefix("/v2")) + query_for(host, registry)
 
 
 def _redirect(miss: RegistryResponse, location: str) -> RegistryResponse:

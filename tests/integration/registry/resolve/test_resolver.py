@@ -669,3 +669,15 @@ async def test_a_download_that_containerd_may_split_into_ranges_is_not_redirecte
     replies = [await declined(mirror, "GET", LAYER, wanted=wanted) for wanted in ranges]
 
     assert replies == [502, SERVER, SERVER, 502, 502]
+
+
+@pytest.mark.parametrize(
+    ("query", "location"),
+    [("?ns=Index.docker.io", f"{SERVER.url}/app/{LAYER}?ns=Index.docker.io"), ("", None)],
+)
+async def test_a_redirect_keeps_the_spelling_of_the_request(start, query, location):
+    mirror = await start()
+
+    reply = await mirror.client.ask(f"/v2/app/{LAYER}{query}", headers=[("User-Agent", "containerd/v2.4.3")])
+
+    assert reply.headers.get("location") == location
