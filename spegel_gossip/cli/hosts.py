@@ -118,6 +118,7 @@ def hosts_config(values: Mapping[str, Any]) -> HostsConfig:
     return HostsConfig(
         hosts_dir=values["hosts_dir"],
         mirror=values["mirror_address"] or values["registry_listen"],
+        is_forwarded=values["mirror_address"] not in {None, values["registry_listen"]},
         registries=values["mirror_registries"],
     )
 

@@ -14,7 +14,7 @@ settings. It reads the file as follows (see its `remotes/docker/config/hosts.go`
 - The top-level `ca`, `client`, `header` and `override_path` keys apply to `server`.
 - If there is no hosts.toml, it uses the certificate files in the registry's folder.
 - containerd 1.6 also uses those certificates if hosts.toml has no `[host]` table.
-- Versions before 2.1 ignore `dial_timeout`.
+- From 2.1, a `dial_timeout` gives its host a separate HTTP client, with tokens of its own.
 """
 
 from __future__ import annotations
@@ -36,9 +36,12 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
 
 _DIAL_TIMEOUT: Final = "200ms"
-"""containerd's connect timeout for the mirror. It is short because the mirror is on the same node."""
 
-_TABLE: Final = {"capabilities": ["pull", "resolve"], "dial_timeout": _DIAL_TIMEOUT}
+_TABLE: Final = {"capabilities": ["pull", "resolve"], "override_path": False}
+"""The mirror's entry. The redundant key tells it from an operator's own if the marker comments are lost."""
+
+_TABLE_WITH_TIMEOUT: Final = {"capabilities": ["pull", "resolve"], "dial_timeout": _DIAL_TIMEOUT}
+"""The entry where connections to the mirror may be dropped. It rules out redirects to the registry."""
 
 _UNSPECIFIED: Final = {"0.0.0.0": "127.0.0.1", "::": "127.0.0.1"}  # noqa: S104 - replaced, not bound
 """Maps wildcard listen addresses to the loopback address to write in hosts.toml.
@@ -95,6 +98,8 @@ class WantedMirror:
     registry: RegistryUrl | None = None
     """The upstream registry to write as the `server` key, or None for the one in the image name."""
 
+    has_dial_timeout: bool = False
+
 
 def mirror_url(listen: Address) -> str:
     """Return the URL at which a client on this machine reaches the mirror."""
@@ -150,7 +155,7 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
     # An editor may have changed the encoding. Preserve it.
     mark, encoding = byte_order_mark(content)
     text, created = _strip_block(_decoded(content[len(mark) :], encoding), mirror)
-    if created is None and _hosts_in(_parsed(text)).get(mirror) == _TABLE:
+    if created is None and _hosts_in(_parsed(text)).get(mirror) in (_TABLE, _TABLE_WITH_TIMEOUT):
         # A program rewrote the file and dropped the marker comments.
         text, created = _OUR_SERVER.sub("", _without_host(text, mirror)), CreatedFor.TABLE
     return (mark + text.encode(encoding) if text or created is None else b""), created
@@ -267,7 +272,8 @@ def _body(
         # Once the file has a host, containerd uses the folder's certificates only if they are listed.
         lines += [f"{key} = {json.dumps(value)}" for key, value in certificates.items()]
     lines.append(f"[host.{json.dumps(desired.mirror)}]")
-    lines += [f"  {key} = {json.dumps(value)}" for key, value in _TABLE.items()]
+    table = _TABLE_WITH_TIMEOUT if desired.has_dial_timeout else _TABLE
+    lines += [f"  {key} = {json.dumps(value)}" for key, value in table.items()]
     return "".join(f"{line}\n" for line in lines)
 
 

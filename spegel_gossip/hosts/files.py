@@ -6,10 +6,12 @@ import contextlib
 import errno
 import fcntl
 import os
+import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
@@ -29,6 +31,7 @@ from spegel_gossip.hosts.plan import (
     wanted_folders,
 )
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
+from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.node_files import locate
@@ -36,6 +39,8 @@ from spegel_gossip.util.selinux import permission_remedy
 
 MIN_REPAIR_DELAY = 0.05
 """Minimum seconds to wait before restoring a modified hosts.toml, so that the other program can finish."""
+
+CONNECT_TIMEOUT = 0.2
 
 MAX_ATTEMPTS = 3
 """The maximum number of attempts to update files that another program is modifying."""
@@ -46,6 +51,9 @@ class HostsConfig:
     hosts_dir: ConfigPath
     mirror: Address
     """The address at which the local containerd reaches the mirror."""
+
+    is_forwarded: bool = False
+    """Whether that address is not the mirror's own, as with a hostPort."""
 
     registries: tuple[RegistryUrl, ...] = ()
     """The registries to mirror; empty for all."""
@@ -141,6 +149,8 @@ def _wanted(
     """Return the folders that should list the mirror, and those that must not be created, with the reason."""
     read = [directory for directory in config.search_path if directory in directories] or directories
     wanted = wanted_folders(config.mirror_url, config.registries, read, seen)
+    if _may_drop_connections(config):
+        wanted = {path: replace(mirror, has_dial_timeout=True) for path, mirror in wanted.items()}
     withheld = {
         path: f"skipped, so containerd bypasses the mirror: it {harm}: give --hosts-dir "
         f"{ConfigPath(config.search_path)} (in the chart, containerdRegistryConfigPath)"
@@ -150,6 +160,18 @@ def _wanted(
         if later not in directories and (harm := _harm(path.name, later))
     }
     return {path: mirror for path, mirror in wanted.items() if path not in withheld}, withheld
+
+
+def _may_drop_connections(config: HostsConfig) -> bool:
+    """Return whether containerd could wait for a connection to the mirror, which takes 30 s to time out."""
+    host = urlsplit(config.mirror_url).hostname or ""
+    if config.is_forwarded or not is_loopback(host):
+        return True
+    try:
+        socket.create_connection((host, config.mirror.port), CONNECT_TIMEOUT).close()
+    except OSError as exc:
+        return isinstance(exc, TimeoutError)  # a firewall rule
+    return False
 
 
 def _harm(folder: str, later: Path) -> str:

@@ -74,7 +74,7 @@ def test_an_unparsable_file_fails_the_removal_of_marked_entries_only_if_it_has_o
 ):
     where, file = f"--hosts-dir={tmp_path}", tmp_path / "_default" / "hosts.toml"
     run_cli(["hosts", "write", where])
-    lines = file.read_text().replace('"200ms"', "200ms").splitlines(keepends=True)
+    lines = file.read_text().replace('"pull"', "pull").splitlines(keepends=True)
     file.write_text("".join(line for line in lines if is_marked or not line.startswith("#")))
 
     assert run_cli(["hosts", "remove", "--marked-only", where]) == status
