@@ -73,9 +73,7 @@ class MirrorUse:
             yield self._bypass_finding(unexplained)
         if self._pulls.has_requests:
             yield Check.HOSTS_READ.ok(f"{self._runtime} pulls through the mirror")
-        # A Docker build resolves its base images without storing them.
-        stalled = self._pulls.stalled(trio.current_time())
-        if names := [str(pull.name) for pull in stalled if not self._is_docker or pull.pending]:
+        if names := [str(pull.name) for pull in self._pulls.stalled(trio.current_time())]:
             yield Check.IMAGE.warn(
                 f"the pull of {format_names(names)} failed or stalled",
                 f"run `spegel-gossip doctor {names[0]}` to find out why the pull did not finish",

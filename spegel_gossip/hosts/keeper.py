@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -15,7 +16,7 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.inotify import Inotify, Mask
@@ -61,15 +62,28 @@ class HostsKeeper:
 
     Two programs that undo each other's changes would loop forever. Repairs therefore back off
     exponentially, until the files stay unchanged for a full interval.
+
+    A paused mirror is removed from the files. Pulls that have begun keep the hosts that they have read.
     """
 
     def __init__(
-        self, config: HostsConfig, runtime: Runtime | None = None, *, remove_on_exit: bool = False
+        self,
+        config: HostsConfig,
+        runtime: Runtime | None = None,
+        *,
+        remove_on_exit: bool = False,
+        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._config = config
         self._runtime = runtime
         self._reconfigured = trio.Event()
         self._remove_on_exit = remove_on_exit
+        self._is_paused = is_paused
+        self._is_listed = True
+        self.on_listed: Callable[[float], None] = lambda _since: None
+        """Called with the time from which containerd should ask the mirror: infinity in a pause."""
+
+        self._requested, self._updated = trio.Event(), trio.Event()
         self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
         self._logged: object = None
@@ -90,6 +104,11 @@ class HostsKeeper:
                 with trio.CancelScope(shield=True):
                     await self._remove()
 
+    async def update(self) -> None:
+        """Have the files checked now, and wait for that. The caller sets the timeout."""
+        self._requested.set()
+        await self._updated.wait()
+
     async def _remove(self) -> None:
         try:
             changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
@@ -105,9 +124,12 @@ class HostsKeeper:
             repaired_at = trio.current_time()
             while True:
                 await self._wait(watch)
-                await trio.sleep(self._config.repair_delay(self._repairs))
                 watch.drain()
-                if await self._repair(watch):
+                if self._requested.is_set():
+                    updated, self._requested, self._updated = self._updated, trio.Event(), trio.Event()
+                    await self._repair(watch)
+                    updated.set()
+                elif await self._repair(watch):
                     self._repairs += 1
                     repaired_at = trio.current_time()
                     if self._repairs == CONFLICT_REPAIRS:
@@ -118,19 +140,32 @@ class HostsKeeper:
                     self._repairs = 0
 
     async def _wait(self, watch: Watch) -> None:
-        """Wait until a file or containerd's configuration changes, or the next check is due."""
+        """Wait until a file or containerd's configuration changes, or a check is requested or due."""
 
-        async def wait_for_files() -> None:
-            await watch.wait(self._config.recheck_interval)
+        async def end_after(wait: Callable[[], Awaitable[None]]) -> None:
+            await wait()
+            await trio.sleep(self._config.repair_delay(self._repairs))
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait_for_files)
-            await self._reconfigured.wait()
+            nursery.start_soon(end_after, partial(watch.wait, self._config.recheck_interval))
+            nursery.start_soon(end_after, self._reconfigured.wait)
+            await self._requested.wait()
             nursery.cancel_scope.cancel()
 
+    async def _edit_files(self) -> list[Change]:
+        if is_listed := not self._is_paused():
+            changes, self._entries = await run_in_thread(write_hosts, self._config)
+        else:
+            changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
+            self._entries = ()
+        if is_listed != self._is_listed:
+            self._is_listed = is_listed
+            self.on_listed(trio.current_time() if is_listed else math.inf)
+        return changes
+
     async def _repair(self, watch: Watch) -> bool:
-        """Add the mirror to every hosts.toml that lacks it, and return whether any file changed."""
+        """Bring every hosts.toml up to date, and return whether any file changed."""
         own = self._config.hosts_dir.directories
         if self._runtime is not None:
             self._config = replace(self._config, search_path=await self._runtime.search_path(own))
@@ -141,7 +176,7 @@ class HostsKeeper:
             log.warning("cannot watch hosts.toml with inotify; polling instead", reason=watch.error)
         self._watch_error = watch.error
         try:
-            changes, self._entries = await run_in_thread(write_hosts, self._config)
+            changes = await self._edit_files()
         except ConfigError as exc:
             FAILURES.inc()
             if self._write_error != str(exc):
@@ -169,6 +204,8 @@ class HostsKeeper:
         if self._write_error:
             summary, _, remedy = self._write_error.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
+        elif not self._is_listed:
+            yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while it is paused")
         elif self._repairs >= CONFLICT_REPAIRS:
             yield Check.HOSTS_WRITTEN.warn(
                 f"another program keeps removing the mirror from {self._last_file}",

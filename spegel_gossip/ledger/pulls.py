@@ -181,7 +181,7 @@ class Ledger:
         """The digest of each image in the store, even if some layers are missing."""
 
         self.has_requests = False
-        self.observing_since = 0.0
+        self.observing_since = self._listed_since = 0.0
         self._pulls: BoundedTable[Reference, Pull] = BoundedTable(MAX_PULLS)
         self._finished: BoundedTable[Digest, Pull] = BoundedTable(MAX_PULLS)
         """The latest pull that downloaded blobs or used a copy, by image digest."""
@@ -319,10 +319,15 @@ class Ledger:
         self._copies.pop(digest, None)
         return is_unseen
 
+    def mirror_listed(self, since: float) -> None:
+        """Record from when hosts.toml lists the mirror. Pulls that began earlier are no sign of a fault."""
+        self._listed_since = since + SETTLING_TIME
+        self._bypasses.clear()
+
     def bypassed(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> None:
         """Record that an image came from the registry without any request to the mirror."""
-        self._bypasses[name.registry] = Bypass(name, now)
-        since = self._arrived_at(digest)
+        if (since := self._arrived_at(digest)) >= self._listed_since:
+            self._bypasses[name.registry] = Bypass(name, now)
         for part in _parts(digest, manifests):
             if part in self._unrequested and self._arrived_at(part) >= since:
                 self._count_unrequested(part, now, is_manifest=part in manifests).is_claimed = True
@@ -414,12 +419,11 @@ class Ledger:
                 yield pull
 
     def stalled(self, now: float) -> list[Pull]:
-        """Return the unfinished pulls that are neither receiving data nor unpacking."""
-        return [
-            pull
-            for pull in self.unfinished(now)
-            if not pull.is_active(now) and (pull.pending or not pull.blobs)
-        ]
+        """Return the pulls whose downloads have stopped.
+
+        A pull that never got past its name is left out. That is usually a typo, which its own error explains.
+        """
+        return [pull for pull in self.unfinished(now) if pull.pending and not pull.is_active(now)]
 
     def is_writing(self, pull: Pull) -> bool:
         """Return whether the store has begun a blob of the pull, and not finished or abandoned it."""

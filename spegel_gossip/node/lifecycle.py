@@ -142,7 +142,14 @@ async def start(
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
     # Write hosts.toml after the registry endpoint is up, and before reporting ready.
     if config.write_hosts:
-        keeper = HostsKeeper(_hosts_config(config), configuration, remove_on_exit=config.remove_hosts_on_exit)
+        keeper = HostsKeeper(
+            _hosts_config(config),
+            configuration,
+            remove_on_exit=config.remove_hosts_on_exit,
+            is_paused=parts.declarations.is_paused,
+        )
+        parts.declarations.on_pause_changed = keeper.update
+        keeper.on_listed = parts.ledger.mirror_listed
         await tasks.start("hosts", _keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
     parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)
@@ -233,7 +240,12 @@ async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
 
 
 def _hosts_config(config: NodeConfig) -> HostsConfig:
-    return HostsConfig(hosts_dir=config.hosts_dir, mirror=config.mirror, registries=config.mirror_registries)
+    return HostsConfig(
+        hosts_dir=config.hosts_dir,
+        mirror=config.mirror,
+        is_forwarded=config.mirror != config.registry_listen,
+        registries=config.mirror_registries,
+    )
 
 
 def _withdraw_if_port_taken(config: NodeConfig) -> None:

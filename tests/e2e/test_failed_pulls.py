@@ -1,128 +1,198 @@
 """A pull that fails at the registry reads as it does on a node without a mirror.
 
-`pytest -rP` shows the errors.
+Each case has an HTTPS registry of its own, and the mirror writes the only hosts.toml for it. `pytest -rP`
+shows the errors and the numbers of requests.
 """
 
 import re
-from concurrent.futures import ThreadPoolExecutor
+import shutil
+from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from e2e.test_hesitant_registries import Bench
 from e2e.test_name_resolution import result
-from lab.kubelet import back_off, enable_cri, pull
-from lab.registry import HOST
+from lab.containerd import BOTH
+from lab.kubelet import enable_cri, pull
+from lab.node import MIRROR_PORT
+from lab.process import wait_until
+from lab.stock_registry import SYSTEM_CAS
 from lab.tokens import LOGIN
 
+CONTAINERD_VERSIONS = BOTH
 WRONG_LOGIN = ("lab", "wrong")
-DOCTOR = "spegel-gossip doctor"
-TOO_LONG = "x" * 64
-"""A DNS label for which a lookup fails without sending a query."""
-
-TEMPORARY = re.compile(r"(?i)timeout|bad gateway|(service|temporarily) unavailable|too many requests")
-"""Words for which Airflow waits for the next attempt, instead of aborting its task."""
+NO_SUCH_HOST = "mistyped.onion"
+"""A name for which containerd's lookup fails without sending a query."""
 
 
-@pytest.fixture
-def bench(shared_lab, monkeypatch, tmp_path):
-    """The nodes' nameserver never responds."""
-    nameserver, resolv_conf = shared_lab.registry.namespace, tmp_path / "resolv.conf"
-    nameserver.close_port(53, "udp")
-    resolv_conf.write_text(f"nameserver {nameserver.address}\nsearch .\noptions timeout:1 attempts:1\n")
-    for node in shared_lab.nodes:
-        node.namespace.files[Path("/etc/resolv.conf")] = resolv_conf
-    enable_cri(shared_lab.nodes)
+def on(method, route, verdict):
+    return lambda request: verdict if request.method == method and f"/{route}/" in request.path else None
+
+
+def basic_challenge(_request):
+    return 401, {"WWW-Authenticate": 'Basic realm="lab"'}
+
+
+@dataclass(frozen=True)
+class Case:
+    cause: str
+    rule: Callable = lambda _request: None
+    login: tuple | None = LOGIN
+    token_status: int | None = None
+    host: str | None = None
+    is_expired: bool = False
+    is_closed: bool = False
+
+    extra_logins: int = 0
+    """How many more logins the registry may refuse than with no mirror."""
+
+
+CASES = {
+    "no secret": Case("pull access denied", login=None),
+    "wrong secret": Case("401 Unauthorized", login=WRONG_LOGIN),
+    "no secret, Basic": Case("no basic auth credentials|401", basic_challenge, login=None),
+    "wrong secret, Basic": Case("401 Unauthorized", basic_challenge, WRONG_LOGIN, extra_logins=2),
+    "token service": Case("502 Bad Gateway", token_status=502),
+    "mistyped name": Case(": not found$", lambda _request: 404),
+    "mistyped host": Case("no such host", host=NO_SUCH_HOST),
+    "refused connection": Case("connection refused", is_closed=True),
+    "certificate": Case("certificate has expired", is_expired=True),
+    "forbidden": Case("403 Forbidden", lambda _request: 403),
+    "rate limit": Case("429 Too Many Requests", lambda _request: 429),
+    "outage": Case("503 Service Unavailable", lambda _request: 503),
+    "pull quota": Case("429 Too Many Requests", on("GET", "manifests", 429)),
+    "deleted blob": Case("not found", on("GET", "blobs", 404)),
+    "forbidden blob": Case("403 Forbidden", on("GET", "blobs", 403)),
+    "blob store": Case("503 Service Unavailable", on("GET", "blobs", 503)),
+}
+
+
+@pytest.fixture(scope="module")
+def bench(shared_lab, tmp_path_factory):
     with ExitStack() as stack:
         stack.callback(shared_lab.end_nodes)
-        bench = Bench(shared_lab, stack, monkeypatch, tmp_path)
+        bench = Bench(shared_lab, stack, None, tmp_path_factory.mktemp("bench"))
+        (resolv_conf := bench.directory / "resolv.conf").write_text("nameserver 127.0.0.1\nsearch .\n")
+        bench.ca = bench.authority.issue("any", "127.0.0.1").authority
+        for node in (bench.puller, bench.control):
+            node.namespace.files |= {Path("/etc/resolv.conf"): resolv_conf, SYSTEM_CAS: bench.ca}
+            shutil.rmtree(node.hosts)
+            node.hosts.mkdir()
+        enable_cri([bench.puller, bench.control])
         shared_lab.registry.start(tokens=bench.tokens)
+        bench.puller.writes_hosts = True
+        shared_lab.start_nodes(nodes=[bench.puller])
         yield bench
 
 
-def alias(bench, host, server):
-    """Make `host` another registry, with the given URL."""
-    for node in (bench.puller, bench.control):
-        hosts = (node.hosts / HOST / "hosts.toml").read_text().partition("\n")[2].strip()
-        (node.hosts / host).mkdir(exist_ok=True)
-        (node.hosts / host / "hosts.toml").write_text(f'server = "{server}"\n{hosts or "[host]"}\n')
+@dataclass(frozen=True)
+class Attempt:
+    error: str
+    requests: int
+    logins: int
 
 
-def on_blobs(status):
-    return lambda request: status if "/blobs/" in request.path else None
+def attempt(bench, node, front, name, case):
+    token_requests = Counter()
+    bench.tokens.rule = lambda _repository, has_login: token_requests.update([has_login]) or case.token_status
+    front.requests.clear()
+    error = pull(node, name, case.login).error
+    requests = [one for one in front.requests if one.headers["User-Agent"].startswith("containerd/")]
+    passwords = sum(one.headers.get("Authorization", "").startswith("Basic") for one in requests)
+    return Attempt(re.sub(r"current time \S+", "", error), len(requests), token_requests[True] + passwords)
 
 
-def on_manifests(status, method):
-    return lambda request: status if request.is_manifest and request.method == method else None
+def prepare(bench, case, *, by_digest=False):
+    """Return a registry that behaves as the case says, a new image in it, and the image's name."""
+    front, image = bench.front(bench.tls(is_expired=case.is_expired)), bench.push("v1")
+    front.rule = case.rule
+    if case.is_closed:
+        front.close()
+    host = case.host or front.url.removeprefix("https://")
+    return front, image, f"{host}/{bench.repository}" + (f"@{image.root.digest}" if by_digest else ":v1")
 
 
-def errors_of(node, cases):
-    with ThreadPoolExecutor(len(cases)) as pool:
-        outcomes = {case: pool.submit(pull, node, name, login) for case, (name, login, _) in cases.items()}
-    return {case: outcome.result().error for case, outcome in outcomes.items()}
+def without_redirect(bench, front, error):
+    """Remove the two traces that a redirect leaves in containerd's errors."""
+    if bench.lab.build.version.startswith("1."):  # A download's error has the URL that was asked first.
+        error = re.sub(rf"http://127.0.0.1:{MIRROR_PORT}(\S+)\?ns=[^\s:]+", rf"{front.url}\1", error)
+    return re.sub(r'failed to do request: Head "\S+": (failed to authorize) redirect', r"\1", error)
 
 
-def matching(pattern, errors):
-    return {case for case, error in errors.items() if re.search(pattern, error)}
+@pytest.mark.parametrize("by_digest", [False, True], ids=["tag", "digest"])
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+def test_each_attempt_fails_as_without_the_mirror(bench, case, by_digest):
+    front, _, name = prepare(bench, case, by_digest=by_digest)
+
+    for _ in range(2):
+        alone, mirrored = (attempt(bench, node, front, name, case) for node in (bench.control, bench.puller))
+
+        print(alone, mirrored, sep="\n")  # noqa: T201
+        assert re.search(case.cause, alone.error)
+        assert without_redirect(bench, front, mirrored.error) == alone.error
+        assert mirrored.logins <= alone.logins + case.extra_logins
+        assert mirrored.requests <= 2 * alone.requests
 
 
-def test_temporary_failures_read_as_temporary_and_the_first_retry_names_the_cause(bench):
-    bench.start(bench.registry.url, arguments=["--resolve-policy=strict=registry"])
-    fronts, pushed = [], {}
+@pytest.mark.parametrize("omitted", ["", "Docker-Content-Digest"], ids=["usual", "no digest"])
+def test_a_healthy_pull_sends_the_registry_the_same_requests(bench, omitted):
+    front, image, name = prepare(bench, case := Case(""))
+    front.omitted_header = omitted
 
-    def push(repository, fault=None, server=bench.registry.url):
-        """Give each case a registry name of its own, and so its own circuit breaker."""
-        if fault is not None:
-            fronts.append(front := bench.front())
-            front.rule, server = fault, front.url
-        alias(bench, host := f"r{len(pushed)}.lab", server)
-        bench.repository = repository
-        pushed[name := f"{host}/{repository}:v1"] = bench.push("v1")
-        return name
+    alone, mirrored = (attempt(bench, node, front, name, case) for node in (bench.control, bench.puller))
 
-    private, blobless = push("team/private"), push("public/store", on_blobs(503))
-    pinned = private.replace(":v1", f"@{pushed[private].root.digest}")
-    expired = bench.front(bench.tls(is_expired=True))
-    temporary = {
-        "outage": (push("public/down", lambda _: 503), None, "503 Service Unavailable"),
-        "rate limit": (push("public/limit", on_manifests(429, "HEAD")), None, "429 Too Many Requests"),
-        "pull quota": (push("public/quota", on_manifests(429, "GET")), None, "429 Too Many Requests"),
-        "blob store": (blobless, None, "503 Service Unavailable"),
-        "private blob store": (push("team/store", on_blobs(503)), LOGIN, DOCTOR),
-        "token service": (push("public/tokens"), None, "502 Bad Gateway"),
-        "token service, for logins": (push("team/logins"), LOGIN, "503 Service Unavailable"),
-        "silent DNS": (push("public/dns", server="https://registry.test"), None, "timeout"),
-    }
-    permanent = {
-        "no pull secret": (private, None, "pull access denied"),
-        "no pull secret, by digest": (pinned, None, "pull access denied"),
-        "wrong password": (push("team/other"), WRONG_LOGIN, "401 Unauthorized"),
-        "no such private tag": (f"{private}-missing", LOGIN, ": not found$"),
-        "no such public tag": (f"{blobless}-missing", None, ": not found$"),
-        "no such host": (push("public/host", server=f"https://{TOO_LONG}.invalid"), None, "no such host"),
-        "certificate": (push("public/tls", server=expired.url), None, "certificate"),
-    }
-    unprobed = {"no pull secret, no probes": (push("team/strict"), None, f"pull access denied|{DOCTOR}")}
-    cases = temporary | permanent | unprobed
-    bench.tokens.rule = lambda *asked: {("public/tokens", False): 502, ("team/logins", True): 503}.get(asked)
+    assert mirrored == alone
+    assert pull(bench.puller, name, LOGIN) == result(image)
 
-    first = errors_of(bench.puller, cases)
-    with ThreadPoolExecutor() as pool:
-        pool.submit(back_off)
-        control = errors_of(bench.control, cases)
-    retry = errors_of(bench.puller, cases)
 
-    for case in cases:
-        print(case, control[case], first[case], retry[case], sep="\n  ")  # noqa: T201
-    for errors in (control, first, retry):
-        assert all(errors.values())
-        assert matching("not found", errors) == {"no such private tag", "no such public tag"}
-        assert matching(TEMPORARY, errors) >= temporary.keys()
-        assert not matching("denied", errors) & temporary.keys()
-    assert not (matching(TEMPORARY, control) | matching(TEMPORARY, retry)) & permanent.keys()
-    assert [case for case, (*_, cause) in cases.items() if not re.search(cause, retry[case])] == []
-    for front in fronts:
-        front.rule = lambda _request: None
-    assert pull(bench.puller, pinned, LOGIN) == pull(bench.puller, private, LOGIN) == result(pushed[private])
-    assert pull(bench.puller, blobless) == result(pushed[blobless])
+def test_a_host_with_settings_of_its_own_gets_no_request_without_them(bench):
+    front, image, name = prepare(bench, case := Case(""))
+    (folder := bench.directory / "folder").mkdir()
+    (folder / "hosts.toml").write_text(f'server = "{front.url}"\n[header]\nx-team = "a"\n[host]\n')
+    file = shutil.copytree(folder, bench.puller.hosts / name.partition("/")[0]) / "hosts.toml"
+    wait_until(lambda: str(MIRROR_PORT) in file.read_text(), what="the mirror's entry")
+
+    assert re.search("pull access denied|valid pull secret", pull(bench.puller, name).error)
+    assert not attempt(bench, bench.puller, front, name, case).error
+    assert {one.headers["x-team"] for one in front.requests} == {"a"}
+    assert pull(bench.puller, name, LOGIN) == result(image)
+
+
+def test_a_pause_takes_the_mirror_out_of_the_path(bench):
+    node, case = bench.puller, CASES["wrong secret"]
+    front, image, name = prepare(bench, case)
+    written = (file := node.hosts / "_default" / "hosts.toml").read_bytes()
+
+    node.cli("pause")
+    try:
+        wait_until(lambda: not file.parent.exists(), what="the mirror to leave hosts.toml")
+        assert attempt(bench, node, front, name, case) == attempt(bench, bench.control, front, name, case)
+        assert pull(node, name, LOGIN) == result(image)
+        node.restart()
+        node.wait_ready()
+        assert not file.parent.exists()
+        _, image, name = prepare(bench, case)
+        assert pull(node, name, LOGIN) == result(image)
+    finally:
+        node.cli("resume")
+
+    wait_until(lambda: file.exists() and file.read_bytes() == written, what="the mirror's entry")
+    assert [one for one in node.admin("/findings")["findings"] if one["level"] == "fail"] == []
+
+
+def test_a_firewall_that_drops_connections_to_the_mirror_gets_a_dial_timeout(bench):
+    node, file = bench.puller, bench.puller.hosts / "_default" / "hosts.toml"
+
+    for action, has_timeout in [("-I", True), ("-D", False)]:
+        node.namespace.run(
+            "iptables", action, "INPUT", "-p", "tcp", "--dport", str(MIRROR_PORT), "-j", "DROP"
+        )
+        file.open("a").close()  # This saves the wait for the next check.
+
+        wait_until(
+            lambda wanted=has_timeout: ("dial_timeout" in file.read_text()) == wanted, what="the entry"
+        )

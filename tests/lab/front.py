@@ -66,7 +66,8 @@ class Front(ThreadingHTTPServer):
         self.url = f"{'https' if tls else 'http'}://{self.namespace.address}:{self.port}"
         self.requests = []
         self.rule = lambda _request: None
-        """Returns a status or `WEB_PAGE`, or None to forward the request. It may add headers."""
+        """Returns a status, one with headers, `WEB_PAGE`, or None to forward the request as edited."""
+        self.omitted_header = ""
         self.api_root = "/v2/"
         self.namespace.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(self.port), "-j", "ACCEPT")
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
@@ -108,7 +109,10 @@ class _Handler(BaseHTTPRequestHandler):
         if (verdict := self.server.rule(request)) is None:
             self._forward(path.replace(self.server.api_root, "/v2/", 1))
             return
-        self.send_response(200 if verdict == WEB_PAGE else verdict)
+        status, headers = verdict if isinstance(verdict, tuple) else (verdict, {})
+        self.send_response(200 if status == WEB_PAGE else status)
+        for name, value in headers.items():
+            self.send_header(name, value)
         self.send_header("Content-Type", "text/html")
         self.send_header("Content-Length", str(len(_PAGE)))
         self.end_headers()
@@ -123,7 +127,8 @@ class _Handler(BaseHTTPRequestHandler):
             response = upstream.getresponse()
             self.send_response_only(response.status)
             for name, value in response.getheaders():
-                self.send_header(name, value)
+                if name != self.server.omitted_header:
+                    self.send_header(name, value)
             self.end_headers()
             while chunk := response.read(65_536):
                 self.wfile.write(chunk)

@@ -9,7 +9,7 @@ cut off.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -110,6 +110,9 @@ class Declarations:
         self._client = client
         self._members = members
         self._on_purged = on_purged
+        self.on_pause_changed: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Awaited before this node acknowledges a pause or its end."""
+
         self._keyring = keyring
         self._clock = clock
         self._rng = rng
@@ -188,7 +191,7 @@ class Declarations:
                 told.add(peer.name)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._save)
+            nursery.start_soon(self._commit, [declaration])
             for peer in self._peers():
                 nursery.start_soon(tell, peer)
                 await trio.lowlevel.checkpoint()
@@ -267,7 +270,7 @@ class Declarations:
         self._has_exchanged = True
         if new := self._table.merge(theirs.declarations, trio.current_time()):
             self._apply(new)
-            await self._save()
+            await self._commit(new)
         return theirs
 
     def _apply(self, new: Snapshot) -> None:
@@ -278,6 +281,13 @@ class Declarations:
             else:
                 event = f"an operator {'ended' if one.duration == 0 else 'made'} a declaration"
                 log.info(event, topic=" ".join(one.topic).strip(), issuer=one.issuer, seconds=one.duration)
+
+    async def _commit(self, new: Snapshot) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._save)
+            if any(one.topic == PAUSE for one in new):
+                with trio.move_on_after(SAVE_TIMEOUT):
+                    await self.on_pause_changed()
 
     async def _save(self) -> None:
         self._put_state()

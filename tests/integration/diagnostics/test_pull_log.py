@@ -210,7 +210,7 @@ async def test_a_pull_without_a_result_is_reported_for_a_while(autojump_clock, r
     runtime.request("GET", f"manifests/{V1.root.digest}")
 
     assert await stalled_after(runtime, 1) == []
-    assert await stalled_after(runtime, RESPONSE_TIMEOUT) == ["unresolved", "throttled"]
+    assert await stalled_after(runtime, RESPONSE_TIMEOUT) == ["throttled"]
     assert await stalled_after(runtime, PULL_TTL) == []
 
 

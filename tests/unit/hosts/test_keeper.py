@@ -115,3 +115,18 @@ async def test_a_skipped_file_is_reported(tmp_path: Path, nursery: trio.Nursery)
     (finding,) = keeper.findings()
     assert finding.level is Level.WARN
     assert f"{tmp_path}/docker.io is skipped" in finding.summary
+
+
+async def test_each_pause_restores_the_files_and_is_no_conflict(tmp_path, nursery):
+    (file := tmp_path / "r.lab" / "hosts.toml").parent.mkdir()
+    file.write_text(original := 'server = "https://r.lab"\n')
+    is_paused = False
+    config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)
+    keeper = HostsKeeper(config, is_paused=lambda: is_paused)
+    await nursery.start(keeper.run)
+
+    for is_paused in [True, False] * CONFLICT_REPAIRS:
+        await keeper.update()
+
+        assert (file.read_text() == original, is_there(tmp_path / "_default")) == (is_paused, not is_paused)
+        assert [one.level for one in keeper.findings()] == [Level.OK]
