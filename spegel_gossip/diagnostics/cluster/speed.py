@@ -10,10 +10,11 @@ from __future__ import annotations
 import heapq
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+import trio
 from prometheus_client import Counter, Gauge, Histogram
 
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls, milliseconds
@@ -29,6 +30,7 @@ SIZE_CLASSES: Final = {"0-10MB": 10**7, "10MB-100MB": 10**8, "100MB-1GB": 10**9,
 MAX_PULLS: Final = 64
 MAX_PAIRS_PER_IMAGE: Final = 8
 MAX_CANDIDATES_PER_IMAGE: Final = 64
+PULLS_PER_TURN: Final = 2_000
 PULL_TTL: Final = 7 * 86_400.0
 
 TOLERANCE: Final = 0.1
@@ -98,13 +100,42 @@ class Pair(NamedTuple):
     registry: TimedPulls
 
 
-def speed(pulls: Sequence[TimedPulls], *, saved: int) -> SpeedShape:
+class ClusterPulls:
+    """The pulls of all members. There can be 300,000, so no step handles them all without yielding."""
+
+    def __init__(self, pulls: Iterable[TimedPulls] = ()) -> None:
+        self._by_image: defaultdict[str, list[TimedPulls]] = defaultdict(list)
+        self._totals: dict[str, list[int]] = {source: [0, 0, 0] for source in MainSource}
+        self.add(pulls)
+
+    def add(self, pulls: Iterable[TimedPulls]) -> None:
+        for pull in pulls:
+            if pull.image:
+                self._by_image[pull.image].append(pull)
+            if total := self._totals.get(pull.source):
+                total[:] = total[0] + pull.pulls, total[1] + pull.received, total[2] + pull.duration_ms
+
+    def total(self, source: MainSource) -> TimedPullsShape:
+        count, received, duration_ms = self._totals[source]
+        return {"pulls": count, "bytes": received, "seconds": duration_ms / 1000}
+
+    async def pairs(self, *, peers_since_ms: int = 0) -> list[Pair]:
+        pairs: list[Pair] = []
+        handled = 0
+        for pulls in self._by_image.values():
+            pairs += _pairs_of_one_image(
+                [one for one in pulls if one.ended_ms >= peers_since_ms or one.source == MainSource.REGISTRY]
+            )
+            if (handled := handled + len(pulls)) >= PULLS_PER_TURN:
+                handled = 0
+                await trio.lowlevel.checkpoint()
+        return pairs
+
+
+async def speed(pulls: ClusterPulls, *, saved: int) -> SpeedShape:
     """Compare the pulls that can be compared. `saved` is the cluster's total of bytes from peers."""
-    peers, registry, warm = (
-        _shape([pull for pull in pulls if pull.source == source])
-        for source in (MainSource.PEERS, MainSource.REGISTRY, MainSource.WARM)
-    )
-    if pairs := _pairs(pulls):
+    peers, registry, warm = map(pulls.total, (MainSource.PEERS, MainSource.REGISTRY, MainSource.WARM))
+    if pairs := await pulls.pairs():
         peers, registry = _sides(pairs)
         verdict = (
             f"The same images came from peers at {_rate(peers)}, and from the registry at {_rate(registry)} "
@@ -121,22 +152,14 @@ def speed(pulls: Sequence[TimedPulls], *, saved: int) -> SpeedShape:
     return {"verdict": verdict, "measured": bool(pairs), "peers": peers, "registry": registry, "warm": warm}
 
 
-def export_time_ratios(pulls: Sequence[TimedPulls], now: float) -> None:
+async def export_time_ratios(pulls: ClusterPulls, now: float) -> None:
     """Replace the series of `TIME_RATIO`. `now` is the Unix time."""
-    since_ms = milliseconds(now - RATIO_WINDOW)
-    pairs = _pairs([one for one in pulls if one.source == MainSource.REGISTRY or one.ended_ms >= since_ms])
+    pairs = await pulls.pairs(peers_since_ms=milliseconds(now - RATIO_WINDOW))
     TIME_RATIO.clear()
     for size in SIZE_CLASSES:
         peers, registry = _sides([pair for pair in pairs if pair.registry.size == size])
         if registry["pulls"] >= MIN_RATIO_PAIRS and registry["seconds"]:
             TIME_RATIO.labels(size).set(peers["seconds"] / registry["seconds"])
-
-
-def _pairs(pulls: Sequence[TimedPulls]) -> list[Pair]:
-    by_image = defaultdict(list)
-    for pull in pulls:
-        by_image[pull.image].append(pull)
-    return [pair for image, group in by_image.items() if image for pair in _pairs_of_one_image(group)]
 
 
 def _pairs_of_one_image(pulls: Sequence[TimedPulls]) -> Iterator[Pair]:

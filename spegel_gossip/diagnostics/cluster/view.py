@@ -23,13 +23,12 @@ from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
 from spegel_gossip.diagnostics.cluster.reports import (
     PullProgress,
     StatusReport,
-    TimedPulls,
     decode_images_untrusted,
     decode_status_untrusted,
 )
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
-from spegel_gossip.diagnostics.cluster.speed import export_time_ratios, speed
+from spegel_gossip.diagnostics.cluster.speed import ClusterPulls, export_time_ratios, speed
 from spegel_gossip.diagnostics.cluster.traffic import cluster_totals
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.routing import Peer
@@ -128,7 +127,8 @@ class ClusterView:
         while True:
             await trio.sleep(SPEED_POLL_INTERVAL)
             is_first = all(self._config.node_name < peer.name for peer in self.other_members())
-            export_time_ratios(await self._poll_timed_pulls() if is_first else [], wall_clock())
+            pulls = await self._poll_timed_pulls() if is_first else ClusterPulls()
+            await export_time_ratios(pulls, wall_clock())
 
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
         """Make every member rerun its health checks, and return the merged results."""
@@ -166,12 +166,13 @@ class ClusterView:
         self, path: str, check_seeds: Callable[[], Awaitable[SeedCheck]]
     ) -> tuple[HealthShape, dict[str, StatusReport]]:
         live, summary, seed_check = self._live(), HealthSummary(), SeedCheck()
-        reports = {}
+        reports, timed = {}, ClusterPulls()
 
         def accept(peer: Peer, data: bytes) -> None:
             report = decode_status_untrusted(data)
             summary.add(peer.name, report.findings)
-            reports[peer.name] = replace(report, findings=())
+            timed.add(report.timed_pulls)
+            reports[peer.name] = replace(report, findings=(), timed_pulls=())
 
         async def compare_seeds() -> None:
             nonlocal seed_check
@@ -188,15 +189,15 @@ class ClusterView:
             versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
             seed_check=seed_check,
-            speed=speed([pull for report in reports.values() for pull in report.timed_pulls], saved=saved),
+            speed=await speed(timed, saved=saved),
         )
         return health, reports
 
-    async def _poll_timed_pulls(self) -> list[TimedPulls]:
-        pulls: list[TimedPulls] = []
+    async def _poll_timed_pulls(self) -> ClusterPulls:
+        pulls = ClusterPulls()
 
         def accept(_peer: Peer, data: bytes) -> None:
-            pulls.extend(decode_status_untrusted(data).timed_pulls)
+            pulls.add(decode_status_untrusted(data).timed_pulls)
 
         await self._collector.collect(list(map(Peer.of, self._live())), STATUS_PATH, accept)
         return pulls

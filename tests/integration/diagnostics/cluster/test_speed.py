@@ -12,6 +12,7 @@ from spegel_gossip.diagnostics.cluster.reports import TimedPulls
 from spegel_gossip.diagnostics.cluster.speed import (
     PULL_TTL,
     RATIO_WINDOW,
+    ClusterPulls,
     PullTimes,
     export_time_ratios,
     speed,
@@ -102,7 +103,7 @@ async def test_a_pull_whose_start_the_mirror_missed_is_not_timed(autojump_clock,
     assert times.report(trio.current_time()) == ()
 
 
-def test_only_pulls_of_the_same_image_are_compared():
+async def test_only_pulls_of_the_same_image_are_compared():
     pulls = [
         timed("registry", "web", at=0, seconds=20),
         *(timed("peers", "web", at=60, seconds=seconds) for seconds in (4, 5, 30)),
@@ -111,13 +112,13 @@ def test_only_pulls_of_the_same_image_are_compared():
         timed("warm", "web", at=60, seconds=0.3),
     ]
 
-    assert speed(pulls, saved=0)["verdict"] == (
+    assert (await speed(ClusterPulls(pulls), saved=0))["verdict"] == (
         "The same images came from peers at 20 MB/s, and from the registry at 5 MB/s (1 pair of pulls). "
         "Warm images were ready in 0.3 s on average (1 pull)."
     )
 
 
-def test_images_that_pull_equally_fast_both_ways_read_so_however_many_nodes_run_each():
+async def test_images_that_pull_equally_fast_both_ways_read_so_however_many_nodes_run_each():
     pulls = [
         *(timed("registry", "quick", at=at, seconds=2) for at in (0, 10, 20)),
         timed("peers", "quick", at=60, seconds=2),
@@ -125,7 +126,7 @@ def test_images_that_pull_equally_fast_both_ways_read_so_however_many_nodes_run_
         *[timed("peers", "slow", at=60, seconds=20)] * 50,
     ]
 
-    result = speed(pulls, saved=0)
+    result = await speed(ClusterPulls(pulls), saved=0)
 
     assert result["peers"] == result["registry"] == {"pulls": 2, "bytes": 200 * MB, "seconds": 22}
 
@@ -141,8 +142,8 @@ UNLIKE = {
 
 
 @pytest.mark.parametrize("case", UNLIKE)
-def test_without_a_pair_the_verdict_gives_the_bytes_saved(case):
-    result = speed(UNLIKE[case], saved=300 * MB)
+async def test_without_a_pair_the_verdict_gives_the_bytes_saved(case):
+    result = await speed(ClusterPulls(UNLIKE[case]), saved=300 * MB)
 
     assert not result["measured"]
     assert result["verdict"].startswith("Peers saved 300.0 MB of registry traffic. Speed is unknown")
@@ -151,7 +152,19 @@ def test_without_a_pair_the_verdict_gives_the_bytes_saved(case):
 @pytest.mark.parametrize(
     ("names", "now", "ratio"), [("abc", 100, 2), ("ab", 100, None), ("abc", RATIO_WINDOW + 100, None)]
 )
-def test_the_metric_needs_three_recent_pairs(names, now, ratio):
-    export_time_ratios([pull for name in names for pull in slower_from_peers(name)], now)
+async def test_the_metric_needs_three_recent_pairs(names, now, ratio):
+    await export_time_ratios(ClusterPulls(pull for name in names for pull in slower_from_peers(name)), now)
 
     assert exported_ratio() == ratio
+
+
+async def test_other_tasks_run_while_a_large_clusters_pulls_are_paired():
+    pulls, turns = ClusterPulls(pull for name in "abcdefghij" for pull in slower_from_peers(name) * 2_500), 0
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pulls.pairs)
+        while nursery.child_tasks:
+            turns += 1
+            await trio.lowlevel.checkpoint()
+
+    assert turns >= 10
