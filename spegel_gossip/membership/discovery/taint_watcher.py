@@ -6,6 +6,9 @@ never starts, and a taint that returns later.
 Only a few members, the *watchers*, talk to the API server. Every member ranks the live members by the hash of
 their names, and the first ones that have `--startup-taint` watch. They need no agreement and no handover,
 because a removal is idempotent, and its deadline follows from the Node's age.
+
+A mirror without peers would always rank first, and with the peer port closed that is every mirror. It
+therefore ranks the addresses that discovery lists instead.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -24,6 +28,7 @@ from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
+from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberRecord
 from spegel_gossip.swim.names import name_hash
@@ -37,6 +42,9 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 WATCHERS: Final = 3
+
+MAX_UNREACHABLE: Final = 3
+"""Members ahead that are passed over if they do not respond. Further ones are assumed to watch."""
 
 CANDIDATE_PATH: Final = "/startup-taint"
 """Only a member with `--startup-taint` has this route. A mirror that systemd runs, for example, has not."""
@@ -68,7 +76,14 @@ class WatcherRanking:
         members: Callable[[], Sequence[MemberDetail]],
         client: PeerClient,
         server: PeerServer,
+        *,
+        listed: Callable[[], Sequence[Address]] | None = None,
     ) -> None:
+        """`listed` returns the addresses of all mirrors, running or not. A static list cannot tell those."""
+        self._listed = listed
+        self._seniors: frozenset[Address] = frozenset()
+        """The addresses that were listed when this mirror started."""
+
         self._own_hash = name_hash(own_name)
         self._members = members
         self._client = client
@@ -79,16 +94,31 @@ class WatcherRanking:
 
     async def is_watcher(self) -> bool:
         live = {name_hash(one.member.name): one for one in self._members() if one.member.is_live}
-        known, self._candidates = self._candidates, {}
+        if self._listed is not None:
+            self._seniors = self._seniors or frozenset(self._listed())
+            if live.keys() == {self._own_hash}:
+                return self._leads(live[self._own_hash].member.record, self._listed())
+        known, self._candidates, unreachable = self._candidates, {}, 0
         for detail in (live[rank] for rank in sorted(live) if rank < self._own_hash):
             record = detail.member.record
             try:
                 self._candidates[record] = known[record] if record in known else await self._ask(detail)
             except WireError:
-                continue  # One watcher too many is cheaper than one too few.
-            if sum(self._candidates.values()) == WATCHERS:
+                unreachable += 1  # One watcher too many is cheaper than one too few.
+            if sum(self._candidates.values()) + max(0, unreachable - MAX_UNREACHABLE) == WATCHERS:
                 return False
         return True
+
+    def _leads(self, own: MemberRecord, listed: Sequence[Address]) -> bool:
+        """Rank this mirror among its seniors. Later pods may be the very ones that cannot start.
+
+        If the nodes came one by one, the number of watchers therefore grows with the logarithm of theirs.
+        """
+        host = own.addresses[0].host
+        # A dual-stack name lists each node twice.
+        rivals = (one.host for one in listed if one in self._seniors and (":" in one.host) == (":" in host))
+        ahead = (one for one in rivals if name_hash(one) < name_hash(host))
+        return bool(listed) and len(list(islice(ahead, WATCHERS))) < WATCHERS
 
     async def _ask(self, detail: MemberDetail) -> bool:
         response = await self._client.call(Peer.of(detail), "GET", CANDIDATE_PATH, timeout=CANDIDATE_TIMEOUT)

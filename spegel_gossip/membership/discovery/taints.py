@@ -10,7 +10,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from email.utils import parsedate_to_datetime
@@ -126,13 +126,21 @@ class StartupTaint:
         """Return the Nodes and their resource version. k3s may refuse a watch that has no version."""
         nodes: list[NodeChanged] = []
         query = {"fieldSelector": selector, "limit": PAGE_SIZE}
-        while True:
-            with self._request(f"?{urlencode(query)}") as response:
-                page = json.loads(response.read(MAX_LIST_BYTES))
-                nodes += (self._change(node, _server_time(response)) for node in page["items"])
-                if not (token := page["metadata"].get("continue")):
-                    return nodes, page["metadata"]["resourceVersion"]
-                query["continue"] = token
+        with self._pool() as pool:
+            while True:
+                with self._request(f"?{urlencode(query)}", pool=pool) as response:
+                    page = json.loads(response.read(MAX_LIST_BYTES))
+                    nodes += (self._change(node, _server_time(response)) for node in page["items"])
+                    if not (token := page["metadata"].get("continue")):
+                        return nodes, page["metadata"]["resourceVersion"]
+                    query["continue"] = token
+
+    def _pool(self) -> urllib3.PoolManager:
+        try:
+            pool: urllib3.PoolManager = ApiClient(self._configuration).rest_client.pool_manager
+        except (urllib3.exceptions.HTTPError, OSError) as exc:
+            raise TaintError(f"cannot reach the API server: {exc}") from exc
+        return pool
 
     def _change(self, node: dict[str, Any], now: float, event: str = "ADDED") -> NodeChanged:
         metadata = node["metadata"]
@@ -145,16 +153,21 @@ class StartupTaint:
 
     @contextmanager
     def _request(
-        self, path: str, *, patch: object = None, read_timeout: float = REQUEST_TIMEOUT
+        self,
+        path: str,
+        *,
+        patch: object = None,
+        read_timeout: float = REQUEST_TIMEOUT,
+        pool: urllib3.PoolManager | None = None,
     ) -> Iterator[urllib3.HTTPResponse]:
         """Get or patch `path` under /api/v1/nodes. Errors from parsing the response are translated too."""
         configuration: Any = self._configuration
         try:
             headers = {one["key"]: one["value"] for one in configuration.auth_settings().values()}
-            pool: Any = ApiClient(configuration).rest_client.pool_manager
+            connections: Any = pool or self._pool()
             with (
-                pool,
-                pool.request(
+                nullcontext() if pool else connections,
+                connections.request(
                     "PATCH" if patch else "GET",
                     f"{configuration.host}/api/v1/nodes{path}",
                     body=json.dumps(patch) if patch else None,

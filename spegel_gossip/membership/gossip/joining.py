@@ -43,6 +43,9 @@ CLUSTER_LOOKUP_INTERVAL = 1.0
 A new node has no cluster DNS until its network plugin runs. The members do, so they find it and contact it.
 """
 
+MAX_CLUSTER_LOOKUP_RATE = 20.0
+"""Lookups per second that the listed nodes may make together, whether or not they have found each other."""
+
 NEW_NODE_PERIOD = 120.0
 """Seconds for which joining is urgent, after this node starts or while it is alone and finds a new seed."""
 
@@ -184,11 +187,13 @@ class Joiner:
         self._find_seeds = find_seeds
         self._known_seeds = known_seeds
         self._discovers_all_nodes = discovers_all_nodes
-        self._started_at = self._urgent_until = -inf
+        self._started_at = self._urgent_until = self._looked_up_at = -inf
         self._lookups = 0
         self._wake = trio.Event()
         self.seeds: Sequence[Address] = ()
         """The result of the latest lookup."""
+        self.listed: Sequence[Address] = ()
+        """The result of the latest lookup that found anything."""
 
     async def run(self) -> None:
         self._started_at = trio.current_time()
@@ -201,7 +206,8 @@ class Joiner:
                 cached = self._rng.sample(saved, min(CACHED_SEEDS, len(saved)))
                 if self._is_alone:
                     self._join_alone(cached)
-                if self._lookups < (MAX_LOOKUPS if self._is_alone else 1):
+                if self._may_look_up:
+                    self._looked_up_at = trio.current_time()
                     self._lookups += 1
                     nursery.start_soon(self._look_up, cached)
                 with trio.move_on_after(self._interval()):
@@ -231,6 +237,11 @@ class Joiner:
     def _is_attempting(self) -> bool:
         return self._wake.is_set() or self._lookups > 0 or self._membership.is_exchanging
 
+    @property
+    def _may_look_up(self) -> bool:
+        is_due = trio.current_time() >= self._looked_up_at + len(self.listed) / MAX_CLUSTER_LOOKUP_RATE
+        return is_due and self._lookups < (MAX_LOOKUPS if self._is_alone else 1)
+
     def _hurry(self, seconds: float) -> None:
         self._urgent_until = max(self._urgent_until, trio.current_time() + seconds)
 
@@ -240,6 +251,7 @@ class Joiner:
         finally:
             self._lookups -= 1
         previous, self.seeds = self.seeds, found
+        self.listed = found or self.listed
         if not self._is_alone:
             self._membership.join(found, is_urgent=False)
         elif set(found) - set(previous):

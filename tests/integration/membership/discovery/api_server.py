@@ -104,6 +104,7 @@ class ApiServer(ThreadingHTTPServer):
         self.node_lists: Sequence[Answer] = [node_list()]
         self.watches: Sequence[Answer] = [hang]
         self.asked: list[tuple[str, dict[str, list[str]]]] = []
+        self.clients: set[tuple[str, int]] = set()
         self.patches: list[Any] = []
         self.over = threading.Event()
         self._lock = threading.Lock()
@@ -134,6 +135,7 @@ class Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         query = parse_qs(parts.query)
         self.api.asked.append((parts.path, query))
+        self.api.clients.add(self.client_address)
         kind = "node_lists" if parts.path == "/api/v1/nodes" else "lists"
         self.api.next("watches" if "watch" in query else kind)(self)
 

@@ -7,11 +7,18 @@ import pytest
 import trio
 from prometheus_client import REGISTRY
 
-from fakes.reporting_members import ReportingMembers
+from fakes.reporting_members import ReportingMember, ReportingMembers
 from integration.membership.discovery import api_server as api
 from spegel_gossip.membership.discovery import taint_watcher
-from spegel_gossip.membership.discovery.taint_watcher import WATCHERS, TaintWatcher, WatcherRanking
+from spegel_gossip.membership.discovery.taint_watcher import (
+    MAX_UNREACHABLE,
+    WATCHERS,
+    TaintWatcher,
+    WatcherRanking,
+)
 from spegel_gossip.membership.discovery.taints import StartupTaint
+from spegel_gossip.net.wire.response import WireError
+from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.util.findings import Level
 
@@ -114,3 +121,45 @@ async def test_three_of_the_members_with_the_setting_watch_and_others_replace_th
             nursery.cancel_scope.cancel()
 
     assert counts == [WATCHERS, WATCHERS, 2]
+
+
+NODES = [ReportingMember(f"n{n}", Address(f"10.0.{n // 250}.{n % 250}", 29501)) for n in range(500)]
+ADDRESSES = [node.address for node in NODES]
+
+
+class ClosedPort:
+    def route(self, _path, _handler):
+        pass
+
+    async def call(self, peer, *_request, **_options):
+        raise WireError(peer.name, "timed out")
+
+
+def ranking_of(node, members, listed):
+    return WatcherRanking(node.name, lambda: members, ClosedPort(), ClosedPort(), listed=lambda: listed)
+
+
+@pytest.mark.parametrize(("listed", "watchers"), [(ADDRESSES, WATCHERS), ([], 0)], ids=["listed", "no DNS"])
+async def test_few_mirrors_watch_if_none_has_peers(listed, watchers):
+    assert sum([await ranking_of(one, [one.detail()], listed).is_watcher() for one in NODES]) == watchers
+
+
+async def test_few_members_watch_if_only_udp_is_open():
+    members = [node.detail() for node in NODES[:50]]
+
+    watching = [await ranking_of(node, members, ADDRESSES).is_watcher() for node in NODES[:50]]
+
+    assert sum(watching) == WATCHERS + MAX_UNREACHABLE
+
+
+async def test_the_first_mirror_keeps_watching_while_nodes_arrive_that_never_join():
+    listed, rankings = [], []
+    for node in NODES:
+        listed.append(node.address)
+        rankings.append(ranking_of(node, [node.detail()], listed))
+        await rankings[-1].is_watcher()
+
+    watching = [await ranking.is_watcher() for ranking in rankings]
+
+    assert watching[0]
+    assert sum(watching) < 30

@@ -128,3 +128,11 @@ def test_the_wait_ends_only_when_the_mirror_has_found_a_peer(tmp_path, request):
     start("seed", ports[3:], ports[1])
     assert wait_for_mirror(status, time.monotonic() + 60)
     assert wait_for_warm_images(status, time.monotonic() + 60)
+
+
+def test_the_pages_of_a_list_share_one_connection(server, taints):
+    server.node_lists = [api.node_list(api.node(f"n{page}"), more="x" * (page < 9)) for page in range(10)]
+    server.watches = [api.changes()]
+
+    assert len(list(taints.watch())) == 10
+    assert len(server.clients) == 2

@@ -11,6 +11,7 @@ import trio
 from spegel_gossip.membership.discovery.seeds import Seeds
 from spegel_gossip.membership.gossip.joining import (
     ISOLATED_INTERVAL,
+    MAX_CLUSTER_LOOKUP_RATE,
     NEW_NODE_PERIOD,
     SEEDS_INTERVAL,
     URGENT_INTERVAL,
@@ -205,3 +206,13 @@ async def test_an_isolated_node_tries_every_cached_member_and_then_slows_down(au
 
     assert node.tried == set(GONE)
     assert node.gaps()[-1] == pytest.approx(ISOLATED_INTERVAL, rel=0.25)
+
+
+@pytest.mark.parametrize(("nodes", "members"), [(200, 1), (2_000, 2_000)], ids=["closed port", "joined"])
+async def test_a_large_cluster_shares_a_bounded_rate_of_lookups(autojump_clock, node, nodes, members):
+    node.listed = [Address(f"10.1.{number // 250}.{number % 250}", 29501) for number in range(nodes)]
+    node.further_members = members - 1
+    node.start()
+    await trio.sleep(3 * NEW_NODE_PERIOD)
+
+    assert MAX_CLUSTER_LOOKUP_RATE / 2 < nodes / min(node.gaps()) <= MAX_CLUSTER_LOOKUP_RATE
