@@ -4,6 +4,9 @@ A *series* is the images of one repository whose tags differ only in numbers and
 `api-2.0` are one series, while `ml-7`, `api-2.1-canary` and `latest` each start another. Images that were
 pulled by digest form one series too.
 
+A version's spelling does not start a series: `v1.2`, `1.2-rc.3` and `1.2-21.g3f9c2ab` belong with `1.2`. The
+last two are *interim* builds, which are warmed only after one of their own kind.
+
 Each image that a node has gets one *successor*: the newest of the nearest newer images in its series. The
 *nearest* keep most of its tag (see `Release.lines`). *Newer* means built later, and without a lower version.
 Reproducible builds all claim one time, and then the higher version is newer, or else the image that reached
@@ -34,12 +37,26 @@ _DATE: Final = re.compile(r"(?<![0-9])20[0-9]{2}([-._]?)(?:0[1-9]|1[0-2])\1[0-3]
 _VARIANT: Final = re.compile(r"(?<=[0-9#])[-._]*([a-z][-._a-z]+)([0-9]+(?:\.[0-9]+)*)")
 """A later number that follows a word, as in `2.3.0-cuda11.8`. It is the version of something else."""
 
-_COUNTERS: Final = frozenset({"alpha", "beta", "build", "dev", "post", "pre", "rc", "rev"})
-"""Words whose number counts the builds of one version."""
+_PREVIEWS: Final = frozenset({"alpha", "beta", "dev", "pre", "rc"})
+_COUNTERS: Final = _PREVIEWS | {"build", "post", "rev"}
+"""Words whose number counts the builds of one version. Previews come before that version."""
+
+_INTERIM: Final = re.compile(
+    rf"(?<=[0-9])(?:[-._]?({'|'.join(sorted(_COUNTERS))})[-._]?[0-9]+|[-_](?:[0-9]+[-._])?g{_HASH.pattern})+"
+    r"(?![0-9a-z])",
+    re.IGNORECASE,
+)
+"""A counter after a version, or what `git describe` appends."""
+
+_V_PREFIX: Final = re.compile(r"(?<![0-9a-z])v(?=[0-9])", re.IGNORECASE)
+
+
+def _shape(text: str) -> str:
+    return _VERSION.sub("*", _HASH.sub("#", text))
 
 
 def series_of(name: Reference) -> str:
-    shape = _VERSION.sub("*", _HASH.sub("#", name.tag or ""))
+    shape = _shape(_V_PREFIX.sub("", _INTERIM.sub("", name.tag or "")))
     return f"{name.registry}/{name.repository}:{shape}"
 
 
@@ -69,15 +86,28 @@ class Release:
 
     @cached_property
     def _tag(self) -> str:
-        """The tag with `#` for each hash that is not a date."""
+        """The tag without its interim part, and with `#` for each hash that is not a date."""
         return _HASH.sub(
             lambda found: found[0] if found[0].isdigit() and _DATE.match(found[0]) else "#",
-            self.image.name.tag or "",
+            _INTERIM.sub("", self.image.name.tag or ""),
         )
 
     @cached_property
+    def _interim(self) -> re.Match[str] | None:
+        return _INTERIM.search(self.image.name.tag or "")
+
+    @cached_property
+    def kind(self) -> str:
+        """The shape of an interim build's suffix, such as `-rc.*`. Empty for a final release."""
+        return _shape(self._interim[0]) if self._interim else ""
+
+    @cached_property
     def version(self) -> tuple[tuple[int, ...], ...]:
-        return _numbers(self._tag)
+        numbers = _numbers(self._tag)
+        if self._interim is None or "#" in self._tag:
+            return (*numbers, (0,))
+        stage = -1 if (self._interim[1] or "").lower() in _PREVIEWS else 1
+        return (*numbers, (stage,), *_numbers(re.sub(f"g{_HASH.pattern}", "#", self._interim[0])))
 
     @property
     def recency(self) -> tuple[float, tuple[tuple[int, ...], ...], float]:
@@ -96,7 +126,7 @@ class Release:
             if word.strip("-._") not in _COUNTERS
         )
         numbers = tuple(number for group in _numbers(_DATE.sub("#", self._tag)) for number in group)
-        path = numbers if self.version else (self.base,)
+        path = numbers if _numbers(self._tag) else (self.base,)
         prefixes = [path[:length] for length in range(len(path), -1, -1)]
         variants = dict.fromkeys([variant, ()])
         return [self.image.name, *((one, prefix) for one in variants for prefix in prefixes)]
@@ -148,7 +178,7 @@ def _newest_first(releases: Iterable[Release]) -> list[Release]:
 
 
 def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterable[Release]:
-    """Choose within one series. A node that has none of its images gets the newest."""
+    """Choose within one series. A node that has none of its images gets the newest of each kind."""
     by_line = defaultdict(list)
     for one in candidates:
         for line in one.lines:
@@ -158,7 +188,7 @@ def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterab
         nearest = _nearest(running, by_line)
         if nearest and nearest.image.manifest not in chosen and not _was_skipped(nearest, running, own):
             chosen[nearest.image.manifest] = nearest
-    return chosen.values() if own else candidates[:1]
+    return chosen.values() if own else {one.kind: one for one in reversed(candidates)}.values()
 
 
 def _nearest(running: Release, by_line: Mapping[Hashable, Sequence[Release]]) -> Release | None:
@@ -178,7 +208,7 @@ def _was_skipped(candidate: Release, running: Release, own: Sequence[Release]) -
 
 
 def _succeeds(candidate: Release, running: Release) -> bool:
-    if candidate.image.manifest == running.image.manifest:
+    if candidate.image.manifest == running.image.manifest or candidate.kind not in {"", running.kind}:
         return False
     is_newer = candidate.version >= running.version and candidate.recency > running.recency
     return is_newer or candidate.image.name == running.image.name

@@ -82,6 +82,15 @@ def test_the_successor_of_what_a_node_uses(used, expected, ignored, order):
         ("1.2.3-r0", "1.2.3-r1 1.3.0-r0", "1.2.3-r1"),
         ("1.0.0-rc.1", "1.0.0-rc.2 2.0.0-rc.1", "1.0.0-rc.2"),
         ("v1.2-14-gab12cd3", "v1.3-2-g1b12cd3", "v1.3-2-g1b12cd3"),
+        ("3.0.0-rc.3", "3.0.0-rc.4 3.0.0 2.9.1", "3.0.0"),
+        ("3.0.0rc3-slim", "3.0.0-slim 3.0.0", "3.0.0-slim"),
+        ("3.0.0-rc.3", "3.0.0-rc.2", ""),
+        ("3.0.0", "3.0.0-rc.4 3.1.0-rc.1 3.0.0-2-gab12cd3", ""),
+        ("1.2.0-21.g3f9c2ab", "1.3.0 1.2.0", "1.3.0"),
+        ("1.2.0-21.g3f9c2ab", "1.2.0-22.g1234567 1.2.0-20.gab12cd3", "1.2.0-22.g1234567"),
+        ("0.17.7", "v0.17.8 v0.17.6", "v0.17.8"),
+        ("api-v1", "api-2 apiv3", "api-2"),
+        ("1.2-dev", "1.3-dev 1.4", "1.3-dev"),
         ("15", "15 16", "15"),
         ("pr-123", "pr-123 pr-124", "pr-123"),
         ("v1 v2 v3", "v4 v5", "v5"),
@@ -91,7 +100,7 @@ def test_tags_as_people_write_them(has, others_pull, warmed, step):
     tags, count = f"{has} {others_pull}".split(), len(has.split())
     releases = [replace(release(tag, at, pulled=at), built_at=at * step) for at, tag in enumerate(tags)]
 
-    successors = choose_successors(releases[:count], releases[count:], lambda *_: True)
+    successors = choose_successors(releases[:count], releases[count:], lambda _name, is_used: is_used)
 
     assert sorted(one.image.name.tag for one in successors) == warmed.split()
 
