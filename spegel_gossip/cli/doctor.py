@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import platform
+import sys
 from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -51,8 +53,8 @@ _CHECKS = [check.value for check in Check]
 @click.option(
     "--bundle",
     metavar="FILE",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Also write a support bundle, without secrets, to a new .tar.gz file.",
+    type=click.Path(dir_okay=False, allow_dash=True),
+    help="Also write a support bundle, without secrets, to a new .tar.gz file, or to standard output (-).",
 )
 @setting_options(*SETTINGS, in_help=SOCKET_FLAGS)
 def doctor(
@@ -61,7 +63,7 @@ def doctor(
     cluster: bool,
     pull: bool,
     as_json: bool,
-    bundle: Path | None,
+    bundle: str | None,
     **flags: Any,  # noqa: ANN401 - unparsed flag values
 ) -> None:
     """Diagnose this node or the cluster, and suggest remedies.
@@ -74,6 +76,8 @@ def doctor(
     """
     if cluster and (image is not None or bundle is not None):
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
+    if (is_piped := bundle == "-") and sys.stdout.isatty():
+        raise click.UsageError("--bundle - writes an archive: redirect it to a file, and omit kubectl's -t")
     if image is not None:
         key_argument(image)
     file = read_settings_file(flags, os.environ)
@@ -86,15 +90,17 @@ def doctor(
     response = _examine(socket, image, load)
     if pull and response["node"]:
         response["findings"].append(_prove_pulls(socket))
-    if as_json:
-        print_json(response)
-    elif image is not None and response["node"]:
-        _print_for_image(response["findings"])
-    else:
-        _print(response["findings"])
+    with redirect_stdout(sys.stderr if is_piped else sys.stdout):
+        if as_json:
+            print_json(response)
+        elif image is not None and response["node"]:
+            _print_for_image(response["findings"])
+        else:
+            _print(response["findings"])
     if bundle is not None:
-        _write_bundle(bundle, socket, response, load)
-        print_line(f"wrote {bundle}; review its contents before you share it", err=True)
+        _write_bundle(None if is_piped else Path(bundle), socket, response, load)
+        written = "the bundle" if is_piped else bundle
+        print_line(f"wrote {written}; review its contents before you share it", err=True)
     if any(finding["level"] == Level.FAIL for finding in response["findings"]):
         raise click.exceptions.Exit(1)
 
@@ -242,7 +248,7 @@ def _print_for_image(findings: Sequence[FindingShape]) -> None:
         print_level(Level.OK, f"{checks} passed; `spegel-gossip doctor` lists them")
 
 
-def _write_bundle(path: Path, socket: Path, response: FindingsShape, load: _LoadSettings) -> None:
+def _write_bundle(path: Path | None, socket: Path, response: FindingsShape, load: _LoadSettings) -> None:
     from spegel_gossip.diagnostics.doctor.bundle import collect_host_files, write_bundle
     from spegel_gossip.version import __version__
 

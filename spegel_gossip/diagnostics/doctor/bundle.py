@@ -6,6 +6,7 @@ import io
 import re
 import shutil
 import subprocess
+import sys
 import tarfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -39,8 +40,10 @@ class BundleError(SpegelGossipError):
     """The support bundle cannot be written."""
 
 
-def write_bundle(path: Path, files: Mapping[str, str]) -> None:
+def write_bundle(path: Path | None, files: Mapping[str, str]) -> None:
     """Write `files` (name to text) to a new tar.gz archive with mode 0600, redacting any secrets.
+
+    Without `path`, the archive goes to standard output.
 
     Raises:
         BundleError: the file exists or cannot be created.
@@ -52,6 +55,10 @@ def write_bundle(path: Path, files: Mapping[str, str]) -> None:
             entry = tarfile.TarInfo(f"spegel-gossip/{name}")
             entry.size, entry.mode = len(content), 0o600
             archive.addfile(entry, io.BytesIO(content))
+    if path is None:
+        sys.stdout.buffer.write(packed.getvalue())
+        sys.stdout.buffer.flush()
+        return
     try:
         write_new_file(path, packed.getvalue())
     except FileExistsError as exc:
@@ -59,7 +66,7 @@ def write_bundle(path: Path, files: Mapping[str, str]) -> None:
     except OSError as exc:
         raise BundleError(
             f"--bundle: cannot write {path} ({exc.strerror}): choose a writable directory; in a pod, use "
-            "the state directory"
+            "`--bundle -` for standard output"
         ) from exc
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import socket
@@ -97,6 +98,16 @@ async def test_doctor_queries_the_running_node_and_prints_causes_before_effects(
     assert b"node_name = node-a" in texts["spegel-gossip/settings.txt"]
     assert b'server = "https://r.lab"' in texts[f"spegel-gossip/files{hosts}"]
     assert [name for name, text in texts.items() if b"hunter2x" in text] == []
+
+
+@pytest.mark.parametrize("flags", [[], ["--json"]])
+def test_a_bundle_on_standard_output_is_only_the_archive(tmp_path, capsysbinary, flags):
+    run_cli(["doctor", f"--state-dir={tmp_path}", "--store=layout", "--bundle", "-", *flags])
+
+    output = capsysbinary.readouterr()
+    with tarfile.open(fileobj=io.BytesIO(output.out), mode="r:gz") as archive:
+        assert "spegel-gossip/findings.json" in archive.getnames()
+    assert b"the mirror is not running" in output.err
 
 
 def test_the_host_is_checked_if_no_node_is_running(doctor: Doctor) -> None:
