@@ -145,6 +145,24 @@ def test_a_roll_out_is_drawn_live_with_a_row_for_each_node(stage: Stage) -> None
     assert stage.browser.console_messages() == []
 
 
+def test_the_members_add_up_to_the_nodes_and_commands_are_code(stage: Stage) -> None:
+    stage.show("empty")
+    draw = """return (() => {
+      members = ["alive", "alive", "dead", "left"].map((state, n) => ({...members[0], state, name: "n" + n}));
+      const problem = {level: "warn", title: "t", summary: "t", remedy: "run `<b>doctor</b>`", about: []};
+      const findings = [{...problem, nodes: ["n2", "10.0.0.9:29501"]}];
+      showHealth({level: "warn", speed: {}, nodes: 4, failing: 2, findings});
+      const shown = ["#healthy", "#members-head", "#problems code"];
+      return shown.map(one => document.querySelector(one).textContent);
+    })()"""
+
+    assert stage.browser.run(draw) == [
+        "2 of 4",
+        "4 nodes: 2 alive, 1 dead, 1 not joined (and 1 former)",
+        "<b>doctor</b>",
+    ]
+
+
 def test_a_long_node_name_takes_one_line(stage: Stage) -> None:
     stage.show("empty")
     draw = """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -82,15 +82,21 @@ class HealthSummary:
         versions: Mapping[str, str],
         gaps: MissingReports,
         seed_check: SeedCheck,
+        departing: Container[str],
         speed: SpeedShape,
     ) -> HealthShape:
         """Add the cluster-wide checks and return the merged report. `node` is the node that collected it.
 
-        `versions` maps each live member to its release.
+        `versions` maps each live member to its release. The `departing` members have only just gone, and may
+        have been scaled down, so their absence is a warning.
         """
         newest = max(versions.values(), key=natural_order, default="")
         unreachable = [(name, _responding(gaps.failed.get(name), node)) for name in versions]
-        self._add_absences([*unreachable, *_not_joined(seed_check, node)], seed_check.removed)
+        absences = [
+            (name, replace(one, level="warn") if one.level == "fail" and name in departing else one)
+            for name, one in (*unreachable, *_not_joined(seed_check, node))
+        ]
+        self._add_absences(absences, seed_check.removed)
         for name, version in versions.items():
             self.add(name, [_version(version, newest, is_supported=name not in gaps.unsupported)])
             self.add(name, [ReportedFinding("joined", "ok")])

@@ -50,7 +50,7 @@ SPEED_POLL_INTERVAL: Final = 900.0
 DISCOVERY_TIMEOUT: Final = 1.5
 
 DEPARTURE_GRACE: Final = 120.0
-"""Seconds after a member leaves the cluster before its address can be reported as a non-member.
+"""Seconds after a member leaves or falls silent before its absence can be reported as a failure.
 
 Kubernetes keeps the pod of a deleted Node for about a minute, and DNS caches its address for 30 s more.
 """
@@ -189,6 +189,11 @@ class ClusterView:
             versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
             seed_check=seed_check,
+            departing={
+                detail.member.name
+                for detail in self._members()
+                if detail.member.state is not MemberState.ALIVE and detail.state_age < DEPARTURE_GRACE
+            },
             speed=await speed(timed, saved=saved),
         )
         return health, reports

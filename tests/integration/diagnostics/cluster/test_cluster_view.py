@@ -11,7 +11,7 @@ from fakes.timed_pulls import exported_ratio, slower_from_peers
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, ReportedFinding, StatusReport
-from spegel_gossip.diagnostics.cluster.view import SharedPoll
+from spegel_gossip.diagnostics.cluster.view import DEPARTURE_GRACE, SharedPoll
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.net.wire.keyring import Keyring
@@ -120,6 +120,8 @@ async def test_dead_nodes_are_one_problem_until_discovery_drops_them(cluster):
             [one["title"] for one in health["findings"]],
         )
 
+    assert (await verdict(5))[0] == "warn", "a deleted Node's pod is still listed"
+    cluster.members[3].state_age = DEPARTURE_GRACE
     assert await verdict(5) == ("fail", 5, 2, ["n8 and n9 stopped responding (seen by 2 nodes)"])
     assert await verdict(4) == ("fail", 4, 1, ["n8 stopped responding (seen by 2 nodes)"])
     assert await verdict(3) == ("ok", 3, 0, [])
@@ -167,7 +169,7 @@ async def test_members_without_a_valid_report_fail_the_check(cluster):
 
 @pytest.mark.parametrize(("settings", "level"), [({"seed_dns": "peers.example"}, "fail"), ({}, "warn")])
 async def test_seeds_that_are_not_members_are_reported(cluster, settings, level):
-    await cluster.add("split", state=MemberState.DEAD)
+    await cluster.add("split", state=MemberState.DEAD, state_age=DEPARTURE_GRACE)
     await cluster.add("just-left", state=MemberState.LEFT)
     await cluster.add("not-back", state=MemberState.LEFT, state_age=600.0)
     stranger = await cluster.add("other-key", keyring=Keyring((bytes(32),)))
