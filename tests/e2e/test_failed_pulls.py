@@ -25,8 +25,6 @@ from lab.tokens import LOGIN
 
 CONTAINERD_VERSIONS = BOTH
 WRONG_LOGIN = ("lab", "wrong")
-NO_SUCH_HOST = "mistyped.onion"
-"""A name for which containerd's lookup fails without sending a query."""
 
 
 def on(method, route, verdict):
@@ -58,7 +56,7 @@ CASES = {
     "wrong secret, Basic": Case("401 Unauthorized", basic_challenge, WRONG_LOGIN, extra_logins=2),
     "token service": Case("502 Bad Gateway", token_status=502),
     "mistyped name": Case(": not found$", lambda _request: 404),
-    "mistyped host": Case("no such host", host=NO_SUCH_HOST),
+    "mistyped host": Case("no such host", host="mistyped.invalid"),
     "refused connection": Case("connection refused", is_closed=True),
     "certificate": Case("certificate has expired", is_expired=True),
     "forbidden": Case("403 Forbidden", lambda _request: 403),
@@ -76,10 +74,10 @@ def bench(shared_lab, tmp_path_factory):
     with ExitStack() as stack:
         stack.callback(shared_lab.end_nodes)
         bench = Bench(shared_lab, stack, None, tmp_path_factory.mktemp("bench"))
-        (resolv_conf := bench.directory / "resolv.conf").write_text("nameserver 127.0.0.1\nsearch .\n")
-        bench.ca = bench.authority.issue("any", "127.0.0.1").authority
+        (without_dns := bench.directory / "nsswitch.conf").write_text("hosts: files\n")
+        authority = bench.authority.issue("any", "127.0.0.1").authority
         for node in (bench.puller, bench.control):
-            node.namespace.files |= {Path("/etc/resolv.conf"): resolv_conf, SYSTEM_CAS: bench.ca}
+            node.namespace.files |= {Path("/etc/nsswitch.conf"): without_dns, SYSTEM_CAS: authority}
             shutil.rmtree(node.hosts)
             node.hosts.mkdir()
         enable_cri([bench.puller, bench.control])
@@ -114,6 +112,13 @@ def prepare(bench, case, *, by_digest=False):
         front.close()
     host = case.host or front.url.removeprefix("https://")
     return front, image, f"{host}/{bench.repository}" + (f"@{image.root.digest}" if by_digest else ":v1")
+
+
+def write_hosts(bench, name, text):
+    """Give an image's registry a hosts.toml on the node with the mirror, atomically, and return the file."""
+    (folder := bench.puller.directory / "new-hosts").mkdir()
+    (folder / "hosts.toml").write_text(text)
+    return folder.rename(bench.puller.hosts / name.partition("/")[0]) / "hosts.toml"
 
 
 def without_redirect(bench, front, error):
@@ -151,15 +156,21 @@ def test_a_healthy_pull_sends_the_registry_the_same_requests(bench, omitted):
 
 def test_a_host_with_settings_of_its_own_gets_no_request_without_them(bench):
     front, image, name = prepare(bench, case := Case(""))
-    (folder := bench.directory / "folder").mkdir()
-    (folder / "hosts.toml").write_text(f'server = "{front.url}"\n[header]\nx-team = "a"\n[host]\n')
-    file = shutil.copytree(folder, bench.puller.hosts / name.partition("/")[0]) / "hosts.toml"
+    file = write_hosts(bench, name, f'server = "{front.url}"\n[header]\nx-team = "a"\n[host]\n')
     wait_until(lambda: str(MIRROR_PORT) in file.read_text(), what="the mirror's entry")
 
     assert re.search("pull access denied|valid pull secret", pull(bench.puller, name).error)
     assert not attempt(bench, bench.puller, front, name, case).error
     assert {one.headers["x-team"] for one in front.requests} == {"a"}
     assert pull(bench.puller, name, LOGIN) == result(image)
+
+
+def test_an_entry_with_only_pull_leaves_the_errors_of_tags_alone(bench):
+    front, _, name = prepare(bench, case := CASES["wrong secret, Basic"])
+    entry = f'[host."http://127.0.0.1:{MIRROR_PORT}"]\ncapabilities = ["pull"]\n'
+    write_hosts(bench, name, f'server = "{front.url}"\nskip_verify = true\n{entry}')
+
+    assert attempt(bench, bench.puller, front, name, case) == attempt(bench, bench.control, front, name, case)
 
 
 def test_a_pause_takes_the_mirror_out_of_the_path(bench):

@@ -204,8 +204,9 @@ async def test_a_pull_that_began_before_a_slow_first_listing_is_not_a_bypass(aut
     assert bypasses(runtime) == []
 
 
-async def test_a_pull_without_a_result_is_reported_for_a_while(autojump_clock, runtime):
-    runtime.request("HEAD", "manifests/unresolved")
+async def test_a_failed_download_is_reported_for_a_while_and_a_typo_never(autojump_clock, runtime):
+    runtime.request("HEAD", "manifests/typo")
+    assert await stalled_after(runtime, RESPONSE_TIMEOUT + 1) == []
     runtime.request("HEAD", "manifests/throttled")
     runtime.request("GET", f"manifests/{V1.root.digest}")
 
