@@ -121,7 +121,9 @@ def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:
     with contestants.started(lab, name, nodes=[holder, node]):
         node.wait_holders(digest, holder.name)
         contestants.record_version(bench, name)
+        cpu_before, gigabytes = node.cpu_seconds(), bench.rounds * STREAMS_PER_ROUND * LAYER / 1e9
         bench.figure("nearby, Mbit/s", [megabits() for _ in range(bench.rounds)])
+        bench.figure("nearby, the reader's CPU seconds per GB", (node.cpu_seconds() - cpu_before) / gigabytes)
         with remote_site(lab, [node], megabits=10_000, round_trip=0.03):
             bench.figure("30 ms away, Mbit/s", [megabits() for _ in range(bench.rounds)])
 
