@@ -1,5 +1,5 @@
 # Values that also exist in Spegel's chart have the same name and meaning. spegel-values.yaml covers the others.
-# A null value selects the program's default, listed in docs/reference.md.
+# A null value selects the program's default, listed in docs/reference.md. An empty section keeps its defaults.
 
 image:
   # -- No image is published under this name yet. scripts/install builds one and sets this value.
@@ -68,7 +68,7 @@ discovery:
   # -- Additional nodes to join through, as HOST or HOST:PORT.
   seeds: []
   # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. They may be gone.
-  # scripts/install sets them. They are used only with hostNetwork and without cluster.plaintext.
+  # scripts/install sets them unless you do. They are used only with hostNetwork and without cluster.plaintext.
   seedHints: []
 clusterDomain: cluster.local.
 

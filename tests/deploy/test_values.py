@@ -1,6 +1,9 @@
 """Chart values reach every rendered object unchanged."""
 
 import json
+import re
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +19,7 @@ Objects = list[dict[str, Any]]
 Render = Callable[..., Objects]
 
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
+SECTIONS = json.loads((CHART / "sections.json").read_text())
 EVERYTHING = [
     *("--set", ",".join(MONITORING)),
     *("--set", "zoneFromNode=true,discovery.kind=kubernetes,namespace.create=true,cleanup.removeState=true"),
@@ -240,15 +244,44 @@ def test_all_values_of_spegels_chart_get_their_advice_in_one_message(render: Ren
     assert (rename in str(refusal.value)) == (section == "spegel")
 
 
-def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None:
-    """Helm drops the defaults of a section that is present but empty."""
+def test_one_run_lists_all_that_must_change_in_a_file_for_spegel(render: Render, tmp_path: Path) -> None:
+    lines = [
+        *("spegel:", "  appendMirrors: true", "  mirrorTimeout: 1s", "  containerdSock: /run/k3s/c.sock"),
+        *("service:", "  registry:", "    hostPort: 29999", "networkPolicy:", "  enabled: true"),
+    ]
+    file = tmp_path / "values.yaml"
+    file.write_text("\n".join(lines))
+    with pytest.raises(ValueError, match="rename this section") as refusal:
+        render(f"--values={file}")
 
+    refused = tuple(re.findall(r"^- \S*\.(\w+)", str(refusal.value), re.MULTILINE))
+    kept = [line for line in lines[1:] if not line.strip().startswith(refused)]
+    file.write_text("\n".join(["spegelGossip:", *kept]))
+
+    assert render(f"--values={file}") == render("--set=spegelGossip.containerdSock=/run/k3s/c.sock")
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+def test_an_empty_section_means_its_defaults(render: Render, depth: int) -> None:
+    emptied = [path for path in SECTIONS if path.count(".") == depth and path != "cluster"]
+    given = ("--set=cluster.plaintext=true",)
+
+    assert render(*given, *(f"--set={path}=null" for path in emptied), key=None) == render(*given, key=None)
+
+
+def test_the_copy_of_the_defaults_is_up_to_date() -> None:
+    printed = subprocess.check_output([sys.executable, CHART.parents[1] / "scripts/lib/render_sections.py"])
+
+    assert json.loads(printed) == SECTIONS, "run scripts/render-manifests"
+
+
+def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None:
     def dispensable(schema: dict[str, Any], path: str = "") -> Iterator[str]:
         for name, child in schema["properties"].items():
-            if name not in schema.get("required", ()):
-                yield f"{path}{name}"
-            elif "properties" in child:
+            if "properties" in child:
                 yield from dispensable(child, f"{path}{name}.")
+            elif name not in schema.get("required", ()):
+                yield f"{path}{name}"
 
     emptied = set(dispensable(SCHEMA)) - {"cluster.key.existingSecret", "global"}
     objects = render("--set", ",".join(f"{name}=null" for name in sorted(emptied)))
@@ -256,8 +289,8 @@ def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None
     assert not [text for text in strings_in(objects) if "<nil>" in text]
     for resource in objects:
         kubernetes_validate.validate(resource, "1.34.0", strict=True)
-    with pytest.raises(ValueError, match="service is required"):
-        render("--set", "service=null")
+    with pytest.raises(ValueError, match="port is required"):
+        render("--set", "service.registry.port=null")
 
 
 def test_an_upgrade_that_reuses_the_values_of_the_last_release_changes_nothing(render: Render) -> None:

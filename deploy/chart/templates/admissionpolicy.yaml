@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- $taint := include "spegel-gossip.startupTaint" . }}
 {{- if and $taint (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
 {{- $name := include "spegel-gossip.clusterScopedName" . }}

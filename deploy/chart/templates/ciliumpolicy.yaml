@@ -1,7 +1,5 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.networkPolicy.cilium.enabled }}
-{{- if not .Values.hostNetwork }}
-{{- fail "networkPolicy.cilium.enabled is for hostNetwork: on the pod network, use networkPolicy.enabled." }}
-{{- end }}
 apiVersion: cilium.io/v2
 kind: CiliumClusterwideNetworkPolicy
 metadata:

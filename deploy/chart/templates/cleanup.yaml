@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.cleanup.enabled }}
 {{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}

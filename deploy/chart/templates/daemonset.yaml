@@ -1,26 +1,6 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- $settings := .Values.spegelGossip }}
 {{- $socketDir := dir $settings.containerdSock }}
-{{- $ports := list (int .Values.service.registry.port) (int .Values.service.router.port) (int .Values.service.metrics.port) }}
-{{- if ne (len (uniq $ports)) 3 }}
-{{- fail "service.registry.port, service.router.port and service.metrics.port must differ: two services cannot listen on one port." }}
-{{- end }}
-{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) ($settings.warmUpdatesMatches | default list) }}
-{{- /* Go and Python accept different regular expressions, so only scripts/install can check them fully. */}}
-{{- if regexMatch "^[*+?]" . }}
-{{- fail (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." .) }}
-{{- end }}
-{{- end }}
-{{- $surge := ((.Values.updateStrategy).rollingUpdate).maxSurge | default 0 | toString }}
-{{- if not (has $surge (list "0" "0%")) }}
-{{- fail "updateStrategy.rollingUpdate.maxSurge must be 0: a new pod needs the host ports of the old one, so it would never start. Raise maxUnavailable for a faster rollout." }}
-{{- end }}
-{{- $variables := dict }}
-{{- range concat (include "spegel-gossip.mirrorEnv" . | fromYamlArray) (.Values.extraEnv | default list) }}
-{{- if hasKey $variables (toString .name) }}
-{{- fail (printf "extraEnv: %v is set already, and Kubernetes cannot update a list that repeats a name. Remove it, and use the chart's value or a flag in spegelGossip.extraArgs." .name) }}
-{{- end }}
-{{- $_ := set $variables (toString .name) true }}
-{{- end }}
 {{- $history := include "spegel-gossip.hostsHistory" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . $history) | fromYaml }}
 {{- $content := printf "%s/io.containerd.content.v1.content" $settings.containerdRoot }}

@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.cleanup.enabled }}
 # A cleanup pod that finds this ConfigMap waits until the DaemonSet is gone. A real uninstall deletes it before the hooks
 # run, so their pods need no access to the API server.

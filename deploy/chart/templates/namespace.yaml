@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.namespace.create }}
 apiVersion: v1
 kind: Namespace

@@ -1,7 +1,5 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.networkPolicy.enabled }}
-{{- if .Values.hostNetwork }}
-{{- fail "networkPolicy.enabled has no effect with hostNetwork: a NetworkPolicy does not apply to hostNetwork pods. Set networkPolicy.cilium.enabled for Cilium's host firewall, or hostNetwork: false." }}
-{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if eq .Values.discovery.kind "kubernetes" }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

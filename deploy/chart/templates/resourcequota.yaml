@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- with include "spegel-gossip.priorityQuotaSpec" . }}
 apiVersion: v1
 kind: ResourceQuota

@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if not (or .Values.cluster.plaintext .Values.cluster.key.existingSecret) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
 {{- $name := include "spegel-gossip.secretName" . }}

@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- if include "spegel-gossip.serviceAccountIsOurs" . }}
 apiVersion: v1
 kind: ServiceAccount

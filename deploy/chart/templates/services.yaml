@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,3 +1,4 @@
+{{- include "spegel-gossip.restoreSections" . -}}
 {{- /* `helm test` needs a Helm release, and `kubectl apply` cannot apply this Pod twice. */}}
 {{- if not (include "spegel-gossip.isPlainRender" .) }}
 # `helm test` asks the mirror on one node, through its admin socket, to check the whole cluster and to run test pulls.

@@ -1,0 +1,59 @@
+{{- include "spegel-gossip.restoreSections" . -}}
+{{- /* Renders nothing. It refuses harmful values, and those that only Spegel's chart has, all in one message. */}}
+{{- $values := deepCopy .Values.AsMap }}
+{{- if kindIs "map" $values.spegel }}
+{{- $_ := mergeOverwrite $values.spegelGossip $values.spegel }}
+{{- end }}
+{{- $problems := list }}
+{{- if regexMatch "(^|/)(spegel-org|xenitab)/spegel$" .Values.image.repository }}
+{{- $problems = append $problems "image.repository: this is Spegel's image. Remove the section image, or name the image that scripts/image builds." }}
+{{- end }}
+{{- $spegelValues := .Files.Get "spegel-values.yaml" | fromYaml }}
+{{- range $path, $advice := $spegelValues }}
+{{- $value := $values }}
+{{- range splitList "." $path }}
+{{- $value = index (kindIs "map" $value | ternary $value dict) . }}
+{{- end }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $problems = append $problems (printf "%s: %s" $path $advice) }}
+{{- end }}
+{{- end }}
+{{- /* The schema would report these only after the section is renamed. */}}
+{{- $known := (.Files.Get "sections.json" | fromJson).spegelGossip }}
+{{- range $name, $_ := kindIs "map" $values.spegel | ternary $values.spegel dict }}
+{{- if not (or (hasKey $known $name) (hasKey $spegelValues (print "spegelGossip." $name))) }}
+{{- $problems = append $problems (printf "spegelGossip.%s: there is no such value. Correct its name, or remove it." $name) }}
+{{- end }}
+{{- end }}
+{{- $guide := empty $problems | ternary "" " (docs/installation.md#from-spegel)" }}
+{{- $settings := $values.spegelGossip }}
+{{- $ports := list (int .Values.service.registry.port) (int .Values.service.router.port) (int .Values.service.metrics.port) }}
+{{- if ne (len (uniq $ports)) 3 }}
+{{- $problems = append $problems "service.registry.port, service.router.port and service.metrics.port must differ: two services cannot listen on one port." }}
+{{- end }}
+{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) ($settings.warmUpdatesMatches | default list) }}
+{{- /* Go and Python accept different regular expressions, so only scripts/install can check them fully. */}}
+{{- if regexMatch "^[*+?]" . }}
+{{- $problems = append $problems (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." .) }}
+{{- end }}
+{{- end }}
+{{- $surge := ((.Values.updateStrategy).rollingUpdate).maxSurge | default 0 | toString }}
+{{- if not (has $surge (list "0" "0%")) }}
+{{- $problems = append $problems "updateStrategy.rollingUpdate.maxSurge must be 0: a new pod needs the host ports of the old one, so it would never start. Raise maxUnavailable for a faster rollout." }}
+{{- end }}
+{{- $variables := dict }}
+{{- range concat (include "spegel-gossip.mirrorEnv" . | fromYamlArray) (.Values.extraEnv | default list) }}
+{{- if hasKey $variables (toString .name) }}
+{{- $problems = append $problems (printf "extraEnv: %v is set already, and Kubernetes cannot update a list that repeats a name. Remove it, and use the chart's value or a flag in spegelGossip.extraArgs." .name) }}
+{{- end }}
+{{- $_ := set $variables (toString .name) true }}
+{{- end }}
+{{- if and .Values.networkPolicy.enabled .Values.hostNetwork }}
+{{- $problems = append $problems "networkPolicy.enabled has no effect with hostNetwork: a NetworkPolicy does not apply to hostNetwork pods. Set networkPolicy.cilium.enabled for Cilium's host firewall, or hostNetwork: false." }}
+{{- end }}
+{{- if and .Values.networkPolicy.cilium.enabled (not .Values.hostNetwork) }}
+{{- $problems = append $problems "networkPolicy.cilium.enabled is for hostNetwork: on the pod network, use networkPolicy.enabled." }}
+{{- end }}
+{{- with $problems }}
+{{- fail (printf "these values must change%s:\n- %s" $guide (join "\n- " .)) }}
+{{- end }}
