@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import click
@@ -17,8 +18,20 @@ from kubelab.archives import program_image, write_archive
 ROOT = Path(__file__).resolve().parents[2]
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "scripts" / "lib")
-    import install as installer
-    import install_cluster
+    from install import install
+    from installer.cluster import Cluster
+    from installer.image import merge_archives, parse_repository
+    from installer.nodes import (
+        CONTROL_PLANE_LABEL,
+        PLATFORMS,
+        detect_platform,
+        selected_nodes,
+        supported_nodes,
+    )
+    from installer.pods import failures
+    from installer.release import render_mirror
+    from installer.trial import trial_node
+    from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
 
 
 def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", **info):
@@ -57,8 +70,8 @@ def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", *
     ],
 )
 def test_the_platform_is_detected(platform, given):
-    assert installer.detect_platform([given, given]) == platform
-    assert platform in installer.PLATFORMS
+    assert detect_platform([given, given]) == platform
+    assert platform in PLATFORMS
 
 
 @pytest.mark.parametrize(
@@ -67,12 +80,12 @@ def test_the_platform_is_detected(platform, given):
 def test_several_zones_turn_zone_from_node_on(zones, values):
     nodes = [node(metadata=zone and {"labels": {"topology.kubernetes.io/zone": zone}}) for zone in zones]
 
-    assert installer.detect_values(nodes) == values
+    assert detect_values(nodes) == values
 
 
 def test_mixed_platforms_are_not_guessed():
     with pytest.raises(click.UsageError, match="--platform"):
-        installer.detect_platform([node(), node(image="Talos (v1.12.0)")])
+        detect_platform([node(), node(image="Talos (v1.12.0)")])
 
 
 def test_nodes_that_cannot_run_the_mirror_do_not_count(capsys):
@@ -82,36 +95,36 @@ def test_nodes_that_cannot_run_the_mirror_do_not_count(capsys):
         node(containerRuntimeVersion="cri-o://1.35"),
     ]
 
-    assert installer.supported_nodes([*others, node()]) == [node()]
+    assert supported_nodes([*others, node()]) == [node()]
     assert capsys.readouterr().err.count("nodeSelector") == 2
     with pytest.raises(click.ClickException, match="no node runs containerd"):
-        installer.supported_nodes(others)
+        supported_nodes(others)
 
 
 @pytest.mark.parametrize(
     "given", ["registry.lab:5000", "registry.lab:5000/", "registry.lab:5000/spegel-gossip"]
 )
 def test_a_registry_alone_gets_the_default_repository(given):
-    assert installer.parse_repository(given) == "registry.lab:5000/spegel-gossip"
+    assert parse_repository(given) == "registry.lab:5000/spegel-gossip"
 
 
 @pytest.mark.parametrize(
     "given", ["team/mirror", "https://registry.lab/a", "registry.lab/a:v1", "registry.lab/a,b=c", ""]
 )
 def test_an_invalid_repository_is_rejected_before_anything_runs(given):
-    result = CliRunner().invoke(installer.install, [given], env={"PATH": ""})
+    result = CliRunner().invoke(install, [given], env={"PATH": ""})
 
     assert result.exit_code == 2
     assert "REPOSITORY" in result.output
 
 
 def test_an_unreachable_node_is_named(capsys):
-    assert installer.supported_nodes([node(ready="Unknown")])
-    assert "n1 is unreachable" in capsys.readouterr().err
+    assert supported_nodes([node(ready="Unknown")])
+    assert "n1 is not ready" in capsys.readouterr().err
 
 
 def test_missing_tools_are_named():
-    result = CliRunner().invoke(installer.install, ["registry.lab/mirror"], env={"PATH": ""})
+    result = CliRunner().invoke(install, ["registry.lab/mirror"], env={"PATH": ""})
 
     assert (result.exit_code, "install kubectl and helm" in result.output) == (1, True)
 
@@ -121,7 +134,7 @@ def test_two_architectures_become_one_complete_image(tmp_path):
     for name, image in images.items():
         write_archive(image, tmp_path / name, "registry.lab/mirror:1")
 
-    digest = installer.merge_archives({name: tmp_path / name for name in images}, tmp_path / "layout")
+    digest = merge_archives({name: tmp_path / name for name in images}, tmp_path / "layout")
 
     blobs = tmp_path / "layout" / "blobs" / "sha256"
     listed = {
@@ -140,7 +153,7 @@ def test_the_help_needs_no_environment_and_lists_every_option(tmp_path):
 
     printed = subprocess.run([script, "a", "--help"], capture_output=True, text=True, check=True).stdout
 
-    options = {name for option in installer.install.params for name in option.opts if name.startswith("-")}
+    options = {name for option in install.params for name in option.opts if name.startswith("-")}
     assert set(re.findall(r"(?<= )--?[a-z][a-z-]*", printed)) == options | {"-h", "--help"}
 
 
@@ -150,7 +163,7 @@ def test_only_selected_real_nodes_get_a_mirror():
         for labels in ({"a": "b"}, {"a": "c"}, {"a": "b", "eks.amazonaws.com/compute-type": "fargate"})
     )
 
-    assert installer.selected_nodes([canary, other, fargate], {"a": "b"}) == [canary]
+    assert selected_nodes([canary, other, fargate], {"a": "b"}) == [canary]
 
 
 def member(number, labels=(), taints=(), ready="True"):
@@ -162,10 +175,53 @@ def member(number, labels=(), taints=(), ready="True"):
 
 
 def test_seed_hints_are_ready_nodes_that_are_likely_to_stay():
-    server = member(9, {installer.CONTROL_PLANE_LABEL: "true"})
+    server = member(9, {CONTROL_PLANE_LABEL: "true"})
     nodes = [*map(member, range(8, 1, -1)), member(1, ready="False"), server]
 
-    assert installer.seed_hints(installer.ready_nodes(nodes)) == [f"10.0.0.{n}" for n in (9, 2, 3, 4, 5, 6)]
+    assert seed_hint_values(nodes, {})["discovery"]["seedHints"] == [
+        f"10.0.0.{n}" for n in (9, 2, 3, 4, 5, 6)
+    ]
+
+
+def test_only_the_installers_own_hints_are_replaced_and_only_when_a_node_is_gone():
+    stored = seed_hint_values([member(1), member(2)], {})
+
+    assert seed_hint_values([member(1, ready="False"), member(2), member(3)], stored) == {}
+    assert seed_hint_values([member(2)], stored)["discovery"]["seedHints"] == ["10.0.0.2"]
+    for users in ([], ["192.0.2.1"]):
+        assert seed_hint_values([member(2)], stored | {"discovery": {"seedHints": users}}) == {}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_an_empty_section_keeps_the_platforms_values(render, tmp_path, encoding):
+    file, k3s = tmp_path / "values.yaml", f"--values={PLATFORMS['k3s']}"
+    file.write_text("spegelGossip:\ncluster:\n  key:\nresources:\nzone: '1e3'\n", encoding)
+
+    given = without_empty_sections(file, tmp_path / "copy.yaml")
+
+    assert render(k3s, f"--values={given}") == render(k3s, "--set=resources=null", "--set-string=zone=1e3")
+
+
+def test_a_misspelt_value_does_not_hide_the_charts_advice(helm, monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(helm("version").args[0]).parent))
+    chart = [str(ROOT / "deploy" / "chart"), "--set=tolerashuns=1,spegel.appendMirrors=true"]
+
+    with pytest.raises(click.ClickException, match=r"(?s)tolerashuns.*appendMirrors: remove it"):
+        render_mirror(Cluster("", "", "images"), chart)
+
+
+WITHOUT_LINUX = """
+import fcntl, os, re, socket, trio
+linux = "splice|pipe2|eventfd|memfd|posix_f|rwf_|o_path|o_tmpfile|sched_|f_.etpipe|tcp_info|so_peercred"
+for module in (fcntl, os, socket):
+    for name in filter(re.compile(linux, re.IGNORECASE).match, dir(module)):
+        delattr(module, name)
+import install, spegel_gossip.cli.main, spegel_gossip.cli.pull_push
+"""
+
+
+def test_the_installer_loads_without_the_system_calls_of_linux():
+    subprocess.run([sys.executable, "-c", WITHOUT_LINUX], cwd=ROOT / "scripts" / "lib", check=True)
 
 
 @pytest.mark.parametrize(
@@ -178,11 +234,11 @@ def test_the_trial_takes_a_node_that_will_get_a_mirror(render, operator, values,
     key = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
     mirror = named(render("--set-json", f"{key}={json.dumps(terms)}"), "DaemonSet")["spec"]["template"]
 
-    assert installer.trial_node(nodes, mirror)["metadata"]["name"] == chosen
+    assert trial_node(nodes, mirror)["metadata"]["name"] == chosen
 
 
-def check_settings(render, *arguments):
-    installer.check_settings(named(render(*arguments), "DaemonSet")["spec"]["template"])
+def check_rendered(render, *arguments):
+    check_settings(named(render(*arguments), "DaemonSet")["spec"]["template"])
 
 
 UNKNOWN_LEVEL = "extraEnv[0].name=LEVEL,extraEnv[0].valueFrom.secretKeyRef.name=a"
@@ -199,7 +255,7 @@ UNKNOWN_LEVEL = "extraEnv[0].name=LEVEL,extraEnv[0].valueFrom.secretKeyRef.name=
     ],
 )
 def test_settings_that_the_mirror_may_accept_are_not_refused(render, arguments):
-    check_settings(render, *arguments)
+    check_rendered(render, *arguments)
 
 
 @pytest.mark.parametrize(
@@ -212,7 +268,7 @@ def test_settings_that_the_mirror_may_accept_are_not_refused(render, arguments):
 )
 def test_settings_that_the_mirror_would_refuse_are_refused_first(render, values, named_in_error):
     with pytest.raises(click.UsageError, match=named_in_error):
-        check_settings(render, "--set", values)
+        check_rendered(render, "--set", values)
 
 
 CRASHED = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "message": "last words\n"}}
@@ -241,7 +297,7 @@ def test_a_failing_container_is_told_from_a_starting_one(status, reasons):
         "status": {"initContainerStatuses": [{"name": "c", **status}]},
     }
 
-    assert [failure.reason for failure in install_cluster.failures([pod])] == reasons
+    assert [failure.reason for failure in failures([pod])] == reasons
 
 
 UNREACHABLE_KUBECTL = """#!/bin/sh
@@ -259,7 +315,7 @@ def test_a_cluster_that_does_not_respond_is_named_without_kubectls_log(tmp_path)
         (tmp_path / name).write_text(UNREACHABLE_KUBECTL)
         (tmp_path / name).chmod(0o755)
 
-    result = CliRunner().invoke(installer.install, ["registry.lab/mirror"], env={"PATH": str(tmp_path)})
+    result = CliRunner().invoke(install, ["registry.lab/mirror"], env={"PATH": str(tmp_path)})
 
     assert result.exit_code == 1
     assert "context staging (cluster https://old.example): Unable to connect" in result.stderr

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import copy
+import json
+import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import click
-from install_cluster import RELEASE, Cluster, Node, Pod, step
+
+from installer import RELEASE, Node, Pod, step
+from installer.cluster import Cluster, run
+from installer.pods import MIRROR_SELECTOR, run_pod
+from installer.release import render_mirror
+from installer.rollout import roll_out
 
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 
@@ -58,37 +66,60 @@ def _matches(node: Node, term: Mapping[str, Any]) -> bool:
     return all(holds(**one) for one in [*term["matchExpressions"], *term.get("matchFields", [])])
 
 
-def _confined_to(node: Node) -> list[str]:
+def confinement(node: Node, mirror: Pod, *, is_only_node: bool) -> list[str]:
+    """Return the options that confine the release to a node."""
+    if HOSTNAME_LABEL in mirror["spec"]["nodeSelector"]:
+        return []
     label, hostname = HOSTNAME_LABEL.replace(".", r"\."), node["metadata"]["labels"][HOSTNAME_LABEL]
-    keys = (f"nodeSelector.{label}", f"cleanup.nodeSelector.{label}", f"daemonsetAnnotations.{MARKER}")
+    keys = [f"cleanup.nodeSelector.{label}", f"daemonsetAnnotations.{MARKER}"]
+    if not is_only_node:  # Removing this selector later replaces the pod.
+        keys.append(f"nodeSelector.{label}")
     return [f"--set-string={key}={hostname}" for key in keys]
 
 
 def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout: float) -> None:
-    """Install the chart on one node. If that breaks the node's pulls, uninstall it and raise the reason."""
-    name, mirror = node["metadata"]["name"], cluster.render_mirror(chart)
+    """Install a confined chart. If that breaks the node's pulls, uninstall it and raise the reason."""
+    name, mirror = node["metadata"]["name"], render_mirror(cluster, chart)
     step(f"trying the mirror on {name} first")
-    error_before = cluster.run_pod(mirror, name, _PULL)
-    is_confined = HOSTNAME_LABEL in mirror["spec"]["nodeSelector"]
-    cluster.upgrade(chart if is_confined else [*chart, *_confined_to(node)], timeout)
-    proof = cluster.prove_pulls(name)
+    # After an interrupted trial, the mirror may already be the reason for which pulls fail.
+    error_before = "" if cluster.items("pods", MIRROR_SELECTOR) else run_pod(cluster, mirror, name, _PULL)
+    roll_out(cluster, chart, timeout)
+    proof = _prove_pulls(cluster, name)
     if proof.get("level") == "fail":
         problem = proof["summary"]
     elif error_before:
         step(f"not proven that {name} pulls images: even without the mirror, a test pod {error_before}")
         return
-    elif error := cluster.run_pod(mirror, name, _PULL):
-        problem = f"a test pod that ran before the install {error}"
+    elif error := run_pod(cluster, mirror, name, _PULL):
+        problem = f"a test pod {error}"
     else:
         step(f"{name} still pulls images" + (f": {proof['summary']}" if proof.get("level") == "ok" else ""))
         return
     step(f"pulls fail on {name}, so the mirror is being removed")
     remedy = f"{problem}. Restore {name} as in docs/installation.md#uninstalling-without-helm"
-    cluster.helm("uninstall", RELEASE, remedy=remedy)
-    error = cluster.run_pod(mirror, name, _PULL)
+    run(*cluster.helm_argv("uninstall", RELEASE), remedy=remedy, capture=True)
+    error = run_pod(cluster, mirror, name, _PULL)
     outcome = f"a test pod still {error}" if error else "pulls work"
     raise click.ClickException(
         f"with the mirror, pulls failed on {name}: {problem}\n"
         f"The mirror is uninstalled, and {outcome}. No other node was changed. "
         "See docs/operations.md#pull."
     )
+
+
+def _prove_pulls(cluster: Cluster, node: str) -> Mapping[str, str]:
+    """Return the result of `doctor --pull` on a node, which is empty if no mirror responds there."""
+    for pod in cluster.items("pods", MIRROR_SELECTOR, f"--field-selector=spec.nodeName={node}"):
+        argv = [
+            *cluster.kubectl_argv("exec", pod["metadata"]["name"]),
+            "--",
+            RELEASE,
+            "doctor",
+            "--pull",
+            "--json",
+        ]
+        # The exit code also reflects the other checks.
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
+        with suppress(ValueError, StopIteration):
+            return next(one for one in json.loads(done.stdout)["findings"] if one["check"] == "pull")
+    return {}

@@ -1,0 +1,105 @@
+"""Access to a cluster, through kubectl and helm."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from installer import RELEASE, Node
+
+POD_SECURITY = "pod-security.kubernetes.io/enforce"
+
+CONNECT_TIMEOUT = 15
+"""Seconds to wait for the API server's first response."""
+
+
+def run(*argv: str | Path, remedy: str, capture: bool = False) -> str:
+    """Run a command, and return its output if captured. Its errors go straight to the terminal."""
+    done = subprocess.run(argv, stdout=subprocess.PIPE if capture else None, text=True, check=False)  # noqa: S603
+    if done.returncode:
+        raise click.ClickException(f"`{Path(argv[0]).name} {argv[1]}` failed: {remedy}")
+    return done.stdout or ""
+
+
+def query(*argv: str, stdin: str | None = None) -> dict[str, Any]:
+    """Run a command that prints JSON. If it fails, raise only its last line, without kubectl's log lines."""
+    done = subprocess.run(argv, input=stdin, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode:
+        raise click.ClickException(done.stderr.strip().rpartition("\n")[2].removeprefix("error: "))
+    return dict(json.loads(done.stdout))
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Runs kubectl and helm in one namespace and kubeconfig context.
+
+    The context is passed explicitly, in case the user switches contexts during the build.
+    """
+
+    context: str
+    server: str
+    namespace: str
+
+    @classmethod
+    def from_kubeconfig(cls, context: str | None, namespace: str) -> Cluster:
+        try:
+            config = query(
+                "kubectl", "config", "view", "--minify", "--output=json", f"--context={context or ''}"
+            )
+        except click.ClickException as exc:
+            raise click.ClickException(
+                f"cannot choose a cluster ({exc.message}): set KUBECONFIG, or give --context with a name "
+                "from `kubectl config get-contexts`"
+            ) from exc
+        return cls(config["contexts"][0]["name"], config["clusters"][0]["cluster"]["server"], namespace)
+
+    def __str__(self) -> str:
+        return f"context {self.context} (cluster {self.server})"
+
+    def nodes(self) -> list[Node]:
+        try:
+            query(*self.kubectl_argv("get", "--raw=/version", f"--request-timeout={CONNECT_TIMEOUT}s"))
+            return self.items("nodes")
+        except click.ClickException as exc:
+            raise click.ClickException(
+                f"cannot list the nodes of {self}: {exc.message}\n"
+                "Nothing was changed. To use another cluster, give --context."
+            ) from exc
+
+    def items(self, *arguments: str) -> list[Any]:
+        return list(query(*self.kubectl_argv("get", *arguments, "--output=json"))["items"])
+
+    def kubectl_argv(self, *arguments: str) -> list[str]:
+        return ["kubectl", *arguments, f"--context={self.context}", f"--namespace={self.namespace}"]
+
+    def kubectl(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
+        return run(*self.kubectl_argv(*arguments), remedy=remedy, capture=capture)
+
+    def helm_argv(self, *arguments: str) -> list[str]:
+        return ["helm", *arguments, f"--kube-context={self.context}", f"--namespace={self.namespace}"]
+
+    def create(self, manifest: Mapping[str, Any]) -> dict[str, Any]:
+        return query(
+            *self.kubectl_argv("create", "--filename=-", "--output=json"), stdin=json.dumps(manifest)
+        )
+
+    def delete_pods(self, *arguments: str) -> None:
+        self.kubectl("delete", "pod", *arguments, "--ignore-not-found", "--wait=false")
+
+    def prepare_namespace(self) -> None:
+        """Create the namespace, and label it to admit privileged pods.
+
+        A namespace that is shared or already has a Pod Security level is not labelled.
+        """
+        found = self.kubectl("get", "namespace", self.namespace, "--ignore-not-found", "--output=json")
+        if not found:
+            metadata = {"name": self.namespace, "labels": {POD_SECURITY: "privileged"}}
+            self.create({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+        elif self.namespace == RELEASE and POD_SECURITY not in json.loads(found)["metadata"]["labels"]:
+            self.kubectl("label", "namespace", self.namespace, f"{POD_SECURITY}=privileged", capture=False)

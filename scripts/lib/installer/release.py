@@ -1,0 +1,102 @@
+"""The Helm release: its state, and rendering, writing and testing it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import click
+import yaml
+
+from installer import RELEASE, Pod, step
+from installer.cluster import Cluster, query
+
+CHECK_TIMEOUT = 45.0
+"""Seconds to keep retrying a failed `helm test`.
+
+New pods find their peers by DNS, which caches for up to 30 s.
+"""
+
+
+def installed_values(cluster: Cluster) -> dict[str, Any] | None:
+    """Return the values of the release, or None if there is no release.
+
+    Helm's record of an interrupted operation looks like that of a running one, so the user has to decide.
+    """
+    try:
+        release = query(*cluster.helm_argv("status", RELEASE, "--output=json"))
+    except click.ClickException as exc:
+        if "release: not found" in exc.message:
+            return None
+        raise
+    status = release["info"]["status"]
+    if status == "uninstalling":
+        remedy = cluster.helm_argv("uninstall", RELEASE)
+    elif status.startswith("pending"):
+        # The next run adopts the objects. `helm rollback` would restart pods, and could restore a former key.
+        record = f"sh.helm.release.v1.{RELEASE}.v{release['version']}"
+        remedy = cluster.kubectl_argv("delete", os.environ.get("HELM_DRIVER") or "secret", record)
+    else:
+        return None if status == "uninstalled" else release.get("config") or {}
+    raise click.ClickException(
+        f"the release is {status}, so nothing was changed. If Helm is still at work, wait for it.\n"
+        f"If it was interrupted, run this command, and then the installer again:\n  {shlex.join(remedy)}"
+    )
+
+
+def render_mirror(cluster: Cluster, chart: Sequence[str]) -> Pod:
+    """Return the mirror's pod template, or raise all that is wrong with the values."""
+
+    def render(*options: str) -> subprocess.CompletedProcess[str]:
+        only = ("--show-only=templates/daemonset.yaml", "--set=cluster.key.existingSecret=any")
+        argv = cluster.helm_argv("template", *chart, *only, *options)
+        return subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
+
+    done = render()
+    if done.returncode == 0:
+        return dict(yaml.safe_load(done.stdout)["spec"]["template"])
+    errors = [done.stderr]
+    # A violation of the schema hides the chart's own advice.
+    if "execution error" in (advice := render("--skip-schema-validation").stderr):
+        errors.append(advice)
+    noise = re.compile(r"^Error: (execution error at \S+ )?|^Use --debug.*", re.MULTILINE)
+    problems = dict.fromkeys(noise.sub("", error).strip() for error in errors)
+    raise click.ClickException("\n".join([*problems, "Correct the values; nothing was changed."]))
+
+
+def write_release(cluster: Cluster, chart: Sequence[str]) -> None:
+    """Install or upgrade the release. Ctrl-C does not reach Helm, which would leave the release pending."""
+    argv = cluster.helm_argv("upgrade", "--install", *chart)
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL, start_new_session=True) as helm:  # noqa: S603
+        try:
+            helm.wait()
+        except KeyboardInterrupt:
+            step("waiting for Helm to finish writing the release; press Ctrl-C again to stop it")
+            helm.wait()
+            raise
+        finally:
+            helm.terminate()
+    if helm.returncode:
+        raise click.ClickException("`helm upgrade` failed: fix the error above and run this again")
+
+
+def check_release(cluster: Cluster) -> None:
+    """Run `helm test` until it passes or the timeout expires, and print the last report."""
+    argv = cluster.helm_argv("test", RELEASE)
+    deadline = time.monotonic() + CHECK_TIMEOUT
+    while True:
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
+        if done.returncode == 0 or time.monotonic() > deadline:
+            break
+    sys.stderr.write(done.stderr)
+    pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
+    cluster.kubectl("logs", pod, "--tail=-1", remedy="check the test pod's events", capture=False)
+    cluster.kubectl("delete", "pod", pod)
+    if done.returncode:
+        raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")

@@ -1,0 +1,115 @@
+"""Chart values: those that the installer suggests, and the user's."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+import yaml
+
+from installer import CHART, Node, Pod
+from installer.nodes import ready_nodes
+from spegel_gossip.cli.run import run as run_command
+from spegel_gossip.cli.settings import CONFIG_ENVVAR, load_settings
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.errors import ConfigError
+
+ZONE_LABEL = "topology.kubernetes.io/zone"
+MAX_SEED_HINTS = 6
+
+CHOSEN_HINTS = "spegel-gossip/chosen-seed-hints"
+"""An annotation with the hints that the installer chose. Any other hints are the user's."""
+
+EXAMPLE_FIELDS = {"spec.nodeName": "node", "status.hostIP": "192.0.2.1", "status.podIP": "192.0.2.1"}
+"""Stand-ins for the pod fields that the kubelet puts into the environment."""
+
+
+def detect_values(nodes: Sequence[Node]) -> dict[str, bool]:
+    """Return chart values that suit these nodes. The release's and the user's values override them."""
+    zones = {node["metadata"].get("labels", {}).get(ZONE_LABEL) for node in nodes} - {None, ""}
+    return {"zoneFromNode": True} if len(zones) > 1 else {}
+
+
+def seed_hint_values(nodes: Sequence[Node], installed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return values with addresses at which a new node can join before the cluster's DNS works on it.
+
+    New hints restart every mirror, so the installer replaces its own only when one of their nodes is gone.
+    """
+    stored = (installed.get("discovery") or {}).get("seedHints")
+    if stored is not None:
+        are_ours = ",".join(stored) == (installed.get("daemonsetAnnotations") or {}).get(CHOSEN_HINTS)
+        if not are_ours or (stored and set(stored) <= set(_addresses(nodes))):
+            return {}
+    hints = _addresses(ready_nodes(nodes))[:MAX_SEED_HINTS]
+    return {"discovery": {"seedHints": hints}, "daemonsetAnnotations": {CHOSEN_HINTS: ",".join(hints)}}
+
+
+def _addresses(nodes: Sequence[Node]) -> list[str]:
+    addresses = (
+        [one["address"] for one in node["status"].get("addresses", []) if one["type"] == "InternalIP"]
+        for node in nodes
+    )
+    return [internal[0] for internal in addresses if internal]
+
+
+def without_empty_sections(file: Path, copy: Path) -> Path:
+    """Return a values file, or a copy without its empty sections, which would erase the platform's values."""
+    sections = json.loads((CHART / "sections.json").read_text("utf-8"))
+
+    def prune(mapping: yaml.Node, prefix: str) -> bool:
+        is_changed = False
+        for key, value in list(mapping.value) if isinstance(mapping, yaml.MappingNode) else []:
+            if (path := f"{prefix}{key.value}") not in sections:
+                continue
+            if is_empty := value.tag.endswith(":null"):
+                mapping.value.remove((key, value))
+            is_changed |= is_empty or prune(value, f"{path}.")
+        return is_changed
+
+    # The scalars stay unparsed, because Helm reads some of them differently. Helm also reports syntax errors.
+    with suppress(yaml.YAMLError):
+        documents = list(yaml.compose_all(file.read_bytes(), yaml.SafeLoader))
+        if sum(prune(document, "") for document in documents):
+            copy.write_text(yaml.serialize_all(documents), "utf-8")
+            return copy
+    return file
+
+
+def check_settings(pod: Pod) -> None:
+    """Parse the mirror's arguments and environment as the mirror will, and refuse what it would refuse.
+
+    Settings that come from a file, a Secret or a ConfigMap cannot be checked here, and nor can the rest.
+    """
+    mirror = pod["spec"]["containers"][0]
+    environment, unknown = {}, set()
+    for variable in mirror["env"]:
+        source = variable.get("valueFrom", {})
+        if "fieldRef" in source:
+            environment[variable["name"]] = EXAMPLE_FIELDS.get(source["fieldRef"]["fieldPath"], "example")
+        elif source:
+            unknown.add(variable["name"])
+        else:
+            environment[variable["name"]] = _expand(str(variable.get("value", "")), environment)
+    arguments = [_expand(str(argument), environment) for argument in mirror["args"][1:]]
+    texts = " ".join([*arguments, *environment.values()])
+    if any(name.startswith("SPEGEL_GOSSIP_") or f"$({name})" in texts for name in unknown):
+        return
+    try:
+        flags = run_command.make_context("run", arguments).params
+        if not (flags["config"] or environment.get(CONFIG_ENVVAR)):
+            NodeConfig(**load_settings(flags, environment))
+    except (ConfigError, click.UsageError) as exc:
+        reason = exc.format_message() if isinstance(exc, click.UsageError) else exc
+        raise click.UsageError(
+            f"the mirror would refuse these values, so nothing was changed: {reason}"
+        ) from exc
+
+
+def _expand(text: str, environment: Mapping[str, str]) -> str:
+    """Replace `$(NAME)` and `$$` as the kubelet does."""
+    return re.sub(r"\$\$|\$\((\w+)\)", lambda ref: environment.get(ref[1], ref[0]) if ref[1] else "$", text)
