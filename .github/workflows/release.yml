@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 60
     container:
       image: debian:12 # the same Python as in the image
-      options: --privileged # mmdebstrap and buildah create mounts
+      options: --privileged # for buildah, which joins the two images under one tag
     permissions:
       contents: write # the release and its files
       packages: write # ghcr.io
@@ -22,7 +22,7 @@ jobs:
     env:
       REGISTRY: ghcr.io
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3 python3-venv skopeo buildah mmdebstrap curl
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3 python3-venv skopeo buildah curl
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tag matches the version, and name the image
@@ -40,7 +40,7 @@ jobs:
           echo "WHEEL=$(echo "$PWD"/dist/spegel_gossip-*.whl)" >>"$GITHUB_ENV"
       # Nothing runs inside the image while it is built, so arm64 needs no emulator.
       - name: Build the images
-        run: for arch in amd64 arm64; do sh scripts/image "$arch"; done
+        run: sh scripts/image amd64 arm64
       - uses: sigstore/cosign-installer@v3
       - uses: azure/setup-helm@v4
       - name: Push

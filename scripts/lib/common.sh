@@ -67,10 +67,8 @@ apt_install() {
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >/dev/null
 }
 
-# ensure_venv [run]: installs the checkout into $venv, with the development tools unless `run` is given.
-# Returns quickly if nothing has changed.
-ensure_venv() {
-    wanted=${1:-dev}
+# need_python: sets $python to a supported Python that can create virtual environments.
+need_python() {
     python=${PYTHON:-python3}
     command -v "$python" >/dev/null 2>&1 || need_packages "$python=python3"
     "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
@@ -84,6 +82,13 @@ ensure_venv() {
             fail "Python's venv module is incomplete. Run: sudo apt-get install python3-venv"
         fi
     fi
+}
+
+# ensure_venv [run]: installs the checkout into $venv, with the development tools unless `run` is given.
+# Returns quickly if nothing has changed.
+ensure_venv() {
+    wanted=${1:-dev}
+    need_python
     stamp="$venv/.installed"
     inputs=$(cat pyproject.toml hatch_build.py spegel_gossip/version.py spegel_gossip/stores/containerd/protos/*.proto | cksum)
     state="$root $inputs"
@@ -99,7 +104,8 @@ ensure_venv() {
         say "installing spegel-gossip into .venv (a minute, once)"
         what=.
     fi
-    [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
+    # pip comes last, so an environment whose creation was interrupted lacks it.
+    [ -x "$venv/bin/pip" ] || "$python" -m venv "$venv"
     retry "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -e "$what" ||
         fail "pip could not install the project; the lines above say why."
     printf '%s' "$state" >"$stamp"

@@ -13,6 +13,7 @@ import sys
 import tarfile
 import uuid
 from email.message import Message
+from pathlib import Path
 from typing import IO, Any
 from urllib.parse import quote
 
@@ -22,8 +23,8 @@ DEBIAN = "var/lib/dpkg/status.d/"
 Component = dict[str, Any]
 
 
-def main(path: str) -> int:
-    """Print the SBOM of the archive at `path`."""
+def sbom_of(path: Path) -> str:
+    """Return the SBOM of the archive at `path`."""
     with tarfile.open(path) as archive:
         index = _json(archive, "index.json")
         digest = str(index["manifests"][0]["digest"])
@@ -34,9 +35,7 @@ def main(path: str) -> int:
             stream = _open(archive, _blob(layer["digest"]))
             with tarfile.open(fileobj=stream, mode="r|*") as files:
                 components += _components(files, str(config["architecture"]))
-    json.dump(document(digest, components), sys.stdout, indent=1)
-    sys.stdout.write("\n")
-    return 0
+    return json.dumps(document(digest, components), indent=1) + "\n"
 
 
 def document(digest: str, components: list[Component]) -> dict[str, Any]:
@@ -118,4 +117,4 @@ def _json(archive: tarfile.TarFile, name: str) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    sys.stdout.write(sbom_of(Path(sys.argv[1])))
