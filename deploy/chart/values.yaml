@@ -155,7 +155,7 @@ cleanup:
   removeKey: false
   # -- How long to wait for all nodes. Those that have not finished by then are named in the hook's log.
   timeoutSeconds: 120
-  # -- The nodes to clean. Empty means all Linux nodes, because any of them may have run the mirror earlier.
+  # -- The nodes to clean. Empty means every node that could have run the pod: Linux, not virtual, and without the systemd unit.
   nodeSelector: {}
   # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, for a node that has left its
   # selection (docs/installation.md#cleaning-one-node).
