@@ -65,6 +65,30 @@ def test_running_the_installer_again_keeps_the_values_and_the_pods(cluster, rele
     assert {one["metadata"]["uid"] for one in release.pods().values()} == pods
 
 
+def failing_helm_test(cluster):
+    """Return the output of `helm test`, which must fail."""
+    with pytest.raises(CommandError) as error:
+        cluster.shell(command("docs/installation.md", "helm test"))
+    cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
+    return error.value.output
+
+
+@pytest.mark.matrix
+def test_helm_test_fails_for_a_node_that_never_joined(cluster, release, request):
+    # The taint keeps the test pod away, so that a member reports. The mirror tolerates it.
+    (new,) = cluster.prepare_nodes(config={"node-taint": ["lab=new:NoSchedule"]})
+    request.addfinalizer(lambda: cluster.remove_node(new))
+    new.namespace.black_hole(port=PEER_PORT)
+    cluster.start_nodes([new])
+    release.wait_rolled_out(NAME, len(cluster.nodes), namespace=NAMESPACE)
+
+    output = failing_helm_test(cluster)
+
+    assert "#joined" in output
+    assert new.address in output
+    assert "stopped responding" not in output
+
+
 @pytest.mark.matrix
 def test_helm_test_fails_for_a_node_that_is_cut_off(cluster, release):
     first, second, isolated = cluster.nodes
@@ -75,9 +99,7 @@ def test_helm_test_fails_for_a_node_that_is_cut_off(cluster, release):
     release.wait_members(second, 2)
     release.wait_members(isolated, 1)
 
-    with pytest.raises(CommandError) as failure:
-        cluster.shell(command("docs/installation.md", "helm test"))
+    output = failing_helm_test(cluster)
 
-    cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
     # The test pod may ask a mirror on either side of the cut, and before it has declared a death.
-    assert "#members" in failure.value.output or "#responding" in failure.value.output
+    assert "#members" in output or "#responding" in output
