@@ -8,7 +8,7 @@ also catch common faults before the first pull.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -21,9 +21,11 @@ from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
 from spegel_gossip.hosts.document import mirror_url
 from spegel_gossip.ledger.pulls import Bypass, Ledger
-from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
+from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, UNREADABLE, ConfigurationFollower
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
+from spegel_gossip.util.node_files import locate
 from spegel_gossip.util.resources import run_in_thread
 
 CHECK_INTERVAL: Final = 30.0
@@ -36,10 +38,20 @@ CONNECT_TIMEOUT: Final = 1.2
 
 
 class MirrorUse:
-    def __init__(self, config: NodeConfig, configuration: ConfigurationFollower, pulls: Ledger) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        configuration: ConfigurationFollower,
+        path: PullPath,
+        pulls: Ledger,
+        is_paused: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_paused = is_paused
         self._config = config
         self._configuration = configuration
         self.may_discard = configuration.may_discard
+        self._path = path
+        self._path_findings: list[Finding] = []
         self._pulls = pulls
         self._is_docker = config.containerd_namespace == docker.NAMESPACE
         self._is_cri = config.containerd_namespace == CRI_NAMESPACE
@@ -59,6 +71,7 @@ class MirrorUse:
     async def refresh(self) -> None:
         bypasses = self._pulls.bypasses(trio.current_time())
         self._explained.intersection_update(bypasses)
+        self._path_findings = await run_in_thread(lambda: [*self._path.findings()], limiter=self._limiter)
         self._problems = await run_in_thread(
             self._inspect, [bypass.name.registry for bypass in bypasses], limiter=self._limiter
         )
@@ -67,8 +80,13 @@ class MirrorUse:
 
     def findings(self) -> Iterator[Finding]:
         if self._is_cri:
-            yield from self._configuration.findings()
+            # A request shows that containerd reads the files that the mirror writes.
+            is_proven = self._config.write_hosts and self._pulls.has_requests
+            yield from (
+                one for one in self._configuration.findings() if not (is_proven and one.cause == UNREADABLE)
+            )
         yield from self._problems
+        yield from self._path_findings
         if unexplained := self._unexplained():
             yield self._bypass_finding(unexplained)
         if self._pulls.has_requests:
@@ -154,9 +172,9 @@ class MirrorUse:
 
     def _check_files(self, registry: str = "") -> Finding | None:
         directories, mirror = self._directories(), self._config.mirror
-        found = check_syntax(directories or self._config.hosts_dir.directories, mirror, registry)
-        # With --write-hosts, the hosts-written check covers the files in general.
-        if found is None and (registry or not self._config.write_hosts):
+        found = check_syntax(directories or self._path.visible_directories(), mirror, registry)
+        # With --write-hosts, the hosts-written check covers the files in general, and a pause empties them.
+        if found is None and ((registry and not self._is_paused()) or not self._config.write_hosts):
             return check_mirror_is_first(directories, mirror, registry)
         return found
 
@@ -164,7 +182,7 @@ class MirrorUse:
         """Return the directories in which the runtime looks for hosts.toml. Empty if they are unknown."""
         if self._is_docker:
             return [docker.HOSTS_DIR]
-        return self._configuration.directories if self._is_cri else ()
+        return [*filter(None, map(locate, self._configuration.directories))] if self._is_cri else ()
 
 
 def check_port(listener: Address) -> Finding | None:

@@ -8,7 +8,7 @@ The pulls go through CRI, as the kubelet's do. The mirror declines them, and the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -66,7 +66,10 @@ class _Evidence:
 
 
 class PullProof:
-    def __init__(self, config: NodeConfig, containerd: ContainerdStore, probe: Probe) -> None:
+    def __init__(
+        self, config: NodeConfig, containerd: ContainerdStore, probe: Probe, is_paused: Callable[[], bool]
+    ) -> None:
+        self._is_paused = is_paused
         self._config = config
         self._containerd = containerd
         self._probe = probe
@@ -81,6 +84,9 @@ class PullProof:
         return name in self._was_requested
 
     async def prove(self, _arguments: Mapping[str, str]) -> FindingsShape:
+        if self._config.write_hosts and self._is_paused():
+            paused = Check.PULL.warn("not proven, because the mirror is paused", "run `spegel-gossip resume`")
+            return {"node": self._config.node_name, "findings": [finding_shape(paused)]}
         evidence, images = _Evidence(), await self._images()
         async with self._lock, trio.open_nursery() as nursery:
             if not self._config.mirror_registries:

@@ -15,22 +15,14 @@ from typing import Final
 from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.hosts.disk import HOSTS_FILE, read_folders
 from spegel_gossip.hosts.document import UneditableFileError, hosts_of, mirror_url
+from spegel_gossip.hosts.endpoints import parse_hosts_file, read_hosts
 from spegel_gossip.hosts.plan import Folder, effective_folder
+from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.textfiles import parse_toml
 
 BYPASSED: Final = "containerd is bypassing the mirror"
-
-_CAPABILITIES: Final = ("pull", "resolve", "push", "referrers")
-_TYPES: Final[dict[str, tuple[type | tuple[type, ...], str]]] = {
-    "capabilities": (list, "a list"),
-    "ca": ((str, list), "the path of a CA certificate, or a list of such paths"),
-    "client": ((str, list), "the path of a client certificate, or a list of client certificates"),
-    "skip_verify": (bool, "true or false"),
-    "override_path": (bool, "true or false"),
-    "header": (dict, "a table"),
-}
 
 
 def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
@@ -40,40 +32,31 @@ def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "
     """
     for file, folder in (_effective_files(directories, registry) or {}).items():
         if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b""):
-            for error, remedy in _errors(file, folder.content):
+            try:
+                parse_hosts_file(folder.content)
+            except UneditableFileError as exc:
+                error, remedy = _reason_and_remedy(file, exc)
                 return Check.HOSTS_READ.fail(f"{BYPASSED}: {error}", remedy, cause=BYPASSED)
     return None
 
 
-def _errors(file: Path, content: bytes) -> Iterator[tuple[str, str]]:
-    try:
-        hosts_of(content)
-    except UneditableFileError as exc:
-        yield _reason_and_remedy(file, exc)
-        return
-    document = parse_toml(content.decode())
-    for host, table in [("the server", document), *document.get("host", {}).items()]:
-        server = redact_url(host)
-        if not isinstance(table, dict):
-            yield (
-                f"{file} has a plain value instead of a table for {server}, so containerd ignores the file",
-                "write the host as a [host.'URL'] table",
+def check_other_hosts(directories: Sequence[Path], mirror: Address) -> Iterator[Finding]:
+    """Check for hosts behind the mirror that are known to cause trouble."""
+    hub = read_hosts(directories, mirror, DOCKER_HUB)
+    if hub.has_mirror and [host.url for host in hub.endpoints] == [f"https://{DOCKER_HUB}/v2"]:
+        yield Check.HOSTS_READ.fail(
+            f"hosts.toml sends pulls from Docker Hub to {DOCKER_HUB}, which is only a web site, so they fail",
+            "add the host https://registry-1.docker.io after the mirror",
+        )
+    # k3s gives its own mirror a folder on a loopback address, with the agent's certificate.
+    for file, folder in (_effective_files(directories, "") or {}).items():
+        if re.search(rb"/agent/client-(k3s|rke2)-controller\.crt", folder.content or b""):
+            yield Check.HOSTS_READ.warn(
+                f"{file} lists the embedded registry mirror of k3s or RKE2, which serves old tags and "
+                "private images without asking the registry",
+                "remove --embedded-registry from the servers, and restart k3s or RKE2 on every node",
             )
             return
-        for key, (kind, expected) in _TYPES.items():
-            if key in table and not isinstance(table[key], kind):
-                yield (
-                    f"{file} has an invalid {key} setting for {server}, so containerd ignores the file",
-                    f"set {key} to {expected}",
-                )
-                return
-        for name in table.get("capabilities", []):
-            if str(name).lower() not in _CAPABILITIES:
-                yield (
-                    f"{file} has the unknown capability {name!r} for {server}, "
-                    "so containerd ignores the file",
-                    "change the capability to pull, resolve or push",
-                )
 
 
 def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:

@@ -116,10 +116,10 @@ def _read_folder(folder: Path) -> Folder:
     if content is None and os.path.lexists(folder / HOSTS_FILE):
         # Do not replace an operator's symlink with a regular file.
         return Folder(skip_reason=f"{HOSTS_FILE} is not a regular file: add the mirror by hand")
-    return Folder(content, _certificates(names))
+    return Folder(content, certificate_settings(names))
 
 
-def _certificates(names: list[str]) -> dict[str, object]:
+def certificate_settings(names: list[str]) -> dict[str, object]:
     """Build the hosts.toml `ca` and `client` settings from the certificate file names in a folder."""
     authorities = [name for name in names if name.endswith(".crt")]
     clients = [name.removesuffix(".cert") for name in names if name.endswith(".cert")]

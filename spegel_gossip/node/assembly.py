@@ -18,7 +18,6 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.next_hosts import next_hosts
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
 from spegel_gossip.membership.clock import ClusterClock
@@ -37,17 +36,24 @@ from spegel_gossip.net.wire.sockets import PeerSockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.machine import Machine
-from spegel_gossip.node.resolution import make_prober, make_resolver
+from spegel_gossip.node.resolution import (
+    follow_configuration,
+    make_pull_path,
+    make_resolver,
+    make_second_opinion,
+)
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.decline import Decliner
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
@@ -72,6 +78,8 @@ class Parts(InspectedParts):
     containerd: ContainerdStore | None
     """The same object as `store`, or None on a node that serves an image layout."""
 
+    configuration: ConfigurationFollower | None
+    pull_path: PullPath
     status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
     datagrams: Datagrams
@@ -144,6 +152,9 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
     declarations, lookup = _make_routing(config, machine, membership, indexer if needs_reach else None)
 
+    configuration = None if containerd is None else follow_configuration(config, containerd)
+    pull_path = make_pull_path(config, configuration)
+    opinion = make_second_opinion(config, pull_path, containerd, lookup)
     registry_config = _registry_config(config)
     resolver = make_resolver(
         config,
@@ -151,6 +162,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         store,
         lookup,
         declarations.has_outage,
+        path=pull_path,
+        probe=opinion.probe,
         pull_sources=None if containerd is None else containerd.pull_sources,
         clock=clock,
     )
@@ -180,7 +193,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         filters=config.content_filter,
         config=registry_config,
         resolver=resolver,
-        decliner=Decliner(partial(_next_hosts, config), resolver.upstreams.is_responding),
+        decliner=Decliner(partial(_next_hosts, pull_path), resolver.upstreams.is_responding),
         pump=pump,
         reach=reach if needs_reach else None,
         ledger=ledger,
@@ -188,10 +201,13 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         is_paused=declarations.is_paused,
         wall_clock=clock.now,
     )
+    registry.test_target = opinion.target_of
     return Parts(
         config=config,
         machine=machine,
         containerd=containerd,
+        configuration=configuration,
+        pull_path=pull_path,
         status_listeners=status_listeners,
         store=store,
         credentials=wire.credentials,
@@ -211,7 +227,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ledger=ledger,
         swarm=swarm,
         seeds=membership.seeds,
-        puller=make_puller(config, containerd),
+        puller=make_puller(config, containerd, pull_path),
         reach=reach,
         diagnosis=_make_diagnosis(membership, readiness.findings, fetcher.findings, resolver.findings),
     )
@@ -331,8 +347,8 @@ def _make_routing(
     return declarations, lookup
 
 
-async def _next_hosts(config: NodeConfig, registry: str, *, by_tag: bool) -> list[RegistryEndpoint]:
-    read = partial(next_hosts, config.hosts_dir.directories, config.mirror, registry, by_tag=by_tag)
+async def _next_hosts(path: PullPath, registry: str, *, by_tag: bool) -> list[RegistryEndpoint]:
+    read = partial(path.next_hosts, registry, by_tag=by_tag)
     return await run_in_thread(read, abandon_on_cancel=True)
 
 
@@ -395,9 +411,9 @@ def _startup_warnings(config: NodeConfig, record: MemberRecord) -> list[str]:
     return [f"plaintext mode trusts any host that can reach {addresses}; {plaintext_remedy(config)}"]
 
 
-def make_puller(config: NodeConfig, containerd: ContainerdStore | None) -> ImagePuller:
+def make_puller(config: NodeConfig, containerd: ContainerdStore | None, path: PullPath) -> ImagePuller:
     if containerd is not None:
-        return DiagnosingPuller(containerd.puller, make_prober(config).probe)
+        return DiagnosingPuller(containerd.puller, path.prober.probe)
     address = config.mirror
     if ipaddress.ip_address(address.host).is_unspecified:
         address = Address("::1" if ":" in address.host else "127.0.0.1", address.port)

@@ -1,16 +1,13 @@
-"""Builds the pull log and the containerd configuration watcher, which the `doctor` checks read."""
+"""Builds the pull log, which the `doctor` checks read."""
 
 from __future__ import annotations
 
-from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.early_pulls import EarlyPulls
 from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.registry.resolve.decision import Origin
-from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
-from spegel_gossip.stores.containerd.store import ContainerdStore
 
 
 def make_pull_log(parts: Parts) -> PullLog:
@@ -49,12 +46,4 @@ def make_early_pulls(parts: Parts, pulls: PullLog) -> EarlyPulls | None:
         is_pulled=pulls.is_pulled,
         members=parts.gossip.details,
         wall_clock=parts.machine.wall_clock,
-    )
-
-
-def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:
-    writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE
-    directories = config.hosts_dir.directories if writes_for_cri else ()
-    return ConfigurationFollower(
-        store.link, config.containerd.address, directories, keeps_layers=config.keep_layers
     )

@@ -35,10 +35,9 @@ from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.node.diagnosis import follow_configuration, make_early_pulls, make_pull_log
+from spegel_gossip.node.diagnosis import make_early_pulls, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
-from spegel_gossip.node.resolution import make_prober
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.status import StatusServers
 from spegel_gossip.node.storage import make_retention, settle_downloads
@@ -98,8 +97,12 @@ async def start(
     config, tasks = parts.config, Supervisor(nursery)
     parts.diagnosis.add(tasks.findings)
     parts.diagnosis.guard = partial(tasks.guard, "findings")
-    configuration = None if parts.containerd is None else follow_configuration(config, parts.containerd)
-    use = None if configuration is None else MirrorUse(config, configuration, parts.ledger)
+    configuration = parts.configuration
+    use = (
+        None
+        if configuration is None
+        else MirrorUse(config, configuration, parts.pull_path, parts.ledger, parts.declarations.is_paused)
+    )
     reporter = Reporter(parts)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
     explainer = Explainer(parts, use)
@@ -299,6 +302,8 @@ async def shut_down(parts: Parts, status: StatusServers, everything: trio.Cancel
 def pull_proof_commands(parts: Parts) -> dict[str, Command]:
     if parts.containerd is None:
         return {}
-    proof = PullProof(parts.config, parts.containerd, make_prober(parts.config).probe)
+    proof = PullProof(
+        parts.config, parts.containerd, parts.pull_path.prober.probe, parts.declarations.is_paused
+    )
     parts.registry.intercept = proof.intercept
     return {"/pull-proof": proof.prove}

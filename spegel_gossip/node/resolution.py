@@ -9,18 +9,21 @@ from typing import ParamSpec
 import structlog
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
-from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
-from spegel_gossip.registry.resolve.prober import Prober
+from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.pullpath.second_opinion import SecondOpinion
+from spegel_gossip.registry.resolve.probe import Outcome, Probe, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
+from spegel_gossip.stores.containerd.puller import ContainerdPuller
+from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.resources import missing_resource, shortage
 
 log = structlog.get_logger(__name__)
@@ -35,16 +38,17 @@ def make_resolver(
     lookup: Lookup,
     is_declared_down: Callable[[str], bool],
     *,
+    path: PullPath,
+    probe: Probe,
     pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
     clock: ClusterClock,
 ) -> Resolver:
-    prober = make_prober(config)
     return Resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=contain(prober.probe),
-        endpoints_of=prober.endpoints_of,
+        probe=contain(probe),
+        endpoints_of=path.prober.endpoints_of,
         is_declared_down=is_declared_down,
         pull_sources=pull_sources,
         platform=_own_platform(),
@@ -56,8 +60,30 @@ def make_resolver(
     )
 
 
-def make_prober(config: NodeConfig) -> Prober:
-    return runtime_prober(config.hosts_dir, config.mirror, config.containerd_address)
+def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | None) -> PullPath:
+    is_cri = config.containerd_namespace == CRI_NAMESPACE
+    return PullPath(
+        hosts_dirs=config.hosts_dir.directories,
+        mirror=config.mirror,
+        containerd_address=config.containerd_address,
+        configuration=configuration.latest if configuration and is_cri else None,
+    )
+
+
+def make_second_opinion(
+    config: NodeConfig, path: PullPath, store: ContainerdStore | None, lookup: Lookup
+) -> SecondOpinion:
+    # A puller of its own, so that test pulls do not wait behind prefetches.
+    puller = None if store is None else ContainerdPuller(config.containerd, store.link)
+    return SecondOpinion(path, path.prober.probe, puller, lookup.facts)
+
+
+def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:
+    writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE
+    directories = config.hosts_dir.directories if writes_for_cri else ()
+    return ConfigurationFollower(
+        store.link, config.containerd.address, directories, keeps_layers=config.keep_layers
+    )
 
 
 def contain(

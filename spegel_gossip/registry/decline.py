@@ -117,6 +117,15 @@ class Decliner:
         return escape_message(host.url + request.path.removeprefix("/v2")) + query_for(host, registry)
 
 
+def decline_test(miss: RegistryResponse, target: str, containerd: ContainerdRelease) -> RegistryResponse:
+    """Decline one of the mirror's own test pulls, so that containerd reports the error of `target`."""
+    return (
+        _redirect(miss, escape_message(target) or f"{MESSAGE_SCHEME}:test")
+        if containerd.ranks_errors
+        else miss
+    )
+
+
 def _redirect(miss: RegistryResponse, location: str) -> RegistryResponse:
     return replace(miss, status=307, headers={"Location": location}, body=b"", message="")
 

@@ -39,7 +39,7 @@ from spegel_gossip.oci.request import (
 )
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.clients import Client, ContainerdRelease, identify, is_lazy_probe, split_location
-from spegel_gossip.registry.decline import Decliner
+from spegel_gossip.registry.decline import Decliner, decline_test
 from spegel_gossip.registry.mirror import Mirror
 from spegel_gossip.registry.pause import PauseGate
 from spegel_gossip.registry.resolve.resolver import Resolver
@@ -123,6 +123,9 @@ class RegistryServer:
 
         self.intercept: Callable[[Reference], bool] = lambda _name: False
         """A hook that picks out the requests of test pulls, which get a 404 and leave no other trace."""
+
+        self.test_target: Callable[[Reference], str | None] = lambda _name: None
+        """The same for test pulls whose error matters. It returns their next URL, or None for other pulls."""
 
         probes = QuartTrio(__name__, static_folder=None)
         add_probes(probes, health)
@@ -224,6 +227,9 @@ class RegistryServer:
             if not isinstance(parsed, ApiRequest):
                 if request.method == "HEAD" and self.intercept(parsed.name):
                     return error_response(DeferredToRegistryError("this is a test pull"), kind)
+                if containerd and (target := self.test_target(parsed.name)) is not None:
+                    miss = error_response(DeferredToRegistryError("this is a test pull"), kind)
+                    return decline_test(miss, target, containerd)
                 if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
                     return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)
                 if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):

@@ -143,7 +143,7 @@ def containerd(
     service = ContainerdService(config)
     try:
         version = service.version()
-        root = choose_root(service.content_root(), config.root, service.blobs())
+        root = choose_root(service, config.root, service.blobs())
         if root is None:
             yield Check.CONTAINERD.warn(
                 f"containerd {version} responds, but its content cannot be read under {config.root}",

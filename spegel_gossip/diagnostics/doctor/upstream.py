@@ -12,14 +12,16 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
-from spegel_gossip.diagnostics.probing import runtime_prober
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.registry.resolve.breaker import Progress
 from spegel_gossip.registry.resolve.probe import Depth, Outcome, ProbeResult
 from spegel_gossip.registry.resolve.prober import Prober
 from spegel_gossip.stores.containerd.config_toml import environment_of
+from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, read_once
 from spegel_gossip.swim.address import Address
 
 TIMEOUT: Final = 15.0
@@ -40,7 +42,15 @@ def check_registry(name: Reference, settings: Mapping[str, str], method: str) ->
     own = "registry_listen" if settings["mirror_address"] == "None" else "mirror_address"
     host, _, port = settings[own].rpartition(":")
     mirror = Address(host.strip("[]"), int(port))
-    prober = runtime_prober(ConfigPath.parse(settings["hosts_dir"]), mirror, containerd)
+    directories = ConfigPath.parse(settings["hosts_dir"]).directories
+    is_cri = (settings["store"], settings["containerd_namespace"]) == (Store.CONTAINERD, CRI_NAMESPACE)
+    configuration = read_once(containerd, directories) if is_cri else None
+    prober = PullPath(
+        hosts_dirs=directories,
+        mirror=mirror,
+        containerd_address=containerd,
+        configuration=lambda: configuration,
+    ).prober
     result = trio.run(_probe, prober, name, Depth.DOWNLOAD if method == "GET" else Depth.RESOLVE)
     return _report(name, result, _POD_CAVEAT if environment_of(containerd) is None else "")
 

@@ -19,6 +19,7 @@ import trio
 
 from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.util.node_files import OWN_ROOT
 from spegel_gossip.util.resources import run_in_thread
 
 CONNECT_TIMEOUT: Final = 3.5
@@ -28,7 +29,6 @@ NEXT_ADDRESS_AFTER: Final = 0.25
 """Seconds after which the next address of a host is tried in parallel (Happy Eyeballs)."""
 
 MAX_ADDRESSES: Final = 16
-OWN_ROOT: Final = Path("/")
 
 _CA_BUNDLES: Final = (
     "etc/ssl/certs/ca-certificates.crt",
@@ -176,9 +176,6 @@ async def _look_up(host: str, root: Path) -> list[str]:
 
 
 def _look_up_on_node(host: str, root: Path) -> list[str]:
-    # Imported on demand, because dnspython takes several megabytes.
-    from spegel_gossip.registry.resolve.node_dns import addresses_of
-
     # The kubelet copies the node's hosts file into a pod on the host network.
     lines = (
         line.partition("#")[0].lower().split()
@@ -187,6 +184,11 @@ def _look_up_on_node(host: str, root: Path) -> list[str]:
     )
     if addresses := [fields[0] for fields in lines if host.lower() in fields[1:]]:
         return addresses
+    if not (root / "etc/resolv.conf").exists():
+        return []
+    # Imported on demand, because dnspython takes several megabytes.
+    from spegel_gossip.registry.resolve.node_dns import addresses_of
+
     return addresses_of(host, root / "etc/resolv.conf")
 
 

@@ -66,6 +66,20 @@ class Outcome(IntEnum):
         return self >= Outcome.FAILED
 
 
+class Doubt(Enum):
+    """Why a probe's error need not be containerd's. The values are a summary and a remedy for `doctor`."""
+
+    HOSTS = (
+        "the mirror cannot see which hosts containerd tries for {}",
+        "let the mirror read containerd's configuration and hosts.toml files",
+    )
+    NETWORK = (
+        "containerd reaches {} but the mirror's probes do not",
+        "restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise allow its "
+        "outbound connections, or give it containerd's HTTPS_PROXY",
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
     outcome: Outcome
@@ -73,6 +87,7 @@ class ProbeResult:
     """A description for operators, such as `registry.example: connection refused`."""
 
     progress: Progress = Progress.NONE
+    doubt: Doubt | None = None
 
     endpoint: RegistryEndpoint | None = None
     """The host that this result is about, or None if none was tried."""

@@ -198,7 +198,7 @@ class Upstreams:
         if self._is_declared_down(name.registry):
             return _DECLARED
         step, result = await self._await(name, Depth.RESOLVE, may_hang=may_hang)
-        if result.outcome is Outcome.THROTTLED and await self.access.is_public(name):
+        if result.outcome is Outcome.THROTTLED and not result.doubt and await self.access.is_public(name):
             return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
         if result.outcome in _STATES:
             return Assessment(
@@ -285,6 +285,9 @@ class Upstreams:
                     "the cluster serves the images that it holds",
                     f"check the registry; if it is up, {_FIX_PROBES}",
                 )
+            elif result.doubt and registry.latest and registry.latest.is_awaited:
+                summary, remedy = result.doubt.value
+                yield Check.REGISTRY.warn(f"{summary.format(name)}, so outages go undetected", remedy)
             elif self._trust(name) is not Trust.FULL and result.progress is Progress.NONE:
                 yield Check.REGISTRY.warn(
                     f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
@@ -319,7 +322,7 @@ class Upstreams:
         result = latest if own is _NO_RESULT or own is _PENDING else own
         best, is_failure = self._progress(registry), result.outcome.is_failure
         cannot_connect = is_failure and result.progress is Progress.NONE
-        if self._trust(registry) is Trust.NONE:
+        if result.doubt or self._trust(registry) is Trust.NONE:
             state = RegistryState.UNDISCLOSED
         elif step is Step.FALL_BACK and is_failure and is_outage(result.progress, best):
             state = RegistryState.DOWN
@@ -441,7 +444,7 @@ class Upstreams:
         if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:
             return result
         was_reached = await self._facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
-        return replace(server, outcome=Outcome.FAILED) if was_reached else result
+        return replace(server, outcome=Outcome.FAILED, doubt=result.doubt) if was_reached else result
 
     def _record(self, probe: _Probe) -> None:
         name, now = probe.name.registry, trio.current_time()

@@ -12,7 +12,7 @@ import socket
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -72,6 +72,9 @@ class RegistrySettings:
     config_path: str = ""
     conflicts: tuple[str, ...] = ()
     """Settings that conflict with `config_path`. If both are set, the CRI plugin fails to load."""
+
+    mirrors: Mapping[str, Sequence[str]] = field(default_factory=dict, repr=False)
+    """The URLs in `registry.mirrors`, by registry or `*`. They take the place of hosts.toml."""
 
     accepts_path_list: bool = True
     """Whether containerd accepts several colon-separated directories in `config_path`.
@@ -240,8 +243,13 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
     return list(found.items())
 
 
-def unmounted_imports(files: ConfigFiles) -> list[Path]:
-    return [pattern for file in files for pattern in _imports(*file) if locate(pattern) is None]
+def unmounted_imports(files: ConfigFiles, root: Path) -> list[Path]:
+    return [
+        pattern
+        for file in files
+        for pattern in _imports(*file)
+        if root == NODE_ROOT and locate(_under_root(pattern, root)) is None
+    ]
 
 
 def _imports(file: Path, document: Mapping[str, Any]) -> list[Path]:
@@ -292,6 +300,7 @@ def from_status(config: Mapping[str, Any]) -> RegistrySettings | None:
     return RegistrySettings(
         config_path=str(registry["configPath"]),
         conflicts=_conflicts(registry, (1, 0)),
+        mirrors=_mirrors(registry),
         discards_layers=_table(config, "containerd").get("discardUnpackedLayers") is True,
         snapshotter=str(_table(config, "containerd").get("snapshotter", "")),
     )
@@ -316,6 +325,7 @@ def from_files(release: Release, files: ConfigFiles) -> RegistrySettings:
     return RegistrySettings(
         config_path=str(registry.get("config_path", "")) or default_path,
         conflicts=_conflicts(registry, release),
+        mirrors=_mirrors(registry),
         accepts_path_list=release < WITH_TRANSFER
         or any(registry.get(key) for key in ("mirrors", "configs", "auths"))
         or settings.get("max_concurrent_downloads", _DEFAULT_DOWNLOADS) != _DEFAULT_DOWNLOADS
@@ -426,6 +436,11 @@ def _merged(*tables: Mapping[str, Any]) -> dict[str, Any]:
             _merged(previous, value) if isinstance(previous, dict) and isinstance(value, dict) else value
         )
     return merged
+
+
+def _mirrors(registry: Mapping[str, Any]) -> dict[str, list[str]]:
+    urls = {name: _table(registry, "mirrors", name).get("endpoint") for name in _table(registry, "mirrors")}
+    return {name: [*map(str, found)] if isinstance(found, list) else [] for name, found in urls.items()}
 
 
 def _conflicts(registry: Mapping[str, Any], release: Release) -> tuple[str, ...]:

@@ -348,7 +348,7 @@ class ContainerdFollower:
             self.queue.reconcile(after=NAMESPACE_POLL_INTERVAL)
         elif result.root is None:
             reason = (
-                f"containerd's content cannot be read under {self._config.root}, so blobs are read through "
+                f"containerd's content cannot be read under {result.actual_root}, so blobs are read through "
                 "its socket, which is slower: mount the directory, or correct --containerd-root"
             )
         if self._is_connected:

@@ -28,6 +28,7 @@ from spegel_gossip.stores.containerd.config_toml import (
 )
 from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService, diagnose_socket
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
+from spegel_gossip.util.node_files import is_in_pod
 from spegel_gossip.util.textfiles import TextFileError
 
 log = structlog.get_logger(__name__)
@@ -40,6 +41,8 @@ RETRY_INTERVAL: Final = 1.0
 
 FIRST_READ_TIMEOUT: Final = 5.0
 """Seconds for which the first write of hosts.toml waits for a running containerd's configuration."""
+
+UNREADABLE: Final = "the mirror cannot read containerd's configuration"
 
 CRI_NAMESPACE: Final = "k8s.io"
 """The containerd namespace that Kubernetes uses. The CRI plugin's settings apply to no other namespace."""
@@ -79,6 +82,19 @@ class Configuration:
         """The registry settings reported by containerd's API, falling back to the configuration files."""
         return self.reported or self.written
 
+    @property
+    def doubtful_directories(self) -> list[Path]:
+        """The later directories of a list that containerd seems to ignore, by files that may not be its own.
+
+        A pod cannot see whether containerd was started with another file.
+        """
+        known, written = self.known, self.written
+        if known is None or known.link_target is None:
+            return []
+        is_confirmed = written and written.config_path == known.config_path and not self.unseen
+        is_guessed = is_in_pod() and self.text == ""
+        return [] if is_confirmed and not is_guessed else config_toml.split_path(known.config_path)[1:]
+
     def with_links(self) -> Configuration:
         """Return a copy with `is_linked` refreshed: whether `config_path` resolves through a symlink."""
         reported, written = (
@@ -111,7 +127,7 @@ def read_configuration(
             )
             written = config_toml.from_files(release, files)
             text = config_toml.read_text(target, found[1])
-            imports = [*map(str, config_toml.unmounted_imports(files))]
+            imports = [*map(str, config_toml.unmounted_imports(files, found[1]))]
             unseen = f"it imports {format_names(imports)}, which is not mounted" if imports else ""
     except (OSError, TextFileError) as exc:
         # The file is not readable by this user, or became invalid after containerd loaded it.
@@ -120,9 +136,11 @@ def read_configuration(
     reported = config_toml.from_status(status or {})
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
     if reported is None and exported is not None:
-        # Only the files show whether containerd accepts a list as config_path.
+        # Only the files show whether containerd accepts a list as config_path, and its mirrors.
         reported = replace(
-            exported, accepts_path_list=exported.accepts_path_list or (written or exported).accepts_path_list
+            exported,
+            accepts_path_list=exported.accepts_path_list or (written or exported).accepts_path_list,
+            mirrors=written.mirrors if written and not exported.config_path else {},
         )
         if written is None and reported.config_path and not config_toml.with_link(reported).directories:
             reported = None
@@ -158,7 +176,7 @@ def search_path(configuration: Configuration | None, hosts_dirs: Sequence[Path])
     if configuration is not None and configuration.has_cri:
         known = configuration.known
         found = config_toml.split_path(known.config_path if known else configuration.exported_path)
-        if known and known.link_target and not configuration.unseen:
+        if known and known.link_target and not configuration.doubtful_directories:
             found = found[:1]
     if given.keys().isdisjoint(found):
         found = DEFAULT_DIRECTORIES if [*given] == [DEFAULT_DIRECTORIES[0]] else [*given]
@@ -187,13 +205,14 @@ def check_configuration(
                 f"{_migration_advice(configuration, written.conflicts)}, and restart containerd",
             )
         return
-    # Only the files tell whether containerd splits a list.
-    if known is None or (known.link_target and configuration.unseen):
+    # Only the files tell whether containerd splits a list, and on 2.x whether it has `registry.mirrors`.
+    may_have_mirrors = known is not None and not known.config_path and configuration.release >= (2, 0)
+    if known is None or (configuration.unseen and (known.link_target or may_have_mirrors)):
         yield Check.HOSTS_READ.warn(
-            f"the mirror cannot read containerd's configuration ({configuration.unseen}), so it is unknown "
-            "whether pulls use the mirror",
+            f"{UNREADABLE} ({configuration.unseen}), so it is unknown which hosts pulls use",
             "make the files readable (in a pod, mount their directory at its path under /host); "
             "`spegel-gossip doctor --pull` tests a pull",
+            cause=UNREADABLE,
         )
     if known is None:
         return
@@ -361,6 +380,9 @@ class ConfigurationFollower:
                 delay = RETRY_INTERVAL
             with trio.move_on_after(delay):
                 await connection.wait()
+
+    def latest(self) -> Configuration | None:
+        return self._configuration
 
     async def search_path(self, hosts_dirs: Sequence[Path]) -> tuple[Path, ...]:
         if self._configuration is None and diagnose_socket(self.address) is None:

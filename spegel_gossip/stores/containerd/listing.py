@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
+from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import ContentNotFoundError
+from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.stores import metrics
@@ -15,6 +18,12 @@ from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN
 from spegel_gossip.stores.containerd.service import ContainerdService
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
+from spegel_gossip.util.node_files import is_in_pod
+
+TEST_DOWNLOADS = 2
+"""A garbage collection can remove one before it is seen."""
+
+TEST_TIMEOUT = 5.0
 
 ROOT_SAMPLE = 3
 """The number of blobs to look for on disk when checking that a directory is containerd's content store."""
@@ -25,6 +34,9 @@ class Listing:
     """All images of a containerd namespace, and the blobs added or removed since the last listing."""
 
     root: ContentRoot | None
+    actual_root: Path
+    """containerd's root directory as it reports it, or else as it is configured here."""
+
     added: dict[Digest, int]
     removed: list[Digest]
     images: list[ImageRecord]
@@ -38,7 +50,7 @@ def list_content(service: ContainerdService, configured_root: Path, known: Mappi
     """
     exported = service.content_root()
     listed = service.blobs()
-    root = choose_root(exported, configured_root, listed)
+    root = choose_root(service, configured_root, listed)
     stored = listed
     if root is not None:
         on_disk = root.digests()
@@ -46,6 +58,7 @@ def list_content(service: ContainerdService, configured_root: Path, known: Mappi
         metrics.BLOBS_VANISHED.inc(len(listed) - len(stored))
     return Listing(
         root=root,
+        actual_root=Path(exported).parent if exported else configured_root,
         added={digest: size for digest, size in stored.items() if known.get(digest) != size},
         removed=[digest for digest in known if digest not in stored],
         images=service.images(),
@@ -53,22 +66,40 @@ def list_content(service: ContainerdService, configured_root: Path, known: Mappi
     )
 
 
-def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]) -> ContentRoot | None:
+def choose_root(
+    service: ContainerdService, configured: Path, listed: Collection[Digest]
+) -> ContentRoot | None:
     """Return the directory from which containerd's blobs can be read, or None if none is accessible.
 
-    The path that containerd reports (`exported`) is tried first, then the `configured` one. Inside a pod,
-    either path may lead to an unrelated directory. A directory is therefore accepted only if it contains one
-    of the blobs that containerd's API lists (`listed`). If there are no blobs yet, it need not exist.
+    The path that containerd reports is tried first, then the `configured` one. Inside a pod, either may lead
+    to an unrelated directory, or to the old copy of a store that has moved. A directory must therefore have
+    one of the `listed` blobs, and in doubt show a new download. If there are no blobs, it need not exist.
     """
-    default = configured / CONTENT_PLUGIN
-    roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [default]]
+    exported = service.content_root()
+    paths = dict.fromkeys([*([Path(exported)] if exported else []), configured / CONTENT_PLUGIN])
     sample = list(islice(listed, ROOT_SAMPLE))
-    for root in roots:
-        if root.is_readable() and (
-            not sample or any(root.blob_size(digest) is not None for digest in sample)
-        ):
-            return root
-    return next((root for root in roots if not sample and root.is_not_created_yet()), None)
+    for root in map(ContentRoot, paths):
+        if not sample and not is_in_pod():
+            if root.is_readable() or root.is_not_created_yet():
+                return root
+        elif root.is_readable() and (not sample or any(root.blob_size(one) is not None for one in sample)):
+            # A pod keeps its mount when the node's directory is replaced.
+            is_certain = str(root.path) == exported and (not is_in_pod() or {*listed} <= {*root.digests()})
+            if is_certain or any(_shows_downloads(service, root) for _ in range(TEST_DOWNLOADS)):
+                return root
+    return None
+
+
+def _shows_downloads(service: ContainerdService, root: ContentRoot) -> bool:
+    """Have containerd begin an empty download, and look for it. Return True if none can begin."""
+    blob = Descriptor(Digest.parse(f"sha256:{0:064}"), 0, "application/octet-stream")
+    with suppress(SpegelGossipError), closing(service.writer(blob, lease="", timeout=TEST_TIMEOUT)) as writer:
+        writer.open()
+        try:
+            return any(root.ingest_ref(one).endswith(writer.ref) for one in root.ingest_ids())
+        finally:
+            service.abort(writer.ref)
+    return True
 
 
 @dataclass(frozen=True, slots=True)

@@ -298,12 +298,12 @@ class ContainerdService:
         with suppress(_NotFoundError):
             self._call(self._images.Delete, request, timeout=self._config.list_timeout)
 
-    def writer(self, blob: Descriptor, *, lease: str) -> BlobWriter:
+    def writer(
+        self, blob: Descriptor, *, lease: str, timeout: float = LEASE_LIFETIME.total_seconds()
+    ) -> BlobWriter:
         """Open a stream that writes one blob into containerd under `lease`. The caller must close it."""
         requests: queue.SimpleQueue[object] = queue.SimpleQueue()
-        stream = self._call(
-            self._content.Write, iter(requests.get, None), timeout=LEASE_LIFETIME.total_seconds(), lease=lease
-        )
+        stream = self._call(self._content.Write, iter(requests.get, None), timeout=timeout, lease=lease)
         return BlobWriter(blob, requests, stream)
 
     def subscribe(self) -> Subscription:
@@ -351,10 +351,11 @@ class BlobWriter:
         self._stream = stream
         self._exists = False
         self.offset = 0
+        # containerd's own ref, `layer-DIGEST`, would block a pull of the same blob.
+        self.ref = f"spegel-gossip-{uuid.uuid4()}"
 
     def open(self) -> None:
-        # containerd's own ref, `layer-DIGEST`, would block a pull of the same blob.
-        self._send(content_pb2.STAT, {"ref": f"spegel-gossip-{uuid.uuid4()}"})
+        self._send(content_pb2.STAT, {"ref": self.ref})
 
     def write(self, data: bytes) -> None:
         starts = range(0, len(data), MAX_WRITE_BYTES)

@@ -189,6 +189,8 @@ async def test_the_registry_response_is_reported_if_nothing_was_downloaded(
             "containerd_address": str(tmp_path / "containerd.sock"),
             "containerd_root": str(tmp_path),
             "hosts_dir": str(tmp_path),
+            "store": "containerd",
+            "containerd_namespace": "k8s.io",
             "mirror_address": "None",
             "registry_listen": "127.0.0.1:29500",
         }

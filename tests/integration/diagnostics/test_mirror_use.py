@@ -12,6 +12,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.ledger.pulls import Bypass
+from spegel_gossip.node.resolution import make_pull_path
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.config_toml import RegistrySettings, default_table
 from spegel_gossip.stores.containerd.hosts_check import Configuration, ConfigurationFollower
@@ -42,7 +43,7 @@ class Node:
         )
         link = SimpleNamespace(connected=trio.Event(), call=call)
         follower = ConfigurationFollower(link, Path("/missing"), [self.directory] if write_hosts else [])
-        self.use = MirrorUse(config, follower, self.pulls)
+        self.use = MirrorUse(config, follower, make_pull_path(config, follower), self.pulls)
         self.nursery.start_soon(follower.run)
         await wait_all_tasks_blocked()
 
@@ -67,11 +68,11 @@ async def node(tmp_path, nursery):
 @pytest.mark.parametrize(("write_hosts", "remedy"), [(True, "set config_path"), (False, "--write-hosts")])
 async def test_a_pull_shows_a_bypass_when_the_configuration_is_not_visible(node, write_hosts, remedy):
     await node.start(None, write_hosts=write_hosts)
-    assert await node.problems() == []
+    assert [one.level for one in await node.problems()] == ["warn"]
 
     node.bypass()
 
-    (finding,) = await node.problems()
+    _, finding = await node.problems()
     assert (finding.level, remedy in finding.remedy) == ("fail", True)
     assert await node.use.bypass_cause("r.lab") is not None
     assert await node.use.bypass_cause("other.lab") is None

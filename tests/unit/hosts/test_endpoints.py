@@ -1,10 +1,15 @@
 import pytest
 
-from spegel_gossip.hosts.endpoints import registry_endpoints
+from spegel_gossip.hosts.checks import check_other_hosts, check_syntax
+from spegel_gossip.hosts.endpoints import hosts_from_mirrors, read_hosts
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.swim.address import Address
 
 MIRROR = Address("127.0.0.1", 5000)
+
+
+def registry_endpoints(*arguments):
+    return read_hosts(*arguments).endpoints
 
 
 def test_hosts_come_in_order_and_the_server_last(tmp_path):
@@ -38,6 +43,7 @@ def test_client_certificates_are_found_as_containerd_finds_them(tmp_path, client
     folder = tmp_path / "registry.test"
     folder.mkdir()
     (folder / "client.cert").touch()
+    (folder / "client.key").touch()
     if client:
         (folder / "hosts.toml").write_text(f"client = {client}")
 
@@ -99,3 +105,45 @@ def test_repositories_are_rewritten_as_on_k3s(tmp_path, rules, expected):
     cache, _ = endpoints_in(tmp_path, f'[host."cache.test".rewrite]\n{rules}')
 
     assert cache.repository_for("team/app") == expected
+
+
+OURS = '[host."http://127.0.0.1:5000"]\n'
+
+
+@pytest.mark.parametrize("line", ['skip_verify = "true"', "Override_Path = 1", 'capabilities = ["pul"]'])
+def test_probes_ignore_the_files_that_doctor_calls_invalid(tmp_path, line):
+    found = endpoints_in(tmp_path, f'{OURS}[host."cache.test"]\n{line}')
+
+    assert found == [RegistryEndpoint("https://registry.test/v2")]
+    assert "containerd ignores the file" in check_syntax([tmp_path], MIRROR).summary
+
+
+@pytest.mark.parametrize(
+    ("registry", "expected"),
+    [
+        ("docker.io", [("https://cache.test/v2/hub", True), ("https://registry-1.docker.io/v2", False)]),
+        ("plain.test", [("http://plain.test/v2", False)]),
+    ],
+)
+def test_the_older_mirrors_table_ends_with_the_registry_unless_it_lists_it(registry, expected):
+    mirrors = {"*": ["127.0.0.1:5000", "cache.test/v2/hub"], "plain.test": ["http://plain.test"]}
+
+    hosts = hosts_from_mirrors(mirrors, MIRROR, registry)
+
+    assert [(host.url, host.is_cache) for host in hosts.endpoints] == expected
+    assert hosts.has_mirror == (registry == "docker.io")
+
+
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        (f"server = 'docker.io'\n{OURS}", "registry-1.docker.io"),
+        ("client = '/var/lib/rancher/k3s/agent/client-k3s-controller.crt'", "--embedded-registry"),
+    ],
+)
+def test_doctor_names_a_harmful_host_behind_the_mirror(tmp_path, text, remedy):
+    endpoints_in(tmp_path, text)
+
+    (finding,) = check_other_hosts([tmp_path], MIRROR)
+
+    assert remedy in finding.remedy

@@ -1,0 +1,118 @@
+"""The model of the node's pull path, which the writer of hosts.toml, the prober and `doctor` share.
+
+A pod or a systemd unit sees less of a node than containerd does. What it cannot see is unknown, not absent:
+docs/architecture.md#the-nodes-pull-path lists each part's source and its safe side.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from spegel_gossip.hosts.checks import check_other_hosts
+from spegel_gossip.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.registry.resolve.dial import RuntimeView
+from spegel_gossip.registry.resolve.prober import Prober
+from spegel_gossip.stores.containerd.config_toml import environment_of, split_path
+from spegel_gossip.stores.containerd.hosts_check import Configuration
+from spegel_gossip.stores.containerd.service import diagnose_socket
+from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullPath:
+    """All methods block, because they read the files anew, as containerd does for each pull."""
+
+    hosts_dirs: Sequence[Path]
+    mirror: Address
+    containerd_address: Path
+
+    configuration: Callable[[], Configuration | None] | None = None
+    """Returns containerd's latest known configuration. None if this node's pulls do not use CRI."""
+
+    @property
+    def prober(self) -> Prober:
+        return Prober(self.view)
+
+    def hosts(self, registry: str) -> HostList:
+        """Return the hosts of a registry, preferring a list that names the mirror."""
+        settings = cri.known if (cri := self._cri()) else None
+        if settings and settings.mirrors:
+            found = hosts_from_mirrors(settings.mirrors, self.mirror, registry)
+        else:
+            found = read_hosts(self.visible_directories(), self.mirror, registry)
+        if found.has_mirror:
+            return found
+        # ctr and nerdctl have a setting of their own.
+        given = read_hosts([*filter(None, map(locate, self.hosts_dirs))], self.mirror, registry)
+        return given if given.has_mirror else found
+
+    def knows_hosts(self, registry: str) -> bool:
+        """Return whether `hosts` is the list by which a pull has come to the mirror.
+
+        Docker and podman can get here without any list.
+        """
+        may_use_cri = self.configuration is not None and (self.configuration() is None or self._cri())
+        return not may_use_cri or self.hosts(registry).has_mirror
+
+    def next_hosts(self, registry: str, *, by_tag: bool) -> list[RegistryEndpoint]:
+        return self.hosts(registry).redirect_targets(by_tag=by_tag)
+
+    def view(self, registry: str) -> RuntimeView:
+        environment = environment_of(self.containerd_address)
+        return RuntimeView(
+            self.hosts(registry).endpoints,
+            os.environ if environment is None else environment,
+            NODE_ROOT if is_in_pod() else OWN_ROOT,
+        )
+
+    def is_network_hidden(self) -> bool:
+        """Return whether a running containerd may have another proxy or resolver than the probes."""
+        address = self.containerd_address
+        return diagnose_socket(address) is None and (is_in_pod() or environment_of(address) is None)
+
+    def visible_directories(self) -> list[Path]:
+        """Return where this process sees the directories with containerd's hosts.toml files."""
+        return [*filter(None, map(locate, self._directories() or self.hosts_dirs))]
+
+    def findings(self) -> Iterator[Finding]:
+        yield from check_other_hosts(self.visible_directories(), self.mirror)
+        if hidden := [str(path) for path in self._directories() if not _is_readable(path)]:
+            yield Check.REGISTRY.warn(
+                f"the mirror cannot read {format_names(hidden)}, so the registries that containerd finds "
+                "there have no outage cover",
+                f"give --hosts-dir {':'.join(map(str, self._directories()))} (in the chart, "
+                "containerdRegistryConfigPath), and allow the mirror to read it",
+            )
+        for path in cri.doubtful_directories if (cri := self._cri()) else ():
+            if (visible := locate(path)) and _is_readable(path) and any(visible.glob("*")):
+                yield Check.HOSTS_READ.warn(
+                    f"it is unknown whether containerd reads {path}; if it does not, pulls bypass the mirror",
+                    "keep containerd's whole configuration in /etc/containerd/config.toml, or set "
+                    "config_path to one directory",
+                )
+
+    def _cri(self) -> Configuration | None:
+        configuration = self.configuration() if self.configuration else None
+        return configuration if configuration and configuration.has_cri else None
+
+    def _directories(self) -> list[Path]:
+        """Return the node's directories in which CRI looks for hosts.toml. Empty if none is known."""
+        if (cri := self._cri()) is None:
+            return []
+        return cri.known.directories if cri.known else split_path(cri.exported_path)
+
+
+def _is_readable(directory: Path) -> bool:
+    try:
+        if (visible := locate(directory)) is None:
+            return False
+        os.scandir(visible).close()
+    except OSError as exc:
+        return isinstance(exc, FileNotFoundError)
+    return True
