@@ -1,0 +1,276 @@
+"""The mirror with only the mounts and capabilities of the chart or the unit, on each platform's settings."""
+
+import random
+import shutil
+import ssl
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import pytest
+
+from integration.net.wire.certificates import Authority
+from lab import images
+from lab.containerd import containerd_build
+from lab.front import Front
+from lab.kubelet import back_off, enable_cri, pull
+from lab.platforms import CERTS, DEPLOY, DISCARDS, DOCKER_CERTS, MIRROR, PLATFORMS, Platform, gke_file
+from lab.process import run, wait_until
+from lab.registry import HOST, PASSWORD, USER
+from lab.shipped import ShippedNode
+from lab.stock_registry import SYSTEM_CAS
+
+IS_STOCK = True
+SINCE = "2.2.6"
+
+LOGIN = (USER, PASSWORD)
+LOCAL_PULLS = "max_concurrent_downloads = 10"
+OLD_ADDRESS = "10.77.9.9"
+
+
+def matrix(*values):
+    return pytest.param(*values, marks=pytest.mark.matrix)
+
+
+@pytest.fixture
+def boot(lab):
+    """Start nodes of a platform, without their mirrors."""
+    with ExitStack() as stack:
+
+        def start(platform, count=3):
+            nodes = [ShippedNode(lab, host, platform) for host in lab.nodes[:count]]
+            for node in nodes:
+                stack.callback(node.delete)
+            enable_cri(nodes)
+            return nodes
+
+        yield start
+
+
+def push(lab, seed, repository="team/app"):
+    """Point `latest` to a new image, and return the image's ID."""
+    image = images.image(seed, [20_000])
+    lab.registry.push(image, repository)
+    return next(blob.digest for blob in image.blobs if "config" in blob.media_type)
+
+
+def herd_copies(lab, nodes, registry="docker.io", seed=1):
+    image = images.image(seed, [2 * images.MIB] * 2)
+    lab.registry.push(image, f"team/herd{seed}")
+    for node in nodes:
+        node.wait_settled()
+    lab.registry.forget()
+    with ThreadPoolExecutor() as pool:
+        errors = [
+            one.error for one in pool.map(lambda node: pull(node, f"{registry}/team/herd{seed}"), nodes)
+        ]
+    assert errors == [""] * len(nodes)
+    return round(lab.registry.blob_bytes(image) / sum(blob.size for blob in image.blobs), 1)
+
+
+def hold(node, name, login=None):
+    assert pull(node, name, login).error == ""
+    node.wait_holders(name, node.name)
+    # One check precedes the pull, and one probe follows it.
+    wait_until(
+        lambda: node.metrics()["spegel_gossip_registry_probes_total"] >= 2, what="a probe", logs=[node.log]
+    )
+
+
+def private_ca(lab, directory):
+    return {str(SYSTEM_CAS): "", f"{directory}/{HOST}/ca.crt": lab.registry.authority.read_text()}
+
+
+NAMES = ["unit", "unit-k3s", *sorted(path.stem for path in DEPLOY.glob("platforms/*.yaml"))]
+
+
+@pytest.mark.parametrize("name", [name if name in {"unit", "gke"} else matrix(name) for name in NAMES])
+def test_a_cold_herd_costs_one_copy_and_an_outage_is_covered(lab, boot, name):
+    nodes = boot(PLATFORMS[name])
+    lab.start_nodes(nodes=nodes)
+
+    assert herd_copies(lab, nodes) == 1
+    wait_until(lambda: not nodes[0].problems(), what="a clean doctor", logs=[nodes[0].log])
+
+    nodes[0].wait_holders("docker.io/team/herd1:latest", "a", "b", "c")
+    lab.registry.stop()
+    assert pull(nodes[0], "docker.io/team/herd1").error == ""
+
+
+def test_a_ca_in_dockers_directory_keeps_working(lab, boot):
+    nodes = boot(replace(PLATFORMS["kubeadm"], settings=LOCAL_PULLS, files=private_ca(lab, DOCKER_CERTS)), 2)
+    lab.start_nodes(nodes=nodes)
+
+    assert herd_copies(lab, nodes, HOST) == 1
+
+
+@pytest.mark.matrix
+def test_a_configuration_file_that_the_pod_cannot_find_is_not_taken_for_the_defaults(lab, boot):
+    files = private_ca(lab, DOCKER_CERTS)
+    (node,) = boot(
+        replace(PLATFORMS["kubeadm"], settings=LOCAL_PULLS, files=files, config="/etc/own.toml"), 1
+    )
+    lab.start_nodes(nodes=[node])
+    image = push(lab, 11)
+
+    assert pull(node, f"{HOST}/team/app").image_id == image
+    assert f"whether containerd reads {DOCKER_CERTS}" in str(node.problems())
+
+
+@pytest.mark.parametrize("later", [matrix(DOCKER_CERTS), "/etc/unmounted"])
+def test_the_mirror_gives_way_when_containerd_begins_to_read_a_later_directory(lab, boot, later):
+    (node,) = boot(Platform(None, CERTS, LOCAL_PULLS, private_ca(lab, later)), 1)
+    lab.start_nodes(nodes=[node])
+    image = push(lab, 2)
+    assert node.path(f"{CERTS}/_default").exists()
+
+    node.reconfigure(replace(node.platform, config_path=f"{CERTS}:{later}"))
+
+    wait_until(lambda: not node.path(f"{CERTS}/_default").exists(), what="the removal", logs=[node.log])
+    assert pull(node, f"{HOST}/team/app").image_id == image
+    assert f"--hosts-dir {CERTS}:{later}" in str(node.problems())
+
+
+@pytest.mark.parametrize("kind", [matrix("gke"), "mirrors", "unmounted"])
+def test_a_healthy_cache_behind_the_mirror_decides_while_the_registry_fails(lab, boot, tmp_path, kind):
+    files = Authority(tmp_path).issue("origin", lab.registry.namespace.address)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    lab.registry.start(is_private=True)
+    with closing(Front(lab.registry, tls)) as origin:
+        origin.rule = lambda _request: 404
+        registry, hosts = origin.url.removeprefix("https://"), [MIRROR, lab.registry.url]
+        listed = gke_file(registry, hosts)
+        platform = {
+            "gke": replace(PLATFORMS["gke"], files=listed),
+            "mirrors": Platform(
+                "platforms/bottlerocket.yaml", settings=f'registry.mirrors."*".endpoint = {hosts}'
+            ),
+            "unmounted": Platform(
+                "platforms/gke.yaml",
+                "/etc/else",
+                files={"/etc/else/_default/hosts.toml": "".join(listed.values())},
+            ),
+        }[kind]
+        trust = {str(SYSTEM_CAS): lab.registry.authority.read_text() + files.authority.read_text()}
+        (node,) = boot(replace(platform, files=platform.files | trust), 1)
+        lab.start_nodes(nodes=[node])
+        name = f"{registry}/team/app:latest"
+        push(lab, 3)
+        hold(node, name, LOGIN)
+        new = push(lab, 4)
+
+        origin.rule = lambda _request: 503
+
+        assert pull(node, name).image_id is None
+        assert pull(node, name, LOGIN).image_id == new
+    lab.registry.stop()
+    assert (pull(node, name, LOGIN).image_id is None) == (kind == "unmounted")
+    assert ("cannot read /etc/else" in str(node.problems())) == (kind == "unmounted")
+
+
+@pytest.mark.parametrize(
+    "case", ["refused", *map(matrix, ["dropped", "public", "private CA", "containerd 1.6"])]
+)
+def test_the_registry_decides_after_it_gets_a_new_address_in_etc_hosts(lab, boot, monkeypatch, case):
+    if case == "containerd 1.6":
+        monkeypatch.setattr(lab, "build", containerd_build("debian"))
+    address, name = lab.registry.namespace.address, f"{HOST}/team/app:latest"
+    files = {"/etc/hosts": lab.registry.hosts_file.read_text().replace(address, OLD_ADDRESS)}
+    lab.registry.start(is_private=case != "public")
+    (node,) = boot(
+        Platform(None, CERTS, files=files | (private_ca(lab, CERTS) if case == "private CA" else {})), 1
+    )
+    forward = f"OUTPUT -t nat -d {OLD_ADDRESS} -j DNAT --to-destination {address}".split()
+    node.namespace.run("iptables", "-A", *forward)
+    node.namespace.run(
+        "iptables", "-I", "OUTPUT", "-d", OLD_ADDRESS, "-j", "DROP" if case == "dropped" else "REJECT"
+    )
+    lab.start_nodes(nodes=[node])
+    push(lab, 5)
+    hold(node, name, LOGIN)
+    new = push(lab, 6)
+
+    run("sed", "-i", f"s/{OLD_ADDRESS}/{address}/", str(node.path("/etc/hosts")))
+    time.sleep(5)  # containerd caches the file for this long
+    node.namespace.run("iptables", "-D", *forward)
+
+    assert pull(node, name).image_id == (new if case == "public" else None)
+    assert pull(node, name, LOGIN).image_id == new
+    assert f"containerd reaches {HOST} but the mirror's probes do not" in str(node.problems())
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("case", ["dropped", "token service", "private CA", "containerd 1.6"])
+def test_containerd_confirms_a_real_outage(lab, boot, monkeypatch, request, case):
+    if case == "containerd 1.6":
+        monkeypatch.setattr(lab, "build", containerd_build("debian"))
+    (node,) = boot(Platform(None, CERTS, files=private_ca(lab, CERTS) if case == "private CA" else {}), 1)
+    lab.start_nodes(nodes=[node])
+    image, name = push(lab, 9), f"{HOST}/team/app:latest"
+    hold(node, name)
+
+    if case == "dropped":
+        rule = f"OUTPUT -d {lab.registry.namespace.address} -j DROP".split()
+        node.namespace.run("iptables", "-I", *rule)
+        request.addfinalizer(lambda: node.namespace.run("iptables", "-D", *rule))
+    else:
+        monkeypatch.setattr(lab.registry.tokens, "failure", 503)
+        pull(node, name)
+        back_off()
+
+    assert pull(node, name).image_id == image
+
+
+@pytest.mark.matrix
+def test_a_rate_limit_is_covered_where_docker_hub_is_listed_as_a_host(lab, boot, monkeypatch):
+    (node,) = boot(PLATFORMS["microk8s"], 1)
+    lab.start_nodes(nodes=[node])
+    image, name = push(lab, 7), "docker.io/team/app:latest"
+    hold(node, name)
+
+    monkeypatch.setattr(lab.registry.tokens, "anonymous_failure", 429)
+    pull(node, name)
+    back_off()
+
+    assert pull(node, name).image_id == image
+
+
+def test_the_old_copy_of_a_moved_store_is_not_used(lab, boot):
+    nodes = boot(Platform(None, CERTS))
+    push(lab, 8)
+    for node in nodes:
+        assert pull(node, f"{HOST}/team/app").error == ""
+        node.containerd.stop()
+        shutil.copytree(node.containerd.root, node.path("/var/data"))
+        node.reconfigure(replace(node.platform, root="/var/data"))
+    lab.start_nodes(nodes=nodes)
+
+    assert herd_copies(lab, nodes) == 1
+    assert "cannot be read under /var/data" in str(nodes[0].problems())
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("seed", range(8))
+def test_drawn_settings_pull_as_before_and_cost_one_copy_unless_doctor_says_why(lab, boot, seed):
+    rng = random.Random(seed)
+    directories = rng.sample([CERTS, DOCKER_CERTS, "/etc/unmounted"], rng.randrange(4))
+    settings = rng.sample([LOCAL_PULLS, DISCARDS, "use_local_image_pull = true"], rng.randrange(3))
+    platform = Platform(
+        rng.choice([None, "platforms/kubeadm.yaml", "platforms/eks.yaml", "systemd/config.toml"]),
+        ":".join(directories),
+        "\n".join(settings),
+        private_ca(lab, rng.choice(directories or [CERTS, DOCKER_CERTS])),
+        config=rng.choice(["/etc/containerd/config.toml", "/etc/elsewhere/containerd.toml"]),
+        root=rng.choice(["/var/lib/containerd", "/var/data"]),
+    )
+    nodes = boot(platform, 2)
+    push(lab, 10)
+    if pull(nodes[0], f"{HOST}/team/app").error:  # This containerd does not read the CA's directory.
+        for node in nodes:
+            node.write(SYSTEM_CAS, lab.registry.authority.read_text())
+        enable_cri(nodes)
+    lab.start_nodes(nodes=nodes)
+
+    assert herd_copies(lab, nodes, HOST) == 1 or any("content" not in one for one in nodes[0].problems())

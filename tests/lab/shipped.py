@@ -1,0 +1,202 @@
+"""A lab node whose mirror gets only what the rendered chart or the systemd unit gives it.
+
+The node has its own /etc, /var and /run, so containerd runs at its platform's paths. A pod is a chroot in a
+PID namespace, with Python, this checkout and the rendered mounts.
+"""
+
+import configparser
+import json
+import re
+import shlex
+import shutil
+import sys
+import tomllib
+from functools import cache
+from pathlib import Path
+
+import yaml
+
+from lab.absent import not_run
+from lab.containerd import TOOLS, Containerd
+from lab.kubelet import enable_cri
+from lab.node import PROGRAM, Node
+from lab.platforms import DEPLOY
+from lab.process import Process, run
+from lab.stock_registry import SYSTEM_CAS
+
+_OWN = ("/etc", "/var", "/run")
+_IMAGE = (
+    "/usr",
+    "/bin",
+    "/sbin",
+    "/etc/ld.so.cache",
+    "/lib",
+    "/lib64",
+    sys.base_prefix,
+    str(DEPLOY.parent),
+    sys.prefix,
+)
+_CLEAN = ("env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+_NO_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs")
+# Byte counts must not depend on the machine's load.
+_STEADY = "--no-bypass-slow-peers"
+
+
+def _after(commands, *argv):
+    return ("sh", "-ec", "\n".join([*map(shlex.join, commands), 'exec "$@"']), "sh", *argv)
+
+
+def _under(top, path):
+    return top / str(path).lstrip("/")
+
+
+@cache
+def _pod_spec(values, seeds):
+    if not (helm := sorted(TOOLS.glob("helm-*/helm"))):
+        not_run("helm is not here: scripts/build-helm")
+    settings = f"cluster.key.existingSecret=key,discovery.kind=static,discovery.seeds={{{','.join(seeds)}}}"
+    flags = ["--kube-version=1.34.1", "--show-only=templates/daemonset.yaml", f"--set={settings}"]
+    flags += [f"--values={DEPLOY / values}"] if values else []
+    return yaml.safe_load(run(str(helm[-1]), "template", str(DEPLOY / "chart"), *flags))["spec"]["template"][
+        "spec"
+    ]
+
+
+class _PlatformContainerd(Containerd):
+    def __init__(self, build, node):
+        super().__init__(build, node.namespace, node.directory, node.directory)
+        self._node = node
+
+    def begin_start(self):
+        node, platform = self._node, self._node.platform
+        self.root, self.socket = node.path(platform.root), node.path(platform.socket)
+        plugin = "io.containerd.grpc.v1.cri" if self.config_version == 2 else "io.containerd.cri.v1.images"
+        node.write(
+            platform.config,
+            f'version = {self.config_version}\nroot = "{platform.root}"\n'
+            # This plugin writes to /opt, which the node shares with the machine.
+            'disabled_plugins = ["io.containerd.internal.v1.opt"]\n'
+            f'[grpc]\naddress = "{platform.socket}"\n[plugins."{plugin}"]\n{platform.settings}\n'
+            + f'[plugins."{plugin}".registry]\nconfig_path = "{platform.config_path}"\n'
+            * bool(platform.config_path),
+        )
+        flags = [] if platform.config == "/etc/containerd/config.toml" else ["--config", platform.config]
+        self._process = Process(node.on_node(str(self.build.daemon), *flags), log=self.log)
+
+
+class ShippedNode(Node):
+    """Takes over the network namespace of `host`, a node of a stock lab."""
+
+    def __init__(self, lab, host, platform):
+        directory = host.directory / "n"
+        super().__init__(host.name, host.namespace, host.containerd, directory, directory, lab.key)
+        self.platform = platform
+        self.containerd = _PlatformContainerd(lab.build, self)
+        self.log, self.containerd.log = host.log, host.containerd.log
+        self._admin_socket = self.path("/var/lib/spegel-gossip/admin.sock")
+        for name in ("/run", "/var/lib"):
+            self.path(name).mkdir(parents=True)
+        self.path("/etc").mkdir()
+        shutil.copy("/etc/ld.so.cache", self.path("/etc"))
+        system = {
+            "/etc/hosts": lab.registry.hosts_file.read_text(),
+            "/etc/resolv.conf": "nameserver 127.0.0.1\n",
+            "/etc/nsswitch.conf": "hosts: files dns\n",
+            str(SYSTEM_CAS): lab.registry.authority.read_text(),
+            "/etc/spegel-gossip/key": lab.key.read_text(),
+        }
+        for name, text in (system | platform.files).items():
+            self.write(name, text)
+        self.path("/etc/spegel-gossip/key").chmod(0o600)
+
+    def path(self, name):
+        return _under(self.directory, name)
+
+    def write(self, name, text):
+        self.path(name).parent.mkdir(parents=True, exist_ok=True)
+        self.path(name).write_text(text)
+
+    def on_node(self, *argv):
+        mounts = [("mount", "-n", "--bind", str(self.path(name)), name) for name in _OWN]
+        return self.namespace.argv(*_CLEAN, *_after(mounts, *argv))
+
+    def reconfigure(self, platform):
+        self.platform = platform
+        enable_cri([self])
+
+    def start(self, *, seeds):
+        is_unit = (self.platform.shipped or "").startswith("systemd/")
+        *before, main = (self._unit if is_unit else self._pod)(tuple(sorted([self.address, *seeds])))
+        self._process = Process(_after(before, *main, _STEADY), log=self.log)
+
+    def delete(self):
+        self.end()
+        self.containerd.kill()
+        shutil.rmtree(self.directory)
+
+    def problems(self):
+        return [
+            f"{one['summary']}: {one['remedy']}"
+            for one in self.admin("/findings")["findings"]
+            if one["level"] != "ok"
+            and one["check"] in {"containerd", "hosts-read", "hosts-written", "registry"}
+        ]
+
+    def _unit(self, seeds):
+        unit = configparser.ConfigParser()
+        unit.read(DEPLOY / "systemd/spegel-gossip.service")
+        service, config = unit["Service"], (DEPLOY / self.platform.shipped).read_text()
+        assert not service["CapabilityBoundingSet"]
+        self.path(tomllib.loads(config)["hosts-dir"].partition(":")[0]).mkdir(parents=True, exist_ok=True)
+        self.write(
+            "/etc/spegel-gossip/config.toml",
+            f'{config}seed = {json.dumps(seeds)}\nnode-name = "{self.name}"\n',
+        )
+        for line in (service["ExecStartPre"], service["ExecStart"]):
+            yield self.on_node(
+                "env", service["Environment"], *_NO_CAPABILITIES, str(PROGRAM), *line.split()[1:]
+            )
+
+    def _pod(self, seeds):
+        spec = _pod_spec(self.platform.shipped, seeds)
+        assert spec["hostNetwork"]
+        assert not spec.get("hostPID")
+        volumes = {}
+        for volume in spec["volumes"]:
+            source = volume.get("hostPath", {"path": "/etc/spegel-gossip"})
+            volumes[volume["name"]] = self.path(source["path"])
+            if source.get("type") == "DirectoryOrCreate":
+                self.path(source["path"]).mkdir(parents=True, exist_ok=True)
+        for container in [*spec.get("initContainers", []), *spec["containers"]]:
+            yield self._container(container, volumes)
+
+    def _container(self, container, volumes):
+        assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+        top = self.directory / "pod" / container["name"]
+        # The kubelet copies the first two. The lab's CA stands for a public one, which the image has.
+        for name in ("/etc/hosts", "/etc/resolv.conf", "/etc/nsswitch.conf", SYSTEM_CAS):
+            _under(top, name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(self.path(name), _under(top, name))
+        mounts = [(Path(name), name, True) for name in _IMAGE if Path(name).exists()]
+        mounts += [(Path(name), name, False) for name in ("/dev/null", "/dev/urandom", "/proc")]
+        mounts += [
+            (volumes[one["name"]], one["mountPath"], one.get("readOnly")) for one in container["volumeMounts"]
+        ]
+        commands = [("mount", "-n", "-o", "bind,ro", str(top), str(top))]
+        for source, name, is_read_only in mounts:
+            target = _under(top, name)
+            (target if source.is_dir() else target.parent).mkdir(parents=True, exist_ok=True)
+            target.touch()
+            commands.append(
+                ("mount", "-n", "-o", "bind,ro" if is_read_only else "bind", str(source), str(target))
+            )
+        fields = {"NODE_NAME": self.name, "ADDRESS": self.address, "ZONE": ""}
+        variables = {one["name"]: one.get("value", fields.get(one["name"])) for one in container["env"]}
+        arguments = [
+            re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], one) for one in container["args"]
+        ]
+        program = _after(commands, "chroot", str(top), *_NO_CAPABILITIES, str(PROGRAM), *arguments)
+        environment = map("=".join, variables.items())
+        return self.namespace.argv(
+            *_CLEAN, *environment, "unshare", "--pid", "--kill-child", "--mount-proc", *program
+        )
