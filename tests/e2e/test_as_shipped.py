@@ -3,7 +3,6 @@
 import random
 import shutil
 import ssl
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -193,7 +192,7 @@ def test_the_registry_decides_after_it_gets_a_new_address_in_etc_hosts(lab, boot
     new = push(lab, 6)
 
     run("sed", "-i", f"s/{OLD_ADDRESS}/{address}/", str(node.path("/etc/hosts")))
-    time.sleep(5)  # containerd caches the file for this long
+    back_off()  # containerd caches the file for 5 s
     node.namespace.run("iptables", "-D", *forward)
 
     assert pull(node, name).image_id == (new if case == "public" else None)
