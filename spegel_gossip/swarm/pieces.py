@@ -31,7 +31,7 @@ WINDOW: Final = 64
 MEMORY_BUDGET: Final = 32 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""
 
-RUN_SECONDS: Final = 0.05
+RUN_SECONDS: Final = 0.1
 """The time that a run of several pieces should take. Each run costs a round trip and a wake-up."""
 
 OVERDUE_FACTOR: Final = 3.0

@@ -122,8 +122,8 @@ def test_a_piece_is_taken_from_one_link_until_it_is_overdue():
     ("piece_seconds", "suggested", "expected"),
     [
         (0.001, 64, [1, 2, 4, 8, 16, 16]),
-        (0.015, 64, [1, 2, 3, 3, 3, 3]),
-        (0.1, 64, [1] * 6),
+        (0.03, 64, [1, 2, 3, 3, 3, 3]),
+        (0.2, 64, [1] * 6),
         (0.001, 1, [1] * 6),
     ],
     ids=["fast", "limited by time", "slow", "a source of 0.4.0"],
@@ -163,7 +163,7 @@ def test_every_node_of_a_mesh_is_a_few_hops_from_any_origin(count):
     assert len(reached) == count
 
 
-@pytest.mark.parametrize(("piece_seconds", "expected"), [(0.001, 8), (0.1, 1)])
+@pytest.mark.parametrize(("piece_seconds", "expected"), [(0.001, 8), (0.2, 1)])
 def test_a_link_starts_with_the_runs_that_its_source_managed_for_the_last_blob(piece_seconds, expected):
     layout, run_bytes, now, lengths = Layout(3 * MIB), {}, 0.0, []
     for runs in (4, 1):
