@@ -26,6 +26,10 @@ A fast download writes a thousand times a second. With batching, its file size i
 interval. An event after a longer pause is handled at once.
 """
 
+MAX_BATCH_INTERVAL = 0.05
+BATCH_BYTES = 4 << 20
+"""While downloads only grow, a batch lasts until the fastest should have added this many bytes."""
+
 RESCAN_INTERVAL = 1.0
 """Seconds between scans when the content directory is missing or inotify is unavailable."""
 
@@ -149,11 +153,13 @@ class _Watches:
         self._ingests_watch = -1
         self._algorithms: dict[int, str] = {}
         self._ids: dict[int, str] = {}
+        self._growth = 0
+        """The most bytes that one download has added in the current batch."""
 
     async def follow(self) -> None:
         """Process events until the root directory is removed or moved."""
         self._watch_all()
-        due_at, is_busy = -math.inf, False
+        read_at, due_at, is_busy = trio.current_time(), -math.inf, False
         while True:
             if not is_busy:  # a busy directory costs one wake-up for each batch, instead of two
                 await self._inotify.wait()
@@ -162,9 +168,12 @@ class _Watches:
             if not (events := list(self._inotify.read())):
                 is_busy = False
                 continue
-            due_at = trio.current_time() + BATCH_INTERVAL
+            now, self._growth = trio.current_time(), 0
             if not self._handle(events):
                 return
+            is_steady = self._growth and all(event.mask == Mask.MODIFY for event in events)
+            interval = (now - read_at) * BATCH_BYTES / self._growth if is_steady else 0.0
+            read_at, due_at = now, now + min(max(interval, BATCH_INTERVAL), MAX_BATCH_INTERVAL)
 
     def _watch_all(self) -> None:
         # Watch each directory before listing it, so that no change is missed. Duplicates are harmless.
@@ -225,7 +234,7 @@ class _Watches:
         if removed:
             self._callbacks.on_removal([digest for digest in removed if self._root.blob_size(digest) is None])
         for ingest_id in changed:
-            self._ingests.refresh(self._root, ingest_id)
+            self._growth = max(self._growth, self._ingests.refresh(self._root, ingest_id))
         for ingest_id in closed:
             self._ingests.on_writer_closed(self._root, ingest_id)
         return True

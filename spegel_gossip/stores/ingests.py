@@ -113,13 +113,16 @@ class Ingests:
             return GrowingFile(root.blob_path(digest))
         raise ContentNotFoundError(digest)
 
-    def refresh(self, root: ContentRoot, ingest_id: str) -> None:
-        """Reread one download's progress from disk, ignoring read errors."""
+    def refresh(self, root: ContentRoot, ingest_id: str) -> int:
+        """Reread one download's progress from disk, ignoring read errors. Return the bytes that it added."""
+        known = self._ingests.get(ingest_id)
+        offset = known.offset if known else 0
         try:
             self._read_from_disk(root, ingest_id)
         except OSError as exc:
             # One unreadable ingest must not hide the others.
             log.debug("cannot read the progress of a containerd download", ingest=ingest_id, reason=str(exc))
+        return known.offset - offset if known else 0
 
     def _read_from_disk(self, root: ContentRoot, ingest_id: str) -> None:
         ingest = self._ingests.get(ingest_id) or self._track(root, ingest_id)

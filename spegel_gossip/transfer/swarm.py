@@ -168,7 +168,8 @@ class Swarm:
                     link.scope.cancel()
             case _:
                 return
-        self.uploads.tell_readers(digest)
+        for link in self.uploads.links(digest):  # the store has batched its events already
+            link.tell()
         self.flush()
 
     def flush(self) -> None:
