@@ -42,7 +42,7 @@ FRAMES_PER_WAKE: Final = 16
 
 class Receiver(Protocol):
     def on_bytes(self, count: int) -> None: ...
-    def on_pieces(self, link: PeerLink, offer: Offer, data: bytes) -> None: ...
+    def on_pieces(self, link: PeerLink, offer: Offer, pieces: list[bytes]) -> None: ...
     def send_wants(self) -> None: ...
 
 
@@ -151,23 +151,33 @@ class PeerLink:
                 self.window.receive(self.state, offer, trio.current_time())
                 if not self._is_closing:
                     receiver.send_wants()
+                if self.state.taking.length:
+                    break  # reading the run's start now would cost a second pass
             self._expect()
 
     async def _read_run(self, offer: Offer, receiver: Receiver) -> None:
-        """Pass on a run's pieces as they arrive, small ones several at a time."""
-        layout = self.window.layout
-        while self.state.taking.length:
-            expected, count = layout.length_of(*self.state.taking), sum(map(len, self.arrived))
-            if chunk := self._read_available(min(expected, MAX_PIECE) - count):
+        """Pass on a run's pieces as they arrive, all those of one wake-up together."""
+        left = self.window.layout.length_of(*offer.sent)
+        while left := left - self._read_pieces(left, offer, receiver):
+            await self._wait_for(left)
+
+    def _read_pieces(self, limit: int, offer: Offer, receiver: Receiver) -> int:
+        """Read what has arrived of a run's last `limit` bytes, and return the count."""
+        size, left, count = self.window.layout.piece_size, limit, sum(map(len, self.arrived))
+        pieces: list[bytes] = []
+        try:
+            while left and (chunk := self._read_available(min(left, MAX_PIECE - count))):
                 self.arrived.append(chunk)
-                count += len(chunk)
-                receiver.on_bytes(len(chunk))
-            if whole := count if count == expected else count - count % layout.piece_size:
-                data = b"".join(self.arrived)
-                self.arrived = [data[whole:]] if whole < count else []
-                receiver.on_pieces(self, offer, data[:whole])
-            else:
-                await self._wait_for(expected - count)
+                left, count = left - len(chunk), count + len(chunk)
+                if whole := count - count % size if left else count:
+                    data, count = b"".join(self.arrived), count - whole
+                    self.arrived = [data[whole:]] if count else []
+                    pieces += [data[at : at + size] for at in range(0, whole, size)]
+        finally:  # a broken link's whole pieces are good
+            if left < limit:
+                receiver.on_bytes(limit - left)
+                receiver.on_pieces(self, offer, pieces)
+        return limit - left
 
     async def _wait_for(self, count: int) -> None:
         self._wake_at(count)

@@ -49,10 +49,10 @@ class Reader:
     async def next_source(self, offset: int) -> Peer | bytes:
         fetch = self._fetch
         self._engine.delivered(fetch, offset)
-        self.send_wants()
         while fetch.ending is None:
             if data := self._bytes_at(offset):
                 return data
+            self.send_wants()
             if fetch.window is None and (holders := self._ready_sources()):
                 return holders[0]
             if self._owes_headers:
@@ -92,6 +92,8 @@ class Reader:
 
     def blocked(self, *, is_blocked: bool) -> None:
         self._engine.blocked(self._fetch, is_blocked=is_blocked)
+        if is_blocked:  # pieces are wanted before each wait, when the window has moved furthest
+            self.send_wants()
 
     def failed(self, peer: Peer, failure: HolderFailedError) -> None:
         may_retry, now = self._peers.failed(self._digest, peer.name, failure), trio.current_time()
@@ -152,9 +154,8 @@ class Reader:
     def on_bytes(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=False)
 
-    def on_pieces(self, link: PeerLink, offer: Offer, data: bytes) -> None:
+    def on_pieces(self, link: PeerLink, offer: Offer, pieces: list[bytes]) -> None:
         window, size, now = link.window, link.window.layout.piece_size, trio.current_time()
-        pieces = (data[at : at + size] for at in range(0, len(data), size))
         if count := sum(len(piece) for piece in pieces if window.add(link.state, piece, now)):
             is_partial = offer.have.bit_count() < window.layout.count
             self._peers.received(self._digest, link.peer, count, is_partial=is_partial)
