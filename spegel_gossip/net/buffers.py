@@ -19,7 +19,8 @@ SEND_BUDGET: Final = 16 << 20
 """Unsent bytes in all sockets. A relay's pipe holds at most as much as its socket."""
 
 MIN_QUEUE: Final = 32 << 10
-MAX_QUEUE: Final = 1 << 20
+MAX_QUEUE: Final = 2 << 20
+"""A writer wakes when half of its queue has been sent, so a longer queue saves wake-ups."""
 
 RECEIVE_BUDGET: Final = 32 << 20
 """Bytes in the receive buffers of all streams. A link needs no share, because its window bounds it."""

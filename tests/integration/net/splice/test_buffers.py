@@ -14,10 +14,10 @@ def size_of(sock):
 
 
 async def test_stalled_senders_keep_their_shares_and_moving_ones_even_out(tcp_pair):
-    queues, sockets = SendQueues(4 * MIB), [(await tcp_pair())[0] for _ in range(16)]
+    queues, sockets = SendQueues(4 * MAX_QUEUE), [(await tcp_pair())[0] for _ in range(16)]
 
     assert [queues.renew(sock) for sock in sockets] == [MAX_QUEUE] * 4 + [MIN_QUEUE] * 12
-    assert [queues.renew(sock) for sock in sockets * 3][-16:] == [MIB // 4] * 16
+    assert [queues.renew(sock) for sock in sockets * 3][-16:] == [MAX_QUEUE // 4] * 16
 
     for sock in sockets[1:]:
         queues.release(sock)
