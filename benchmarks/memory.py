@@ -82,8 +82,7 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
                     os.read(reader.fileno(), CRAWL)
             samples.append(unreclaimable(node))
 
-        for _ in range(DOWNLOADS):
-            readers.append(stack.enter_context(_read(node, digests[0], FAST_START)))
+        readers += [stack.enter_context(_read(node, digests[0], FAST_START)) for _ in range(DOWNLOADS)]
         sample()
         readers += [stack.enter_context(_read(neighbour, digests[1], 0)) for _ in range(UPLOADS)]
         transfers = node.metrics()["spegel_gossip_transfer_in_flight"]
