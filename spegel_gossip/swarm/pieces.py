@@ -34,6 +34,9 @@ MEMORY_BUDGET: Final = 32 << 20
 RUN_SECONDS: Final = 0.1
 """The time that a run of several pieces should take. Each run costs a round trip and a wake-up."""
 
+FIRST_RUN_SECONDS: Final = 0.05
+"""The time that a source assumes for a reader's runs until it has timed one."""
+
 OVERDUE_FACTOR: Final = 3.0
 """A run that takes this many times the median of the last `TIMED_RUNS` is wanted again."""
 
@@ -294,7 +297,7 @@ class Upload:
     want: Want = Want(NONE, 0)  # noqa: RUF009 - immutable
     suggested: Run = NONE
     run_began_at: float | None = None
-    run_seconds: float = RUN_SECONDS
+    run_seconds: float = FIRST_RUN_SECONDS
     """How long the reader's latest run took."""
 
     told: int | None = None
