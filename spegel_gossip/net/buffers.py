@@ -13,7 +13,10 @@ from typing import Final
 
 from trio.socket import SocketType
 
-from spegel_gossip.net.splice.kernel import RCVBUF_LOCK, SO_BUF_LOCK, TCP_NOTSENT_LOWAT
+# Linux's numbers on amd64 and arm64. Python offers only those that its build machine knew.
+TCP_NOTSENT_LOWAT: Final = 25
+SO_BUF_LOCK: Final = 72
+RCVBUF_LOCK: Final = 2
 
 SEND_BUDGET: Final = 16 << 20
 """Unsent bytes in all sockets. A relay's pipe holds at most as much as its socket."""

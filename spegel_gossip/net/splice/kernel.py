@@ -15,11 +15,8 @@ from typing import Final
 UNSUPPORTED_ERRNOS: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM})
 """Errors that mean a system call is unavailable."""
 
-# Linux gives these the same numbers on amd64 and arm64.
+# Linux gives these the same numbers on every architecture.
 TCP_CORK: Final[int] = getattr(socket, "TCP_CORK", 3)
-TCP_NOTSENT_LOWAT: Final[int] = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
-SO_BUF_LOCK: Final = 72
-RCVBUF_LOCK: Final = 2
 SPLICE_FLAGS: Final[int] = getattr(os, "SPLICE_F_MOVE", 1) | getattr(os, "SPLICE_F_NONBLOCK", 2)
 
 

@@ -199,11 +199,9 @@ class _Channel:
         """
         try:
             async with trio.open_nursery() as nursery:
-                for direction in (
-                    (self._sock, partial(self._decrypt, relay_end), relay_end, relay_end),
-                    (relay_end, self._encrypt, self._sock, caller_end),
-                ):
-                    nursery.start_soon(self._copy, *direction, nursery.cancel_scope)
+                decrypt, both = partial(self._decrypt, relay_end), nursery.cancel_scope
+                nursery.start_soon(self._copy, self._sock, decrypt, relay_end, relay_end, both)
+                nursery.start_soon(self._copy, relay_end, self._encrypt, self._sock, caller_end, both)
         finally:
             relay_end.close()
             self._sock.close()
