@@ -6,12 +6,15 @@ shows the errors and the numbers of requests.
 
 import re
 import shutil
+import socket
+import threading
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import dns.message
 import pytest
 
 from e2e.test_hesitant_registries import Bench
@@ -69,15 +72,33 @@ CASES = {
 }
 
 
+@contextmanager
+def nameserver_without_names(namespace):
+    def serve():
+        with suppress(OSError):
+            while (received := server.recvfrom(512))[0]:
+                response = dns.message.make_response(dns.message.from_wire(received[0]))
+                response.set_rcode(dns.rcode.NXDOMAIN)
+                server.sendto(response.to_wire(), received[1])
+
+    with namespace.datagram_socket() as server:
+        server.bind(("127.0.0.1", 53))
+        threading.Thread(target=serve, daemon=True).start()
+        yield
+        with suppress(OSError):
+            server.shutdown(socket.SHUT_RDWR)
+
+
 @pytest.fixture(scope="module")
 def bench(shared_lab, tmp_path_factory):
     with ExitStack() as stack:
         stack.callback(shared_lab.end_nodes)
         bench = Bench(shared_lab, stack, None, tmp_path_factory.mktemp("bench"))
-        (without_dns := bench.directory / "nsswitch.conf").write_text("hosts: files\n")
+        (resolv_conf := bench.directory / "resolv.conf").write_text("nameserver 127.0.0.1\nsearch .\n")
         authority = bench.authority.issue("any", "127.0.0.1").authority
         for node in (bench.puller, bench.control):
-            node.namespace.files |= {Path("/etc/nsswitch.conf"): without_dns, SYSTEM_CAS: authority}
+            node.namespace.files |= {Path("/etc/resolv.conf"): resolv_conf, SYSTEM_CAS: authority}
+            stack.enter_context(nameserver_without_names(node.namespace))
             shutil.rmtree(node.hosts)
             node.hosts.mkdir()
         enable_cri([bench.puller, bench.control])
