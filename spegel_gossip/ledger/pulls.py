@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import dropwhile
 from typing import Final
 
 from spegel_gossip.interfaces.content import (
@@ -444,6 +445,19 @@ class Ledger:
                 }
         offsets = {download.digest: download.offset for download in pull.pending}
         return sum(max(0, size - offsets.get(digest, 0)) for digest, size in sizes.items())
+
+    def layers_after(self, digest: Digest) -> dict[Digest, int]:
+        """Return the sizes of the missing layers that follow a requested one in its image.
+
+        Earlier layers may never be requested, because containerd skips those that it has unpacked before.
+        """
+        running = (one for one in reversed(self._pulls.values()) if one.stored_at is None)
+        for pull in (one for one in running if digest in one.downloads):
+            for part in filter(None, (pull.root, *pull.downloads)):
+                layers = manifest.layers if (manifest := self._manifests.get(part)) else ()
+                if rest := list(dropwhile(lambda layer: layer.digest != digest, layers)):
+                    return {one.digest: one.size for one in rest[1:] if one.digest not in self._blobs}
+        return {}
 
     def bypasses(self, now: float) -> list[Bypass]:
         """Return the latest recent bypass of each registry, unless the mirror has been asked for it since."""

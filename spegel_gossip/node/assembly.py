@@ -175,7 +175,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         store=store,
         lookup=lookup,
         resolver=resolver,
-        downloads=ledger.downloads,
+        ledger=ledger,
         client=wire.client,
         server=wire.server,
         pump=pump,

@@ -10,7 +10,7 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.interfaces.content import BlobRemoved, ContentStore
-from spegel_gossip.ledger.downloads import Downloads
+from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.splice.delivery import Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
@@ -38,7 +38,7 @@ def make_transfers(
     store: ContentStore,
     lookup: Lookup,
     resolver: Resolver,
-    downloads: Downloads,
+    ledger: Ledger,
     client: PeerClient,
     server: PeerServer,
     pump: Pump,
@@ -54,7 +54,7 @@ def make_transfers(
         upload_rate=config.upload_limit,
     )
     throttle = None if config.upload_limit is None else Throttle(config.upload_limit)
-    peers = Peers(lookup, client, limits, zone=config.zone, downloads=downloads)
+    peers = Peers(lookup, client, limits, zone=config.zone, downloads=ledger.downloads)
     engine = SwarmNode(
         lookup.directory,
         machine.rng,
@@ -68,6 +68,7 @@ def make_transfers(
         peers=peers,
         send=lookup.send_swarm_message,
         upstream_of=partial(_upstream_of, resolver, config),
+        layers_after=ledger.layers_after,
         registry_serves=partial(_registry_serves, resolver),
         save_history=restore_history(engine.pulls.history, config.state_dir, machine.wall_clock).run,
     )

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, TICK_INTERVAL, Measurement
 from spegel_gossip.swarm.pieces import STEP_BYTES
-from spegel_gossip.swarm.schedule import FACTOR, Rates
+from spegel_gossip.swarm.schedule import Rates
 from spegel_gossip.util.bounded import BoundedTable
 
 HISTORY_TTL: Final = 86_400.0
@@ -27,6 +27,15 @@ CAP_TTL: Final = 3_600.0
 LAP_SECONDS: Final = 1.0
 LAP_BYTES: Final = 2 * STEP_BYTES
 """A download is timed in laps of at least this size and `LAP_SECONDS`."""
+
+MAX_RECOVERY: Final = 4.0
+"""How many times faster than its best measurement a registry is assumed to be at most.
+
+Without a limit, a pull would leave peers that are far faster than a registry behind a slow link.
+"""
+
+TELLING_SHARE: Final = 0.5
+"""Downloads show a limit only if they reached this share of the best rate. Slower ones had another cause."""
 
 MAX_REGISTRIES: Final = 256
 
@@ -115,7 +124,7 @@ class History:
     def is_total_known(self, registry: str, now: float) -> bool:
         """Return whether several downloads have been timed at once. A lone one may have hit its own limit."""
         known = self._known(registry, now)
-        return bool(known) and FACTOR * (best := _best_of_all(known)).shared_rate >= best.rate
+        return bool(known) and (best := _best_of_all(known)).shared_rate >= TELLING_SHARE * best.rate
 
     def expected(self, registry: str, now: float) -> Rates:
         """Return what this node can expect of a registry. Unknown rates are infinite."""
@@ -124,8 +133,18 @@ class History:
         best = _best_of_all(known)
         total = min(best.rate, max(1.0, self.capacity)) if now < self._capped_until else best.rate
         # Downloads that shared a link say nothing about a limit on each connection.
-        per_blob = best.blob_rate if FACTOR * best.solo_rate >= best.blob_rate else total
+        per_blob = best.blob_rate if best.solo_rate >= TELLING_SHARE * best.blob_rate else total
         return Rates(total, per_blob, best.latency_ms / 1000)
+
+    def possible(self, registry: str, now: float) -> Rates:
+        """Return what a registry might give if it is unmeasured, or was measured only in a slow spell."""
+        rates = self.expected(registry, now)
+        if not self.capacity or now < self._capped_until:
+            return rates
+        if rates.total == math.inf:
+            return Rates(self.capacity, self.capacity)
+        gain = min(MAX_RECOVERY, max(1.0, self.capacity / rates.total))
+        return Rates(gain * rates.total, gain * rates.per_blob, rates.latency)
 
     def _known(self, registry: str, now: float) -> tuple[Measurement, ...]:
         return tuple(one for at, one in self._tables.get(registry, {}).values() if now < at + HISTORY_TTL)

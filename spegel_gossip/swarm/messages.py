@@ -130,15 +130,12 @@ class Measurement(WireStruct, frozen=True):
 
 
 class Sample(WireStruct, frozen=True):
-    """What a registry gives a running pull."""
+    """Reserved. Releases up to 0.6.0 send it."""
 
     blob_rate: Unsigned
-    """0 if the blobs were too small to be timed."""
-
     latency_ms: Unsigned
     age_ms: Unsigned = 0
     capacity: Unsigned = 0
-    """The best rate that the node had received before this pull, or 0 if unknown."""
 
 
 Measurements = Annotated[tuple[Measurement, ...], Meta(max_length=MAX_MEASUREMENTS)]
@@ -183,8 +180,6 @@ class Turn(WireStruct, frozen=True, tag=44):
     """With `spent`, the sums over the repository's pulls."""
 
     sample: Sample | None = None
-    """After a trial, the best sample of at least two nodes."""
-
     request: Unsigned = 0
     """That of the report, because a withdrawn request's grant may have passed on. 0.5.0 omits it."""
 

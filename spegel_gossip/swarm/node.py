@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import count
 from typing import Final
 
@@ -112,10 +112,12 @@ class SwarmNode:
         can_serve: bool = True,
         is_manifest: bool = False,
         avoid: Iterable[str] = (),
+        upcoming: Mapping[Digest, int] | None = None,
     ) -> Fetch:
         """Start a request for a blob that has no other. The caller must `end` it.
 
-        `avoid` names the members that may have sent the blob corrupt.
+        `avoid` names the members that may have sent the blob corrupt. `upcoming` has the sizes of other
+        layers that the pull needs.
         """
         key, pull = pack_key(digest), self.pulls.join(upstream, now, is_manifest=is_manifest)
         taken = {other.slot for other in self.fetches.values()}
@@ -127,7 +129,7 @@ class SwarmNode:
             offset=offset,
             stored=offset,
             started_at=now,
-            pull=pull,
+            pull_id=pull.id,
             owner=self._choose_owner(key, now) if self._reports else OwnerChoice(()),
             slot=next(slot for slot in count() if slot not in taken),
             can_serve=can_serve,
@@ -135,23 +137,17 @@ class SwarmNode:
             wants_pieces=pull.is_impatient,
             failed=dict.fromkeys(avoid, Failure.FINAL),
         )
-        pull.opened(fetch, now)
+        pull.opened(fetch, upcoming or {}, now)
         self._committing.pop(digest, None)
         lease = self.slots.leases.get(digest)
-        if lease is not None and lease.is_active and not lease.is_announced:
+        if lease is not None and lease.is_continued_by(fetch):
             fetch.owner, lease.fetch, lease.offset = lease.fetch.owner, fetch, offset
             lease.queued_at = lease.started_at = now
             self._finish(fetch, Ending.REGISTRY)
             return fetch
-        if lease is not None and lease.is_waiting and (lease.fetch.pull, lease.offset) == (pull, offset):
-            # containerd repeats a redirected request at the mirror after a challenge or a 429.
-            fetch.owner, lease.fetch = lease.fetch.owner, fetch
-            self._finish(fetch, Ending.REGISTRY)
-            return fetch
         if lease is not None:  # containerd is back from the registry
             self.slots.leases.pop(digest).is_active = False
-        # A starved mirror cannot afford to serve the requests that are queued ahead of its trial.
-        if pull.state is State.LEFT or (self.pulls.is_starved and pull.trial and pull.trial.lease.is_waiting):
+        if pull.state is State.LEFT:
             self._take_lease(fetch, now)
         else:
             self._ask(fetch, now)
@@ -167,7 +163,7 @@ class SwarmNode:
         ):
             lease.offset = fetch.offset  # the last bytes from peers may have come after the lease
         del self.fetches[fetch.digest]
-        fetch.pull.closed(fetch)
+        self.pulls.of(fetch).closed(fetch)
         self.changed.pop(fetch, None)
         if fetch.offset >= fetch.size:
             if not fetch.is_small:  # otherwise nobody can read it before it is advertised
@@ -178,15 +174,15 @@ class SwarmNode:
             return
         self._drop_window(fetch)
         if fetch.ending is Ending.STEP_ASIDE or fetch.has_early_headers:
-            self.slots.stepped_aside(fetch, now, requests=len(self.fetches))
+            self.slots.stepped_aside(fetch, now, free=self.pulls.slots - len(self.fetches))
         if fetch.ending is not Ending.REGISTRY:
             self._tell(fetch, Role.GONE, now)
 
     def source_failed(self, fetch: Fetch, source: str, failure: Failure, now: float) -> None:
         """Stop using a source for this request, and ask for another."""
-        if source not in fetch.failed and fetch.ending is None:
+        if source not in fetch.failed and fetch.ending is None and fetch.is_open:
             fetch.failed[source] = failure
-            fetch.pull.source_failed(source, failure)
+            self.pulls.of(fetch).source_failed(source, failure)
             self._set_sources(fetch, fetch.sources, fetch.holders)
             if source == fetch.owner.name:
                 fetch.owner.hurry()
@@ -195,13 +191,14 @@ class SwarmNode:
     def found(self, fetch: Fetch, holders: Iterable[str], now: float) -> None:
         """Take the result of a search in place of an owner's deal."""
         fetch.is_searching = False
-        if fetch.ending is None and fetch in fetch.pull.fetches:
+        if fetch.ending is None and fetch.is_open:
             first = tuple(name_hash(name) for name in holders if name not in fetch.failed)[:1]
             self._dealt(fetch, Deal(0, Verdict.READ if first else Verdict.LEASE, first, holders=first), now)
 
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
         """Record bytes from a peer as they arrive. Those of a stream go straight on to containerd."""
-        fetch.pull.received(count)
+        if fetch.is_open:
+            self.pulls.of(fetch).received(count)
         fetch.offset += count * is_streamed
 
     def blocked(self, fetch: Fetch, *, is_blocked: bool) -> None:
@@ -397,7 +394,7 @@ class SwarmNode:
         fetch.failed |= unusable
         holders = sorted(
             self._names(deal.holders),
-            key=lambda name: (fetch.pull.has_failed(name), self._was_silent(name, now)),
+            key=lambda name: (self.pulls.of(fetch).has_failed(name), self._was_silent(name, now)),
         )
         self._set_sources(fetch, sources, holders)
         if unusable:
@@ -407,7 +404,7 @@ class SwarmNode:
 
     def _offered_lease(self, fetch: Fetch, now: float) -> None:
         """Take a lease, unless a failed source is worth another try. The next report then returns it."""
-        pull = fetch.pull
+        pull = self.pulls.of(fetch)
         if not fetch.forgive(lambda name: pull.waits_for(name, now)):
             self.verdicts["lease"] += 1
             self._take_lease(fetch, now)
@@ -437,9 +434,10 @@ class SwarmNode:
         if fetch.ending is not None or not fetch.remaining:
             return
         self._move_window(fetch)
-        pull, slots, is_full = fetch.pull, self.slots, self.pulls.is_full
+        pull, slots, is_full = self.pulls.of(fetch), self.slots, self.pulls.is_full
         fetch.has_early_headers |= slots.needs_headers(fetch, now)
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
+        has_trial = pull.trial is not None and pull.trial.lease.is_waiting
         blocks_trial = (
             pull.trial is not None
             and not can_step_aside
@@ -457,7 +455,11 @@ class SwarmNode:
         )
         if pull.state is State.LEFT or blocks_trial or blocks_pull or must_fetch_itself:
             self._take_lease(fetch, now)
-        elif fetch.has_deal and can_step_aside and slots.is_in_the_way(fetch, now, is_full=is_full):
+        elif (
+            fetch.has_deal
+            and can_step_aside
+            and slots.is_in_the_way(fetch, now, is_full=is_full, has_trial=has_trial)
+        ):
             self._finish(fetch, Ending.STEP_ASIDE)
         elif pull.is_impatient and not fetch.wants_pieces:
             fetch.wants_pieces = True
@@ -487,15 +489,15 @@ class SwarmNode:
 
     def _report_lease(self, lease: Lease, now: float) -> None:
         """Report a lease. One that stays queued has no progress to tell, and is reported half as often."""
-        if not lease.has_bytes and self.slots.lacks_slot(lease):
+        if not lease.has_bytes and self.slots.lacks_slot(lease, self.pulls.slots):
             lease.started_at = now
-        was_queued, lease.is_queued = lease.is_queued, self.slots.is_queued(lease)
+        was_queued, lease.is_queued = lease.is_queued, self.slots.is_queued(lease, self.pulls.slots)
         if not (was_queued and lease.is_queued and now < lease.reported_at + 2 * REPORT_INTERVAL):
             lease.reported_at = now
             self._tell(lease.fetch, Role.FETCHING, now, lease)
 
     def announced(self, fetch: Fetch) -> None:
-        """Record that containerd gets a 404 for this request."""
+        """Record that the mirror declines this request."""
         if (lease := self.slots.leases.get(fetch.digest)) is not None:
             lease.is_announced = True
 

@@ -6,18 +6,17 @@ Only a pull's own methods change its fields, and only `_move` changes its state.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Final, NamedTuple
-
-from msgspec.structs import replace
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
-from spegel_gossip.swarm.messages import PullReport, Sample, Turn
+from spegel_gossip.swarm.messages import PullReport, Turn
 from spegel_gossip.swarm.pieces import STEP_BYTES
-from spegel_gossip.swarm.schedule import FACTOR, SLACK, Rates, Schedule, Work
+from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule, Work
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
-from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Failure, Fallback, Fetch, Lease, Upstream
+from spegel_gossip.swarm.state import MAX_BLOBS, Failure, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swarm.transitions import TRANSITIONS, Decision, Reason, State
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -30,9 +29,21 @@ MAX_PATIENCE: Final = 20.0
 LAST_RESORT_PATIENCE: Final = 30.0
 """The same for a pull that would probably fail at the registry."""
 
+STALL_WRITES: Final = 2
+"""On links so slow that this many writes of containerd outlast `MAX_PATIENCE`, a stall takes that long."""
+
+WIN_RATIO: Final = 2.0
+"""How many times faster than the peers a trial must be."""
+
+TRIAL_GRACE: Final = 3.0
+"""Seconds by which a write of a trial may take longer than one from the peers."""
+
+RETRY_BACKOFF: Final = 2.0
+"""After a lost trial, a pull's age must grow by this factor before the next."""
+
 CHEAP_BYTES: Final = 16 << 20
 CHEAP_SHARE: Final = 0.1
-"""Finding out a registry's rate may cost this share of a pull, or `CHEAP_BYTES` if that is more."""
+"""Finding out a registry's rate may cost whole blobs of `CHEAP_BYTES`, or this share of what a pull lacks."""
 
 
 class Conditions(NamedTuple):
@@ -54,10 +65,27 @@ class Conditions(NamedTuple):
 
 class Trial(NamedTuple):
     lease: Lease
-    work: Work
-    """The pull's blobs when the trial began."""
+    in_transit: int
+    """The bytes that the peers had under way when the trial began. They count in the peers' favour."""
 
     had_holder: bool
+
+
+@dataclass(slots=True)
+class Tally:
+    """A pull's trials so far. Reports carry totals, so that a lost or repeated one does no harm."""
+
+    requests: int = 0
+    """How often the pull has begun to ask for a turn. A grant is valid only for the latest request."""
+
+    trials: int = 0
+    """How many have started. The owner sees from it that a turn was used."""
+
+    spent: int = 0
+    """The bytes of all trials, which count against the cost of finding out a rate."""
+
+    lost: int = 0
+    """The bytes of the lost trials, which count against the herd's ration."""
 
 
 class Meter:
@@ -78,6 +106,7 @@ class Pull:
 
     def __init__(
         self,
+        pull_id: int,
         upstream: Upstream,
         history: History,
         now: float,
@@ -85,6 +114,7 @@ class Pull:
         waited: float,
         on_decision: Callable[[Pull, Decision], None],
     ) -> None:
+        self.id = pull_id
         self.upstream, self._history, self._on_decision = upstream, history, on_decision
         self.state, self._cause = State.READING, Reason.LATE
         self.fallback = upstream.fallback
@@ -102,10 +132,14 @@ class Pull:
         """The request for which the pull wants a trial."""
 
         self.trial: Trial | None = None
-        self._started_at, self._capacity = now, round(history.capacity)
-        self._blobs: BoundedTable[Digest, tuple[int, Fetch]] = BoundedTable(MAX_BLOBS)
-        """The bytes that the pull needed of each blob, and its latest request."""
+        self._started_at = self._retry_at = now
+        self._sizes: BoundedTable[Digest, int] = BoundedTable(MAX_BLOBS)
+        """The bytes that the pull needs of each blob, including the layers that it has yet to request."""
 
+        self._downloads: BoundedTable[Digest, Fetch | Lease] = BoundedTable(MAX_BLOBS)
+        """The latest request for each blob, or its lease once that has delivered."""
+
+        self._manifests = 0
         self._peers = Meter()
         """The bytes per second and request since the pull last kept pace."""
 
@@ -113,19 +147,27 @@ class Pull:
         """The rate of a trial that beat the peers, and that every slot may get."""
 
         self._share = Meter()
+        """The pull's share of the node's downloads, and so of the registry's rate."""
+
         self._failures: dict[str, Failure] = {}
-        self._requests = self._trials = self._spent = self._lost = 0
-        self._sample: tuple[float, Sample] | None = None
+        self._tally = Tally()
         self._turn = Turn(0, (), is_granted=False)
+        """The owner's latest response, which has the sums of the herd's tallies."""
 
     # Events.
 
-    def opened(self, fetch: Fetch, now: float) -> None:
-        is_large = self.state is State.LEFT and fetch.remaining > sum(self._work().sizes)
-        size, _ = self._blobs.get(fetch.digest, (fetch.remaining, fetch))
-        self.fetches[fetch], self._blobs[fetch.digest] = None, (size, fetch)
-        if is_large and self._spare(now) >= SLACK:
-            self._move(Reason.LARGE_BLOB, now)
+    def opened(self, fetch: Fetch, upcoming: Mapping[Digest, int], now: float) -> None:
+        sizes = {**upcoming, fetch.digest: fetch.remaining}
+        added = [digest for digest in sizes if digest not in self._sizes]
+        if fetch.digest not in self._downloads:
+            self._sizes[fetch.digest] = fetch.remaining  # an earlier pull may have left a part
+            self._manifests += fetch.is_manifest
+        for digest in added:
+            self._sizes[digest] = sizes[digest]
+        self.fetches[fetch], self._downloads[fetch.digest] = None, fetch
+        # A manifest can win a trial before the image's size is known.
+        if added and self.state is State.LEFT and self._can_wait(now):
+            self._move(Reason.MEASURED, now)
 
     def closed(self, fetch: Fetch) -> None:
         del self.fetches[fetch]
@@ -142,12 +184,7 @@ class Pull:
     def ingested(self, lease: Lease, count: int, now: float) -> None:
         """Record bytes from the registry."""
         self.schedule.record(received=count, completed=not lease.is_unfinished)
-        if rates := lease.rates:
-            self._sample = now, Sample(math.ceil(rates.per_blob), round(rates.latency * 1000))
-        elif not lease.is_unfinished:
-            rate = self._sample[1].blob_rate if self._sample else 0
-            latency = max(0.0, now - lease.started_at - lease.fetch.remaining / (rate or math.inf))
-            self._sample = now, Sample(rate, round(latency * 1000))
+        self._downloads[lease.fetch.digest] = lease
         self._judge_trial(now)
 
     def lease_failed(self, lease: Lease, now: float) -> None:
@@ -155,11 +192,11 @@ class Pull:
             self._move(Reason.REGISTRY_FAILED, now)
 
     def answered(self, turn: Turn, now: float) -> None:
-        if turn.spent and not (self._turn.spent or self._spent):  # the first trial's node may help
+        if turn.spent and not (self._turn.spent or self._tally.spent):  # the first trial's node may help
             self.schedule.forgive()
             self._peers = Meter()
         self._turn = turn
-        if turn.is_granted and self.state is State.ASKING and turn.request in {0, self._requests}:
+        if turn.is_granted and self.state is State.ASKING and turn.request in {0, self._tally.requests}:
             self._move(Reason.TURN_GRANTED, now)
 
     def probed(self, now: float, take_lease: Callable[[Fetch, float], Lease], *, is_serving: bool) -> None:
@@ -170,9 +207,10 @@ class Pull:
         if not is_serving:
             self._move(Reason.REGISTRY_FAILED, now)
         elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
-            work = self._work()
-            self.trial = Trial(take_lease(fetch, now), work, had_holder=bool(fetch.holders))
-            self._trials, self._spent = self._trials + 1, self._spent + fetch.remaining
+            in_transit = self._work().in_transit
+            self.trial = Trial(take_lease(fetch, now), in_transit, had_holder=bool(fetch.holders))
+            self._tally.trials += 1
+            self._tally.spent += fetch.remaining
             self._move(Reason.TRIAL_STARTED, now)
         else:
             self._move(Reason.RECOVERED, now)
@@ -188,7 +226,7 @@ class Pull:
             self._cause = cause
             self._move(Reason.STOPPING if node.is_stopping else Reason.LAST_RESORT, now)
         elif self.state in {State.READING, State.ASKING}:
-            is_futile = cause is not Reason.STALLED and self._has_slow_leases(node)
+            is_futile = cause is not Reason.STALLED and self._would_lose(node, now)
             self.wanted = None if cause is None or is_futile else self._choose_trial(cause)
             self._cause = cause or self._cause
             if bool(self.wanted) != (self.state is State.ASKING):
@@ -200,12 +238,12 @@ class Pull:
     @property
     def has_blobs(self) -> bool:
         """Whether the pull is past its manifests."""
-        return not all(fetch.is_manifest for _, fetch in self._blobs.values())
+        return len(self._sizes) > self._manifests
 
     @property
-    def has_sample(self) -> bool:
-        """Whether the pull has used the registry, so that its reports matter to other pulls."""
-        return self._sample is not None
+    def has_used_registry(self) -> bool:
+        """Whether the pull may have a tally or a measurement that matters to other pulls."""
+        return self._tally.trials > 0 or any(isinstance(one, Lease) for one in self._downloads.values())
 
     @property
     def is_urgent(self) -> bool:
@@ -221,21 +259,20 @@ class Pull:
         may_have_paused = self._failures.get(source) is Failure.SILENT
         return self.fallback is Fallback.LAST_RESORT or (may_have_paused and self._spare(now) >= SLACK)
 
-    def report(self, report_id: int, now: float) -> PullReport:
+    def report(self, now: float) -> PullReport:
         registry, repository, _ = self.upstream
         return PullReport(
-            report_id,
+            self.id,
             registry,
             repository,
             self._history.of(registry, now),
             trial_size=max(1, self.wanted.remaining) if self.wanted else 0,
-            trials=self._trials,
+            trials=self._tally.trials,
             has_won=self.state is State.LEFT,
             is_trying=self.state is State.TRYING,
-            spent=self._spent,
-            lost=self._lost,
-            sample=self._own_sample(now),
-            request=self._requests,
+            spent=self._tally.spent,
+            lost=self._tally.lost,
+            request=self._tally.requests,
         )
 
     # The schedule.
@@ -263,39 +300,35 @@ class Pull:
         return [fetch for fetch in self.fetches if fetch.ending is None and fetch.remaining]
 
     def _work(self) -> Work:
-        blobs = list(self._blobs.values())
         # Manifests and the config come one by one, and the layers a slot each.
-        serial = min(len(blobs), 1 + sum(fetch.is_manifest for _, fetch in blobs))
+        serial = min(len(self._sizes), 1 + self._manifests)
         return Work(
-            sizes=[size for size, _ in blobs],
-            remaining=[fetch.remaining for _, fetch in blobs if fetch.ending is not Ending.REGISTRY],
+            sizes=list(self._sizes.values()),
+            remaining=[
+                download.remaining if (download := self._downloads.get(digest)) else size
+                for digest, size in self._sizes.items()
+            ],
             in_transit=sum(fetch.in_transit for fetch in self._reading()),
-            round_trips=serial + math.ceil((len(blobs) - serial) / self.slots),
+            round_trips=serial + math.ceil((len(self._sizes) - serial) / self.slots),
             slots=self.slots,
         )
 
     def _expected(self, now: float) -> Rates:
-        """Return the registry's best rates, or its current ones once a trial has been lost."""
-        total, per_blob, latency = self._history.expected(self.upstream.registry, now)
-        total = max(total, 0.0 if self._lost else self._trial_rate * self.slots)
-        if sample := self._current_sample(now):
-            per_blob, latency = sample.blob_rate or per_blob, sample.latency_ms / 1000
+        """Return the rates that the pull would get with no mirror.
+
+        A steady flow from complete copies should fill the node's link, so the registry gets the benefit of
+        the doubt. A pause or a lease holder's pace says nothing against the peers.
+        """
+        has_holders = self.fetches and all(fetch.holders for fetch in self.fetches)
+        is_steady = has_holders and self.schedule.steady_for >= LAP_SECONDS
+        estimate = self._history.possible if is_steady else self._history.expected
+        total, per_blob, latency = estimate(self.upstream.registry, now)
+        total = max(total, self._trial_rate * self.slots)
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 
-    def _own_sample(self, now: float) -> Sample | None:
-        sampled_at, sample = self._sample or (now, None)
-        return sample and replace(sample, age_ms=round((now - sampled_at) * 1000), capacity=self._capacity)
-
-    def _current_sample(self, now: float) -> Sample | None:
-        """Return what the registry has lately given this pull or others.
-
-        A sample expires when the pull's age has doubled, so that trials repeat with exponential backoff.
-        """
-        for sample in filter(None, (self._own_sample(now) if self._lost else None, self._turn.sample)):
-            is_from_slower_nodes = 0 < FACTOR * sample.capacity < self._capacity
-            if FACTOR * sample.age_ms / 1000 <= now - self._started_at and not is_from_slower_nodes:
-                return sample
-        return None
+    def _can_wait(self, now: float) -> bool:
+        """Return whether the pull should stay with its peers, although the registry is faster."""
+        return self._cause is not Reason.STALLED and self._spare(now) >= SLACK
 
     def _spare(self, now: float) -> float:
         is_total_known = self._trial_rate > 0 or self._history.is_total_known(self.upstream.registry, now)
@@ -307,7 +340,7 @@ class Pull:
         if is_measured and not schedule.is_slipping:
             return None
         work, rates = self._work(), self._expected(now)
-        slowest_write = FACTOR * work.in_transit / rates.total
+        slowest_write = STALL_WRITES * work.in_transit / rates.total
         patience = {
             Fallback.WHEN_LATE: max(MAX_PATIENCE, slowest_write) if is_measured else PATIENCE,
             Fallback.WHEN_STALLED: PATIENCE,
@@ -319,28 +352,26 @@ class Pull:
             return None
         if rates.total < math.inf and schedule.is_late(self._spare(now)):
             return Reason.LATE
-        latency = rates.latency if self._turn.sample or self._lost else 0.0
-        return Reason.UNMEASURED if not is_measured and schedule.may_be_late(work, latency) else None
+        return Reason.UNMEASURED if not is_measured and schedule.may_be_late(work) else None
 
     # Trials.
 
-    def _has_slow_leases(self, node: Conditions) -> bool:
-        """Return whether the pull's own downloads from the registry show that a trial would lose."""
+    def _would_lose(self, node: Conditions, now: float) -> bool:
+        """Return whether the pull's last trial, its leases or the herd's trials speak against another."""
+        if now < self._retry_at or self._turn.lost > sum(self._sizes.values()):
+            return True
         if not node.leases or node.is_full:
             return False
-        return all(lease.rate <= FACTOR * self._peers.mean() for lease in node.leases)
+        return all(lease.rate <= WIN_RATIO * self._peers.mean() for lease in node.leases)
 
     def _choose_trial(self, cause: Reason) -> Fetch | None:
-        """Return the smallest request that can measure a rate, or else the largest, within the ration."""
-        work, candidates = self._work(), self._reading()
-        size = sum(work.sizes)
-        if cause is Reason.LATE and self._turn.lost >= max(size, CHEAP_BYTES):
-            return None
+        """Return the smallest request that can measure a rate, or else the largest."""
+        candidates = self._reading()
         if cause is Reason.UNMEASURED:
-            budget = max(CHEAP_BYTES, CHEAP_SHARE * size) - self._turn.spent
-            # The end of any blob is cheap, but late in a pull it can gain nothing.
-            is_early = FACTOR * sum(work.remaining) > size
-            candidates = [one for one in candidates if (one.remaining if is_early else one.size) <= budget]
+            spent, share = self._turn.spent, CHEAP_SHARE * sum(self._work().remaining)
+            candidates = [
+                one for one in candidates if spent + one.size <= CHEAP_BYTES or spent + one.remaining <= share
+            ]
         return min(
             candidates,
             key=lambda fetch: (-min(fetch.remaining, STEP_BYTES + LAP_BYTES), fetch.remaining),
@@ -350,19 +381,23 @@ class Pull:
     def _judge_trial(self, now: float) -> None:
         if self.trial is None:
             return
-        lease, before, had_holder = self.trial
-        is_silent = now >= max(lease.started_at, lease.written_at) + PATIENCE
+        lease, in_transit, had_holder = self.trial
+        # A trial that takes far longer for one write than the peers would must not keep the others waiting.
+        write_seconds = self._expected(now).latency + STEP_BYTES / max(1.0, self._peers.mean())
+        timeout = min(PATIENCE, TRIAL_GRACE + write_seconds)
+        is_silent = now >= max(lease.started_at, lease.written_at) + timeout
         is_over = lease.rates is not None or is_silent or not lease.is_unfinished
         is_measuring = self._cause is Reason.UNMEASURED
         if is_measuring and not is_over:
             return
-        if lease.rate > FACTOR * self._peers.mean(plus=before.in_transit):
+        if lease.rate > WIN_RATIO * self._peers.mean(plus=in_transit):
             self._trial_rate = lease.rate if is_measuring and lease.rates else 0.0
-            has_grown = sum(self._work().sizes) > FACTOR * sum(before.sizes)
-            can_wait = (self._trial_rate or has_grown) and self._spare(now) >= SLACK
+            can_wait = self._history.is_measured(self.upstream.registry, now) and self._can_wait(now)
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
         elif is_over:
-            self._lost += lease.fetch.remaining
+            self._tally.lost += lease.fetch.remaining
+            self._retry_at = self._started_at + RETRY_BACKOFF * (now - self._started_at)
+            self._trial_rate = 0.0
             if lease.rates and had_holder:
                 self._history.cap(now)
             self._move(Reason.TRIAL_LOST, now)
@@ -377,13 +412,13 @@ class Pull:
             reason,
             self._cause,
             "/".join(self.upstream[:2]),
-            fetch.digest if fetch else next(reversed(self._blobs)),
+            fetch.digest if fetch else next(reversed(self._downloads)),
             peer_rate=self._peers.mean(),
             expected_rate=expected if expected < math.inf else None,
             trial_rate=self.trial.lease.rate if self.trial and target is not State.TRYING else None,
         )
         self.state = target
-        self._requests += target is State.ASKING
+        self._tally.requests += target is State.ASKING
         self.trial = self.trial if target is State.TRYING else None
         self.wanted = self.wanted if target in {State.ASKING, State.PROBING} else None
         self._on_decision(self, decision)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
@@ -12,7 +13,7 @@ from spegel_gossip.swarm.history import History
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pull import LAST_RESORT_PATIENCE, PATIENCE, Conditions, Pull
-from spegel_gossip.swarm.schedule import FACTOR, SLACK
+from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swarm.transitions import Decision, Reason, State
@@ -20,10 +21,13 @@ from spegel_gossip.swarm.turns import Turns
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
+STARVED_INTERVAL: Final = 2 * TICK_INTERVAL
+"""A mirror whose ticks are further apart on average is short of CPU."""
+
 
 @dataclass(slots=True)
 class _Entry:
-    id: int
+    pull: Pull
     owner: OwnerChoice
     active_at: float
     has_news: bool = False
@@ -46,7 +50,7 @@ class Pulls:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
         self.history = History(name_hash(name))
-        self.active: dict[Pull, _Entry] = {}
+        self.active: dict[int, _Entry] = {}
         self.checks: list[tuple[Pull, Digest]] = []
         """The blobs whose registry the driver must probe. It passes each result to `checked`."""
 
@@ -63,14 +67,20 @@ class Pulls:
 
     @property
     def is_starved(self) -> bool:
-        """Whether ticks have taken over twice their interval, so that the mirror is short of CPU."""
         return self._lag > 0
+
+    @property
+    def slots(self) -> int:
+        return max((entry.pull.slots for entry in self.active.values()), default=DEFAULT_SLOTS)
 
     @property
     def is_full(self) -> bool:
         """Whether requests to the mirror fill all of containerd's download slots."""
-        slots = max((pull.slots for pull in self.active), default=DEFAULT_SLOTS)
-        return sum(len(pull.fetches) for pull in self.active) >= slots
+        return sum(len(entry.pull.fetches) for entry in self.active.values()) >= self.slots
+
+    def of(self, fetch: Fetch) -> Pull:
+        """Return the pull of an open request."""
+        return self.active[fetch.pull_id].pull
 
     def join(self, upstream: Upstream, now: float, *, is_manifest: bool) -> Pull:
         """Return the pull to which a new request belongs. A manifest after other blobs starts a new one."""
@@ -79,12 +89,14 @@ class Pulls:
             if not self.active:
                 self._ticked_at, self._lag = now, 0.0
             # It may have waited for a download slot for as long as the node's other pulls are behind.
-            others = (other for other, entry in self.active.items() if entry.active_at >= self._ticked_at)
+            others = (entry.pull for entry in self.active.values() if entry.active_at >= self._ticked_at)
             waited = max([0.0, *(other.schedule.behind for other in others)])
-            pull = Pull(upstream, self.history, now, waited=waited, on_decision=self._decided)
+            pull = Pull(
+                next(self._ids), upstream, self.history, now, waited=waited, on_decision=self._decided
+            )
             owner = self._choose_owner(pack_key(Digest.of(upstream.registry.encode())), now)
-            self._latest[upstream], self.active[pull] = pull, _Entry(next(self._ids), owner, now)
-        self.active[pull].active_at = now
+            self._latest[upstream], self.active[pull.id] = pull, _Entry(pull, owner, now)
+        self.active[pull.id].active_at = now
         return pull
 
     def _close(self, pull: Pull) -> None:
@@ -94,7 +106,7 @@ class Pulls:
     def _decided(self, pull: Pull, decision: Decision) -> None:
         if decision.reason is Reason.REGISTRY_FAILED:
             self._failing_until[pull.upstream[:2]] = self._ticked_at + LAST_RESORT_PATIENCE
-        if entry := self.active.get(pull):
+        if entry := self.active.get(pull.id):
             entry.has_news = True
         self.on_decision(decision)
 
@@ -102,21 +114,24 @@ class Pulls:
 
     def ingested(self, lease: Lease, offset: int, now: float) -> None:
         """Record that containerd has written a lease's blob up to `offset`, and measure the registry."""
-        pull, count = lease.fetch.pull, offset - lease.offset
+        count = offset - lease.offset
         self._ingested += count
-        if (rates := lease.written(offset, now, total=self._ingested)) and pull.upstream.registry:
-            self.history.measured(pull.upstream.registry, rates, now)
-        pull.ingested(lease, count, now)
+        rates = lease.written(offset, now, total=self._ingested)
+        if entry := self.active.get(lease.fetch.pull_id):
+            if rates and entry.pull.upstream.registry:
+                self.history.measured(entry.pull.upstream.registry, rates, now)
+            entry.pull.ingested(lease, count, now)
 
     def lease_failed(self, lease: Lease, now: float) -> None:
-        self._close(lease.fetch.pull)  # a retry starts afresh
-        lease.fetch.pull.lease_failed(lease, now)
+        if entry := self.active.get(lease.fetch.pull_id):
+            self._close(entry.pull)  # a retry starts afresh
+            entry.pull.lease_failed(lease, now)
 
     def check_last_resort(self, fetch: Fetch) -> None:
         """Find out, once for each pull, whether the registry could replace the sources that have failed."""
-        if not (entry := self.active[fetch.pull]).was_probed:
+        if not (entry := self.active[fetch.pull_id]).was_probed:
             entry.was_probed = True
-            self.checks.append((fetch.pull, fetch.digest))
+            self.checks.append((entry.pull, fetch.digest))
 
     def checked(self, pull: Pull, now: float, *, is_serving: bool) -> None:
         pull.probed(now, self._take_lease, is_serving=is_serving)
@@ -131,10 +146,11 @@ class Pulls:
         return turns.receive(sender, report, self.history.of(report.registry, now), now)
 
     def answered(self, turn: Turn, sender: str, now: float) -> None:
-        if (pull := next((pull for pull, entry in self.active.items() if entry.id == turn.id), None)) is None:
+        if (entry := self.active.get(turn.id)) is None:
             return
+        pull = entry.pull
         self.history.merge(pull.upstream.registry, turn.measurements, now)
-        owner, was_asking = self.active[pull].owner, pull.state is State.ASKING
+        owner, was_asking = entry.owner, pull.state is State.ASKING
         if sender != (owner.name or self._name):
             return
         owner.answered(now, interval=REPORT_INTERVAL / 2 if was_asking else REPORT_INTERVAL)
@@ -148,11 +164,12 @@ class Pulls:
     def tick(self, now: float, leases: list[Lease]) -> None:
         """Advance each pull. `leases` are this node's unfinished ones."""
         seconds, self._ticked_at = now - self._ticked_at, now
-        self._lag = min(SLACK, max(-SLACK, self._lag + seconds - FACTOR * TICK_INTERVAL))
-        leased = {pull: [lease for lease in leases if lease.fetch.pull is pull] for pull in self.active}
-        downloads = {pull: min(pull.slots, len(pull.fetches) + len(leased[pull])) for pull in self.active}
+        self._lag = min(SLACK, max(-SLACK, self._lag + seconds - STARVED_INTERVAL))
+        entries = {entry.pull: entry for entry in self.active.values()}
+        leased = {pull: [lease for lease in leases if lease.fetch.pull_id == pull.id] for pull in entries}
+        downloads = {pull: min(pull.slots, len(pull.fetches) + len(leased[pull])) for pull in entries}
         total, is_full = sum(downloads.values()), self.is_full
-        for pull, entry in list(self.active.items()):
+        for pull, entry in entries.items():
             if downloads[pull]:
                 entry.active_at = now
             if downloads[pull] or self.is_starved or pull.state not in {State.READING, State.LEFT}:
@@ -164,9 +181,11 @@ class Pulls:
                     Conditions(leased[pull], share, is_full, is_failing, self.is_stopping, self.is_starved),
                 )
             if now >= entry.active_at + PATIENCE:
-                del self.active[pull]
+                del self.active[pull.id]
                 self._close(pull)
-            elif entry.has_news or (now >= entry.owner.due_at and (downloads[pull] or pull.has_sample)):
+            elif entry.has_news or (
+                now >= entry.owner.due_at and (downloads[pull] or pull.has_used_registry)
+            ):
                 self._report(pull, entry, now)
 
     def _report(self, pull: Pull, entry: _Entry, now: float) -> None:
@@ -174,9 +193,9 @@ class Pulls:
         while entry.owner.is_silent or self._was_silent(entry.owner.name, now):
             entry.owner.advance()
         entry.owner.sent(now)
-        entry.has_news, report = False, pull.report(entry.id, now)
+        entry.has_news, report = False, pull.report(now)
         if pull.fallback is Fallback.WHEN_LATE and not report.measurements:
             # The owner may be as new as this node, but a holder has used the registry.
             for source in {name for fetch in pull.fetches for name in fetch.holders[:1]} - {entry.owner.name}:
-                self._send(source, PullReport(entry.id, report.registry, report.repository), now)
+                self._send(source, PullReport(pull.id, report.registry, report.repository), now)
         self._send(entry.owner.name or self._name, report, now)

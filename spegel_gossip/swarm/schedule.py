@@ -20,8 +20,11 @@ BOUND: Final = 3.0
 SLACK: Final = BOUND / 2
 """Seconds that even the smallest pull may wait. The other half of the bound pays for the switch."""
 
-RESERVE: Final = 0.25
+RESERVE: Final = 1 / 3
 """The share that is added to the registry's time for the rest, because a herd is slower than one download."""
+
+SLIP_TIMEOUT: Final = SLACK / 2
+"""Seconds that a pull may lose before it looks for better peers."""
 
 CATCH_UP_INTERVAL: Final = 1.0
 """Seconds that the other pulls get to catch up through a trial's node."""
@@ -47,11 +50,11 @@ class Rates(NamedTuple):
 
 
 class Work(NamedTuple):
-    """The blobs that a pull has requested so far."""
+    """The blobs that a pull needs, as far as they are known."""
 
     sizes: Collection[int]
     remaining: Collection[int]
-    """What the peers have yet to send of each."""
+    """What has yet to arrive of each."""
 
     in_transit: int
     """Bytes by which healthy peers can trail the registry."""
@@ -69,6 +72,9 @@ class Schedule:
         """The seconds lost lately: a token bucket that holds up to `SLACK`, and that bytes drain."""
 
         self.stalled_for = 0.0
+        self.steady_for = 0.0
+        """The seconds since the peers last paused for `SLIP_TIMEOUT`."""
+
         self._since_stall = self._received = self._completed = 0
 
     def record(self, *, received: int = 0, completed: int = 0) -> None:
@@ -85,6 +91,7 @@ class Schedule:
         self.waited += seconds or worth
         self._since_stall += self._received
         self.stalled_for += seconds
+        self.steady_for = self.steady_for + seconds if self.stalled_for < SLIP_TIMEOUT else 0.0
         if self._completed or self._since_stall >= MIN_PROGRESS:
             self._since_stall, self.stalled_for = 0, 0.0
         self._received = self._completed = 0
@@ -98,7 +105,7 @@ class Schedule:
 
     @property
     def is_slipping(self) -> bool:
-        return max(self.behind, self.stalled_for) >= SLACK / 2
+        return max(self.behind, self.stalled_for) >= SLIP_TIMEOUT
 
     def spare(self, work: Work, rates: Rates, *, is_total_known: bool = True) -> float:
         """Return the seconds for which the pull can still wait without a byte.
@@ -117,8 +124,8 @@ class Schedule:
     def is_late(self, spare: float) -> bool:
         return self.behind >= SLACK and spare <= 0
 
-    def may_be_late(self, work: Work, latency: float) -> bool:
+    def may_be_late(self, work: Work) -> bool:
         """Return whether the pull would miss the bound if the registry's rate had no limit."""
         size = sum(work.sizes)
         will_exceed_bound = self.waited * size >= BOUND * (size - sum(work.remaining))
-        return (will_exceed_bound or self.behind >= SLACK) and self.spare(work, Rates(latency=latency)) <= 0
+        return (will_exceed_bound or self.behind >= SLACK) and self.spare(work, Rates()) <= 0

@@ -1,9 +1,9 @@
 """Tracks this node's leases, and keeps other requests from blocking them in containerd's queue.
 
-containerd runs a few downloads at once, each in a *slot*. After the mirror's 404, the request to the
-registry joins the end of the queue. Two nodes would deadlock if each filled its slots with requests that
-wait for the other's leases. A response that ends early frees its slot, and containerd requests the rest
-later.
+containerd runs a few downloads at once, each in a *slot*. A redirected request keeps its slot. A lease joins
+the end of the queue if the mirror cannot redirect, or if the response had already begun. Two nodes would
+deadlock if each filled its slots with requests that wait for the other's leases. A response that ends early
+frees its slot, and containerd requests the rest later.
 """
 
 from __future__ import annotations
@@ -54,13 +54,12 @@ class Slots:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and empty < MAX_EMPTY_RESPONSES + (fetch.start == 0)
 
-    def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
+    def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool, has_trial: bool) -> bool:
         """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
 
         If requests fill all slots (`is_full`), one that has nothing to read does not wait to be sure, and
-        neither does one whose pull has begun a trial.
+        neither does one whose pull `has_trial` without a byte.
         """
-        has_trial = fetch.pull.trial is not None and fetch.pull.trial.lease.is_waiting
         is_idle = not (fetch.has_bytes or fetch.holders)
         before = now if is_full and (is_idle or has_trial) else now - QUEUE_TIMEOUT
         return _waits_for_queue(fetch, now) or any(
@@ -76,20 +75,20 @@ class Slots:
         is_waiting = any(lease.is_waiting for lease in self.leases.values())
         return not fetch.sources and (is_waiting or _waits_for_queue(fetch, now))
 
-    def is_queued(self, lease: Lease) -> bool:
+    def is_queued(self, lease: Lease, slots: int) -> bool:
         """Return whether a lease has no byte while containerd is busy with this node's other leases."""
         running = (other.is_unfinished and other.has_bytes for other in self.leases.values())
-        return not lease.has_bytes and (self.lacks_slot(lease) or any(running))
+        return not lease.has_bytes and (self.lacks_slot(lease, slots) or any(running))
 
-    def lacks_slot(self, lease: Lease) -> bool:
+    def lacks_slot(self, lease: Lease, slots: int) -> bool:
         """Return whether earlier leases fill all slots."""
         ahead = (one for one in self.leases.values() if one.queued_at < lease.queued_at and one.is_unfinished)
-        return any(islice(ahead, lease.fetch.pull.slots - 1, None))
+        return any(islice(ahead, slots - 1, None))
 
-    def stepped_aside(self, fetch: Fetch, now: float, *, requests: int) -> None:
-        """Record an early end. `requests` is the number of those that are still open."""
+    def stepped_aside(self, fetch: Fetch, now: float, *, free: int) -> None:
+        """Record an early end. `free` is the number of slots that hold no request to the mirror."""
         leases = [lease for lease in self.leases.values() if lease.is_unfinished]
-        had_queue = requests + len(leases) >= fetch.pull.slots
+        had_queue = len(leases) >= free
         for lease in leases:
             if had_queue and self.blocks(fetch, lease):
                 lease.started_at = now

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.digest import Digest
@@ -14,9 +14,6 @@ from spegel_gossip.swarm.history import Stopwatch
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
 from spegel_gossip.swarm.schedule import Rates
-
-if TYPE_CHECKING:
-    from spegel_gossip.swarm.pull import Pull
 
 MAX_BLOBS: Final = 1_024
 """Maximum number of blobs for which a node remembers a lease or an early end, or a pull its size."""
@@ -58,7 +55,7 @@ class Fetch:
 
     started_at: float
     ended_at: float = math.inf
-    pull: Pull
+    pull_id: int
     owner: OwnerChoice
     slot: int = 0
     report_id: int = 0
@@ -78,7 +75,7 @@ class Fetch:
     """The sources that are tried even if they seem unreachable, because no other was left."""
 
     has_early_headers: bool = False
-    """Whether the response begins without waiting for its first byte, so that it can no longer be a 404."""
+    """Whether the response begins without waiting for its first byte, so that it cannot be declined."""
 
     is_blocked: bool = False
     """Whether the response waits for containerd to read it."""
@@ -88,6 +85,10 @@ class Fetch:
 
     stored: int = 0
     """The number of bytes that containerd has written."""
+
+    @property
+    def is_open(self) -> bool:
+        return self.ended_at == math.inf
 
     @property
     def is_small(self) -> bool:
@@ -132,7 +133,7 @@ class Lease:
     """The same, or when it was last seen waiting for a slot."""
 
     is_announced: bool
-    """Whether containerd has had its 404. A response that has begun must end first."""
+    """Whether a request has been declined. A response that has begun must end first."""
 
     is_active: bool = True
     is_queued: bool = False
@@ -149,6 +150,15 @@ class Lease:
             self.stopwatch = Stopwatch(now, waited=now - self.started_at, offset=offset, total=total)
         return self.stopwatch.lap(now, offset=offset, total=total, is_done=offset >= self.fetch.size)
 
+    def is_continued_by(self, fetch: Fetch) -> bool:
+        """Return whether a new request for the blob is still on its way to the registry.
+
+        containerd asks the mirror again after a response that ends early, and after a redirect that meets a
+        challenge or a 429.
+        """
+        is_repeated = not self.has_bytes and (fetch.pull_id, fetch.start) == (self.fetch.pull_id, self.offset)
+        return self.is_active and (is_repeated or not self.is_announced)
+
     @property
     def rates(self) -> Rates | None:
         return None if self.stopwatch is None else self.stopwatch.rates
@@ -163,6 +173,10 @@ class Lease:
     @property
     def has_bytes(self) -> bool:
         return self.offset > self.fetch.offset
+
+    @property
+    def remaining(self) -> int:
+        return max(0, self.fetch.size - self.offset)
 
     @property
     def is_waiting(self) -> bool:
@@ -185,7 +199,7 @@ class Fallback(Enum):
 
 
 class Upstream(NamedTuple):
-    """Where a blob's request goes after a 404. The requests with one upstream count as one pull."""
+    """Where a blob's request goes if it is declined. The requests with one upstream count as one pull."""
 
     registry: str = ""
     repository: str = ""

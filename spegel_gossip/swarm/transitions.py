@@ -19,7 +19,7 @@ class State(StrEnum):
     """It asks the registry's ring owner for a turn."""
 
     PROBING = auto()
-    """It probes the registry, because containerd cannot return to the mirror after a 404."""
+    """It probes the registry, because containerd cannot bring a declined request back to the mirror."""
 
     TRYING = auto()
     """One of its blobs, the trial, is at the registry."""
@@ -43,7 +43,6 @@ class Reason(StrEnum):
     MEASURED = auto()
     LAST_RESORT = auto()
     STOPPING = auto()
-    LARGE_BLOB = auto()
 
 
 class Transition(NamedTuple):
@@ -65,10 +64,11 @@ TRANSITIONS: Final = {
     Reason.REGISTRY_FAILED: Transition((_PROBING, _TRYING), _READING, "the registry failed to send a blob"),
     Reason.TRIAL_LOST: Transition((_TRYING,), _READING, "the registry was less than twice as fast"),
     Reason.TRIAL_WON: Transition((_TRYING,), _LEFT, "the registry was at least twice as fast"),
-    Reason.MEASURED: Transition((_TRYING,), _READING, "the registry was faster, but the pull could wait"),
+    Reason.MEASURED: Transition(
+        (_TRYING, _LEFT), _READING, "the registry was faster, but the pull could wait"
+    ),
     Reason.LAST_RESORT: Transition(_WITH_PEERS, _LEFT, "only a registry that may fail was left"),
     Reason.STOPPING: Transition(_WITH_PEERS, _LEFT, "the mirror was shutting down"),
-    Reason.LARGE_BLOB: Transition((_LEFT,), _READING, "a large blob gave the pull time to wait again"),
 }
 
 

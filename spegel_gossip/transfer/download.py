@@ -57,7 +57,7 @@ class PeerDownload:
         return self._first.head if isinstance(self._first, Stream) else self._first or b""
 
     async def begin(self) -> None:
-        """Wait for the first byte if time permits, so that containerd gets either content or a 404.
+        """Wait for the first byte if time permits, so that the request can still be declined.
 
         Raises:
             RoutingError, SlotYieldedError, InvalidRangeError: see `BlobFetcher.open`.

@@ -51,6 +51,7 @@ class Swarm:
         peers: Peers,
         send: Callable[[str, bytes], None],
         upstream_of: Callable[[Digest], Upstream] = lambda _digest: Upstream(),
+        layers_after: Callable[[Digest], dict[Digest, int]] = lambda _digest: {},
         registry_serves: Callable[[Digest], Awaitable[bool]] = _is_assumed_to_serve,
         save_history: Callable[[], Awaitable[None]] = trio.sleep_forever,
     ) -> None:
@@ -62,12 +63,14 @@ class Swarm:
             peers: shared with the node's other downloads
             send: sends a routing message to a member
             upstream_of: returns where containerd would get a blob that it has requested
-            registry_serves: probes whether that would work
+            layers_after: returns the sizes of the layers that containerd needs after that blob
+            registry_serves: probes whether the registry would send the blob
             save_history: a task that runs as long as the driver
         """
         self.engine, self.peers = engine, peers
         self._store, self._send, self._save_history = store, send, save_history
         self._upstream_of, self._registry_serves = upstream_of, registry_serves
+        self._layers_after = layers_after
         self._readers: dict[Fetch, Reader] = {}
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
@@ -112,6 +115,7 @@ class Swarm:
             can_serve=can_serve,
             is_manifest=is_manifest,
             upstream=self._upstream_of(digest),
+            upcoming=self._layers_after(digest),
             avoid=self.peers.suspects.of(digest),
         )
         reader = self._readers[fetch] = Reader(fetch, self)

@@ -10,7 +10,7 @@ from lab.once import assert_sent_once
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 
-HERD_MEGABITS = 100.0
+HERD_MEGABITS = 50.0
 
 
 IMPORT_ALL = """
@@ -34,7 +34,7 @@ def test_every_module_can_be_imported_in_the_image(cluster: KubeCluster, release
 def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
     cluster: KubeCluster, release: Release
 ) -> None:
-    image = app(7, 64 * MIB)
+    image = app(7, 17 * MIB)  # a first herd may spend a layer of up to 16 MiB on measuring the registry
     reference = cluster.push(image, "team/herd", "v1")
     # Slow enough that all kubelets request the image before the first download finishes.
     cluster.registry.namespace.limit_bandwidth(HERD_MEGABITS)

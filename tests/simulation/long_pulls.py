@@ -6,7 +6,7 @@ The links are slow, so that few bytes make a long pull.
 import math
 from dataclasses import replace
 
-from simulation.rollouts import SAMPLES, measuring_pulls
+from simulation.rollouts import SAMPLES, SHAPES, measuring_pulls
 from simulation.scenario import (
     MB,
     Cache,
@@ -151,7 +151,7 @@ registry_owner_missed_the_measurements = Scenario(  # node 2 owns the registry o
         Pull(60, 2, ONE.name),
     ),
 )
-large_layer_follows_a_won_trial = Scenario(  # only the small layers' holder is slow
+small_layers_use_up_the_slack = Scenario(  # only the small layers' holder is slow
     (Node(down=25, up=1), replace(LINK, containerd="1.7.27"), LINK),
     (
         *SAMPLES,
@@ -160,4 +160,52 @@ large_layer_follows_a_won_trial = Scenario(  # only the small layers' holder is 
         LAST,
     ),
     (*measuring_pulls(), *herd(LAST, [1])),
+)
+FAST = Node(down=100)
+EARLIER = Image("registry.test/earlier:v1", layers("earlier", 20 * MB), held_by=(2,))
+slow_holder_and_unmeasured_registry = Scenario(
+    (replace(FAST, up=25), FAST, FAST), (EARLIER, LAYER), (Pull(0, 1, EARLIER.name), *herd(LAYER, [1]))
+)
+slow_holder_after_a_slow_spell = Scenario(
+    slow_holder_and_unmeasured_registry.nodes,
+    (*SAMPLES, EARLIER, LAYER),
+    (
+        ChangeRate(0, 0.025),
+        *measuring_pulls(),
+        ChangeRate(4.5, 1),
+        *slow_holder_and_unmeasured_registry.events,
+    ),
+)
+fast_holder_pauses_beside_a_slow_registry = Scenario(
+    (FAST,) * 3,
+    (*SAMPLES, EARLIER, ONE),
+    (*measuring_pulls(), Pull(0, 1, EARLIER.name), *herd(ONE, [1]), NodeFault(6.5, 0, "mirror hangs", 6)),
+    (Registry(rate=25),),
+)
+COLD = replace(LAYER, held_by=())
+lease_holder_is_slow_and_a_trial_hangs = measured(
+    [replace(FAST, route=12), FAST, FAST],
+    COLD,
+    *(Pull(at, node, COLD.name) for node, at in enumerate((5, 5.5, 7))),
+    RegistryFault(6, "hangs", 20, node=1),
+)
+trial_is_challenged = measured([Node(up=10), FAST], ONE, *herd(ONE, [1]), has_logins=True)
+WEB = Image("registry.test/web:v1", layers("web", *SHAPES["nginx"]))
+first_herd = Scenario((Node(down=50),) * 3, (WEB,), (*herd(WEB, range(3), at=0),))
+CROSSED = [Image(f"registry.test/x{at}:v1", layers(f"x{at}", *[MB] * 4)) for at in range(3)]
+crossed_leases_queue_again = Scenario(
+    (LINK,) * 2,
+    (*SAMPLES, *CROSSED),
+    (*measuring_pulls(), *(pull for one in CROSSED for pull in herd(one, range(2)))),
+    can_redirect=False,
+)
+config_wins_a_trial = Scenario(  # node 0 has its lease, and node 2 has the layers
+    (LINK,) * 3,
+    (*SAMPLES, Image("registry.test/twin:v1", APP.layers[:2], held_by=(2,)), APP),
+    (
+        *measuring_pulls(),
+        RegistryFault(5, "silent", 4, "blobs", node=0),
+        *herd(APP, [0]),
+        Pull(5.3, 1, APP.name),
+    ),
 )

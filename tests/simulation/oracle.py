@@ -4,6 +4,7 @@ The rules for time are in `timing`, and those for the registries' bytes in `copi
 """
 
 import math
+from functools import cache
 
 from simulation.cluster import PATIENCE, run
 from simulation.content import release_of
@@ -57,12 +58,12 @@ def judge(scenario):
         if attempts[-1].digest
     }
     verdict = Verdict(scenario, control, run(scenario, catalog, has_mirrors=True, patience=patience))
-    for finding in findings_of(verdict, catalog):
+    for finding in findings_of(verdict, catalog, cache(judge)):  # the pulls of a herd share their reruns
         (verdict.findings if finding.rule in RULES else verdict.exceptions).append(finding)
     return verdict
 
 
-def findings_of(verdict, catalog, judge=judge):
+def findings_of(verdict, catalog, judge):
     crashes = {
         text.strip().splitlines()[-1][:80]: f"n{node}: {text}" for node, text in verdict.mirrored.crashes
     }

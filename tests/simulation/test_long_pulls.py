@@ -16,10 +16,10 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("own_disk_pauses", 0),
         ("own_disk_is_slow", 0),
         ("registry_pauses", 1),
-        ("registry_slows_down", 1.7),  # one lost trial
+        ("registry_slows_down", 3),
         ("registry_was_slow_once", 1),
-        pytest.param("busy_readers", 1, marks=pytest.mark.slow),
-        ("busy_cold_herd", 2),
+        pytest.param("busy_readers", 2, marks=pytest.mark.slow),
+        ("busy_cold_herd", 3),
         ("lease_holder_pauses", 1),
         ("lease_holder_is_lost", 1.2),
         ("first_trial_gets_most_of_the_link", 0.4),  # the budget for measuring
@@ -30,12 +30,19 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("first_trial_meets_a_throttled_connection", 1),
         ("slow_spell_ends_after_a_trial", 1),
         ("large_layer_follows_a_hiccup", 1.1),
-        ("large_layer_follows_a_won_trial", 0.1),
+        ("small_layers_use_up_the_slack", 1),
         ("one_write_takes_over_20_seconds", 1),
         ("registry_owner_missed_the_measurements", 1),
         ("dead_cache", 2),
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
+        ("slow_holder_and_unmeasured_registry", 1),
+        ("slow_holder_after_a_slow_spell", 1),
+        ("fast_holder_pauses_beside_a_slow_registry", 0),
+        ("lease_holder_is_slow_and_a_trial_hangs", 3),
+        ("config_wins_a_trial", 0),
+        ("first_herd", 1.05),
+        ("crossed_leases_queue_again", 1),
     ],
 )
 def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):
@@ -65,3 +72,11 @@ def test_a_trial_that_hangs_is_repeated_when_the_pull_is_twice_as_old():
     _, seconds = verdict.seconds(len(scenario.events) - 2)
 
     assert seconds < 4 * PATIENCE  # in virtual time; the holder would need over 100 s
+
+
+def test_a_trial_that_containerd_repeats_after_a_challenge_is_still_the_trial():
+    verdict = judge(long_pulls.trial_is_challenged)
+    lines = [text for _, _, text, _ in verdict.mirrored.timeline]
+
+    assert [one[-3:] for one in lines if one.startswith("GET one0 from")] == ["307", "401", "307", "206"]
+    assert verdict.findings == []

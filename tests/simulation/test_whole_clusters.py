@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from simulation import long_pulls
+from simulation.mutations import MUTATIONS
+from simulation.oracle import judge
 from simulation.verdict import COSTLY, LATE, RULES
 
 TESTS = Path(__file__).parents[1]
 
-SLOW_LEASE_HOLDER = "198"
-SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", SLOW_LEASE_HOLDER
+SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", "198"
 """Seven series of mishaps, and rollouts that are healthy, pause, lose their holder or have a slow node."""
 
 
@@ -37,10 +39,17 @@ def test_no_pull_breaks_a_rule():
     assert f"\n{len(SEEDS)} seeds" in output
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("mutation", "rule"), [("leases", COSTLY), ("turns", COSTLY), ("rates", LATE)])
-def test_the_fixed_seeds_catch_a_deliberate_bug(mutation, rule):
-    assert rule in broken_rules(simulate("2", SLOW_LEASE_HOLDER, "--mutate", mutation))
+@pytest.mark.parametrize(
+    ("mutation", "scenario", "rule"),
+    [
+        ("leases", long_pulls.first_herd, COSTLY),
+        ("turns", long_pulls.herd_follows_the_winner, COSTLY),
+        ("rates", long_pulls.trial_is_challenged, LATE),
+    ],
+)
+def test_the_oracle_catches_a_deliberate_bug(mutation, scenario, rule):
+    with MUTATIONS[mutation]():
+        assert rule in {one.rule for one in judge(scenario).findings}
 
 
 def test_a_seed_replays_exactly_in_another_process():

@@ -99,6 +99,12 @@ class SimContainerd:
     def has_bytes_of(self, digest):
         return digest in self.ingests or any(blob.digest == digest for blob in self.stored)
 
+    def layers_after(self, blob):
+        layers = next(
+            (one.layers[one.layers.index(blob) + 1 :] for one in self.images if blob in one.layers), ()
+        )
+        return {one.digest: one.size for one in layers if one not in self.stored}
+
     def cancel(self):
         """End all pulls. The ingests keep their bytes."""
         self.images.clear()

@@ -86,6 +86,7 @@ class SimMirror:
             can_serve=self.node.can_serve,
             is_manifest=blob.is_manifest,
             upstream=Upstream("registry", blob.repository, self._swarm.fallback),
+            upcoming=self.node.containerd.layers_after(blob),
         )
         self.responses[blob.digest] = Response(ingest, fetch)
         self._flush()

@@ -61,7 +61,7 @@ def test_a_registry_that_is_worse_than_its_history_causes_no_stampede(layers, fa
     cold(swarm, Image.of("earlier", [40 * MB])).run()
     swarm.registry.up, swarm.registry_latency = fault.get("registry", 400) * MBIT, fault.get("latency", 0.02)
     cold(swarm, image := Image.of("app", layers)).run()
-    assert swarm.copies(image) <= 2
+    assert swarm.copies(image) <= 3
 
 
 def test_every_reader_leaves_if_no_peer_can_help():

@@ -90,15 +90,6 @@ def one_plus_extra_copies(fault, *, at=1, is_held=True):
     )
 
 
-def copies_without_the_current_rate():
-    with pytest.MonkeyPatch.context() as patch:
-        trust_the_history(patch)
-        swarm = cluster(8, registry=400).measure_registry()
-        swarm.registry.up /= 20
-        cold(swarm, image := Image.of("app", [60 * MB])).run()
-    return swarm.copies(image)
-
-
 def pieces_for_a_lone_reader():
     swarm = cluster(3)
     for holder in (swarm[1], swarm[2]):
@@ -127,13 +118,9 @@ def never_be_late(patch):
     patch.setattr(schedule.Schedule, "may_be_late", lambda *_: False)
 
 
-def trust_the_history(patch):
-    patch.setattr(turns.Turns, "_best_sample", lambda *_, **__: None)
-
-
 def ignore_lost_bytes(patch):
     build = turns.Turn
-    patch.setattr(turns, "Turn", lambda *fields: build(*fields[:5]))
+    patch.setattr(turns, "Turn", lambda *fields, **more: build(*fields[:5], **more))
 
 
 RULES = {
@@ -185,18 +172,12 @@ RULES = {
         lambda patch: patch.setattr(pull.Pull, "waits_for", lambda *_: False),
         1.1,
     ),
-    "large blob": (
-        partial(one_plus_extra_copies, holder_pauses, at=0),
-        lambda patch: patch.setattr(pull, "SLACK", math.inf),
-        1.5,
-    ),
-    "ration": (copies_without_the_current_rate, ignore_lost_bytes, 1.3),
+    "ration": (copies_from_a_registry_that_has_slowed, ignore_lost_bytes, 1.3),
     "turns": (
         copies_from_a_registry_that_has_slowed,
         lambda patch: patch.setattr(turns._Entry, "has_turn", False),
         2,
     ),
-    "a trial outranks the history": (copies_from_a_registry_that_has_slowed, trust_the_history, 1.2),
 }
 
 

@@ -72,6 +72,18 @@ async def test_a_pulled_image_has_one_line(autojump_clock, runtime, lines):
     assert (line["upstream"], line["complete"]) == (size_of(V1.root, config, first), second.size)
 
 
+async def test_a_pull_needs_the_missing_layers_after_the_one_that_it_requests(runtime):
+    image = images.image(4, [1_000] * 4)
+    config, _unpacked, requested, stored, missing = image.blobs
+    await runtime.add(stored)
+    await runtime.begin("v1", image)
+    runtime.open(config)
+    runtime.open(requested)
+
+    assert runtime.ledger.layers_after(digest_of(config)) == {}
+    assert runtime.ledger.layers_after(digest_of(requested)) == {digest_of(missing): missing.size}
+
+
 async def test_earlier_requests_and_transfers_do_not_start_the_clock(autojump_clock, runtime, lines):
     runtime.ledger.downloads.received(digest_of(V1.root), "b", V1.root.size, 0.0, is_partial=False)
     runtime.request("HEAD", "manifests/v1")

@@ -61,6 +61,13 @@ def test_a_lone_download_does_not_show_the_total_rate():
     assert history.is_total_known("registry", 0.0)
 
 
+@pytest.mark.parametrize(("rates", "possible"), [([], 100), ([200], 200), ([50], 100), ([10], 40)])
+def test_a_registry_may_be_as_fast_as_the_best_peer_within_a_limit(rates, possible):
+    history = history_of(*(measured(1, rate) for rate in rates))
+    history.received(100)
+    assert history.possible("registry", 0.0) == Rates(possible, possible)
+
+
 def test_a_cap_expires():
     history = history_of(measured(1, 100))
     history.received(10)
