@@ -1,0 +1,102 @@
+"""The manual's recipes for a running cluster."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kube.documents import code_block
+from kube.objects import pod
+from kube.release import ROLLED_OUT_TIMEOUT
+from kubelab.archives import program_image
+from kubelab.programs import program
+from lab.images import MIB
+from lab.process import CommandError, wait_until
+from lab.registry import HOST, PASSWORD, USER
+
+pytestmark = pytest.mark.matrix
+
+VALUES = ("service.registry.port=950", "securityContext.capabilities.add={NET_BIND_SERVICE}")
+"""The security page's privileged port."""
+
+PROVIDERS = Path("/var/lib/rancher/credentialprovider")
+PROVIDER_API = "credentialprovider.kubelet.k8s.io/v1"
+
+
+def test_the_key_is_replaced_with_kubectl(cluster, release):
+    before, count = release.key().strip(), len(cluster.nodes)
+    functions = code_block("docs/operations.md", "set_keys()")
+    new = cluster.shell(f'{functions}\nset_keys "$old" "$new"; echo "$new"').split()[-1]
+
+    def keys_on_all_pods():
+        rows = map(str.split, cluster.shell(f"{functions}\nlist_keys").splitlines())
+        return {use: key for pods, key, use in rows if int(pods) == count and use != "USE"}
+
+    def wait_keys(condition):
+        wait_until(lambda: condition(keys_on_all_pods()), what="the keys", timeout=2 * ROLLED_OUT_TIMEOUT)
+        assert [release.alive(node) for node in cluster.nodes] == [count] * count
+
+    wait_keys(lambda keys: "decrypts" in keys)
+    fingerprint = keys_on_all_pods()["decrypts"]
+    cluster.shell(f"{functions}\nset_keys {new} {before}")
+    wait_keys(lambda keys: keys.get("encrypts") == fingerprint)
+    cluster.shell(f"{functions}\nset_keys {new}")
+    wait_keys(lambda keys: keys == {"encrypts": fingerprint})
+
+    assert (release.key().split(), release.restarts()) == ([new], 0)
+
+
+def test_a_bundle_leaves_the_pod(cluster, release):
+    doctor = "kubectl -n spegel-gossip exec daemonset/spegel-gossip -- spegel-gossip doctor"
+
+    assert "spegel-gossip/log.txt" in cluster.shell(f"{doctor} --bundle - | tar tz").split()
+
+
+def test_with_the_nodes_cas_a_repository_counts_as_public(cluster, release):
+    values = cluster.directory / "ca.yaml"
+    values.write_text(code_block("docs/installation.md", "name: node-ca", language="yaml"))
+    release.begin_upgrade("updateStrategy.rollingUpdate.maxUnavailable=100%", file=values)
+    release.wait_ready(len(cluster.nodes))
+    saved = cluster.server.machine.path(Path("/var/lib/spegel-gossip/facts.json"))
+
+    cluster.server.pull(cluster.push(program_image(program("pause"), layers={82: MIB}), "team/ca", "v1"))
+
+    def is_public():
+        facts = json.loads(saved.read_text())["facts"] if saved.exists() else []
+        return any(kind == "public" and "team/ca" in subject for kind, subject, *_ in facts)
+
+    wait_until(is_public, what="the repository to count as public")
+
+
+def test_a_credential_provider_logs_in_and_the_layers_come_from_a_peer(cluster, release):
+    (node,) = cluster.prepare_nodes()
+    provider = {
+        "name": "lab",
+        "apiVersion": PROVIDER_API,
+        "matchImages": [HOST],
+        "defaultCacheDuration": "0s",
+    }
+    config = {"apiVersion": "kubelet.config.k8s.io/v1", "kind": "CredentialProviderConfig"}
+    response = {"apiVersion": PROVIDER_API, "kind": "CredentialProviderResponse", "cacheKeyType": "Image"}
+    response["auth"] = {HOST: {"username": USER, "password": PASSWORD}}
+    script = cluster.directory / "provider"
+    script.write_text(f"#!/bin/sh\necho '{json.dumps(response)}'\n")
+    script.chmod(0o755)
+    node.machine.copy(script, PROVIDERS / "bin/lab")
+    node.machine.write(PROVIDERS / "config.yaml", json.dumps(config | {"providers": [provider]}))
+    cluster.start_nodes([node])
+    release.wait_ready(len(cluster.nodes))
+    reference = cluster.push(program_image(program("pause"), layers={83: MIB}), "team/provided", "v1")
+    cluster.server.pull(reference)
+    release.wait_holder(node, reference, cluster.server.name)
+    cluster.registry.start(is_private=True)
+    cluster.registry.forget()
+    with pytest.raises(CommandError):
+        node.pull(reference)  # crictl has no provider
+
+    cluster.apply(pod("provided", reference, node=node.name))
+
+    release.wait_running("provided")
+    assert not any(one.is_blob for one in cluster.registry.requests())
+    cluster.kubectl("delete", "pod", "provided")
+    cluster.remove_node(node)
