@@ -33,6 +33,20 @@ def pull_new_image(cluster, *nodes):
         node.pull(f"new-{seed}")
 
 
+def assert_mistakes_show_their_cause(cluster, node):
+    cluster.registry.start(is_private=True)
+    for name, cause in {
+        "team/app": "pull access denied",
+        "public/mistyped": "latest: not found",
+        "mistyped.invalid/app": "lookup mistyped.invalid",
+        "127.0.0.1:1/app": "connection refused",
+    }.items():
+        with pytest.raises(CommandError, match=cause) as failure:
+            node.pull(name)
+        assert not any(trace in str(failure.value) for trace in ("registry-error", f":{MIRROR_PORT}"))
+    cluster.registry.start()
+
+
 def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirror():
     if reason := missing_for_cluster(EMBEDDED):
         not_run(reason)
@@ -55,7 +69,10 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
         print(release.describe(), f"{sent / sum(blob.size for blob in image.blobs):.2f} copies")  # noqa: T201
         assert_sent_once(image, sent, release.leases())
 
+        assert_mistakes_show_their_cause(cluster, first)
+
         release.command(first, "pause")
+        wait_until(lambda: not any(node.hosts_files() for node in cluster.nodes), what="hosts.toml to go")
         pull_new_image(cluster, *cluster.nodes)
         release.command(first, "resume")
 
