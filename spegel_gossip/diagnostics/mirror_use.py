@@ -73,7 +73,9 @@ class MirrorUse:
         self._explained.intersection_update(bypasses)
         self._path_findings = await run_in_thread(lambda: [*self._path.findings()], limiter=self._limiter)
         self._problems = await run_in_thread(
-            self._inspect, [bypass.name.registry for bypass in bypasses], limiter=self._limiter
+            self._inspect,
+            [bypass.name.registry for bypass in bypasses if not self._is_withdrawn()],
+            limiter=self._limiter,
         )
         if self._problems or self._configuration_problem():
             self._explained.update(bypasses)
@@ -100,11 +102,17 @@ class MirrorUse:
 
     async def bypass_cause(self, registry: str) -> Finding | None:
         """Return the known problem, if any, that makes the runtime bypass the mirror for a registry."""
+        if self._is_withdrawn():
+            return self._configuration_problem()
         found = self._configuration_problem() or await run_in_thread(
             lambda: self._check_node() or self._check_files(registry), limiter=self._limiter
         )
         unexplained = [bypass for bypass in self._unexplained() if bypass.name.registry == registry]
         return found or (self._bypass_finding(unexplained) if unexplained else None)
+
+    def _is_withdrawn(self) -> bool:
+        """Return whether a pause has removed the mirror from hosts.toml."""
+        return self._config.write_hosts and self._is_paused()
 
     def _configuration_problem(self) -> Finding | None:
         found = self._configuration.findings() if self._is_cri else ()
@@ -173,8 +181,8 @@ class MirrorUse:
     def _check_files(self, registry: str = "") -> Finding | None:
         directories, mirror = self._directories(), self._config.mirror
         found = check_syntax(directories or self._path.visible_directories(), mirror, registry)
-        # With --write-hosts, the hosts-written check covers the files in general, and a pause empties them.
-        if found is None and ((registry and not self._is_paused()) or not self._config.write_hosts):
+        # With --write-hosts, the hosts-written check covers the files in general.
+        if found is None and (registry or not self._config.write_hosts):
             return check_mirror_is_first(directories, mirror, registry)
         return found
 

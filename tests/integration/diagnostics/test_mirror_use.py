@@ -23,6 +23,7 @@ class Node:
     def __init__(self, directory, port, nursery):
         self.directory, self.port, self.nursery = directory, port, nursery
         self.bypasses = []
+        self.paused_until = 0.0
         self.pulls = SimpleNamespace(
             bypasses=lambda _now: self.bypasses.copy(), stalled=lambda _now: [], has_requests=False
         )
@@ -43,7 +44,13 @@ class Node:
         )
         link = SimpleNamespace(connected=trio.Event(), call=call)
         follower = ConfigurationFollower(link, Path("/missing"), [self.directory] if write_hosts else [])
-        self.use = MirrorUse(config, follower, make_pull_path(config, follower), self.pulls)
+        self.use = MirrorUse(
+            config,
+            follower,
+            make_pull_path(config, follower),
+            self.pulls,
+            lambda: trio.current_time() < self.paused_until,
+        )
         self.nursery.start_soon(follower.run)
         await wait_all_tasks_blocked()
 
@@ -103,3 +110,12 @@ async def test_cri_settings_do_not_apply_to_other_namespaces(node):
     await node.start(RegistrySettings(), write_hosts=True, containerd_namespace="default")
 
     assert await node.problems() == []
+
+
+async def test_an_entry_that_a_pause_has_removed_is_no_bypass(node):
+    await node.start(RegistrySettings(config_path=str(node.directory)), write_hosts=True)
+    assert await node.use.bypass_cause("r.lab") is not None
+
+    node.paused_until = float("inf")
+
+    assert await node.use.bypass_cause("r.lab") is None

@@ -147,3 +147,9 @@ def test_doctor_names_a_harmful_host_behind_the_mirror(tmp_path, text, remedy):
     (finding,) = check_other_hosts([tmp_path], MIRROR)
 
     assert remedy in finding.remedy
+
+
+def test_the_registrys_own_address_is_no_cache_although_the_server_is_another(tmp_path):
+    own, _ = endpoints_in(tmp_path, 'server = "www.registry.test"\n[host."registry.test"]')
+
+    assert own.shows_public_access
