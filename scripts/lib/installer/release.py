@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -15,7 +16,7 @@ import click
 import yaml
 
 from installer import RELEASE, Pod, step
-from installer.cluster import Cluster, query
+from installer.cluster import Cluster, query, run
 
 CHECK_TIMEOUT = 45.0
 """Seconds to keep retrying a failed `helm test`.
@@ -42,8 +43,11 @@ def installed_values(cluster: Cluster) -> dict[str, Any] | None:
         # The next run adopts the objects. `helm rollback` would restart pods, and could restore a former key.
         record = f"sh.helm.release.v1.{RELEASE}.v{release['version']}"
         remedy = cluster.kubectl_argv("delete", os.environ.get("HELM_DRIVER") or "secret", record)
+    elif status == "uninstalled":
+        return None
     else:
-        return None if status == "uninstalled" else release.get("config") or {}
+        argv = cluster.helm_argv("get", "values", RELEASE, "--output=json")
+        return json.loads(run(*argv, remedy="check your kubeconfig", capture=True)) or {}
     raise click.ClickException(
         f"the release is {status}, so nothing was changed. If Helm is still at work, wait for it.\n"
         f"If it was interrupted, run this command, and then the installer again:\n  {shlex.join(remedy)}"
