@@ -73,7 +73,7 @@ async def test_a_pulled_image_has_one_line(autojump_clock, runtime, lines):
 
 
 async def test_a_pull_needs_the_missing_layers_after_the_one_that_it_requests(runtime):
-    image = images.image(4, [1_000] * 4)
+    image = images.image(4, [100_000] * 4)
     config, _unpacked, requested, stored, missing = image.blobs
     await runtime.add(stored)
     await runtime.begin("v1", image)
