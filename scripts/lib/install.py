@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 from installer import CHART, RELEASE, step
+from installer.check import check_release
 from installer.cluster import Cluster
 from installer.image import build_image, parse_repository, push_image
 from installer.nodes import (
@@ -21,7 +22,7 @@ from installer.nodes import (
     supported_nodes,
 )
 from installer.pods import COMMAND_LABEL
-from installer.release import check_release, installed_values, render_mirror
+from installer.release import installed_values, render_mirror
 from installer.rollout import roll_out
 from installer.trial import confinement, is_trial, trial_node, try_on_one_node, without_trial
 from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections

@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "scripts" / "lib")
     from install import install
+    from installer.check import fails_only_on_unready_nodes
     from installer.cluster import Cluster
     from installer.image import merge_archives, parse_repository
     from installer.nodes import (
@@ -208,6 +209,24 @@ def test_a_misspelt_value_does_not_hide_the_charts_advice(helm, monkeypatch):
 
     with pytest.raises(click.ClickException, match=r"(?s)tolerashuns.*appendMirrors: remove it"):
         render_mirror(Cluster("", "", "images"), chart)
+
+
+@pytest.mark.parametrize(
+    ("check", "where", "about", "is_excused"),
+    [
+        ("members", ["n1", "n2"], ["n3"], True),
+        ("joined", ["10.0.0.3:29501"], [], True),
+        ("joined", ["10.0.0.2:29501", "n3"], [], False),
+        ("members", ["n1"], [], False),
+        ("pull", ["n1"], [], False),
+    ],
+)
+def test_a_dead_node_excuses_only_its_own_failures(check, where, about, is_excused):
+    nodes = [member(1), member(2), member(3, ready="Unknown")]
+    pods = [{"spec": {"nodeName": f"n{n}"}, "status": {"podIPs": [{"ip": f"10.0.0.{n}"}]}} for n in (1, 2, 3)]
+    report = {"findings": [{"check": check, "level": "fail", "nodes": where, "about": about}]}
+
+    assert fails_only_on_unready_nodes(report, nodes, pods) == is_excused
 
 
 WITHOUT_LINUX = """

@@ -1,7 +1,9 @@
-"""Why a pod fails, and pods that run one command on a node."""
+"""Why a pod fails, and commands that run in pods."""
 
 from __future__ import annotations
 
+import json
+import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -110,6 +112,15 @@ def _wait_for_pod(cluster: Cluster, name: str) -> str:
             if pod["status"]["phase"] == "Failed":
                 return f"failed: {pod['status'].get('message')}"
     return f"did not finish within {POD_TIMEOUT:.0f} s"
+
+
+def doctor(cluster: Cluster, mirror: Pod, *options: str) -> dict[str, Any]:
+    """Return the report of `doctor` in a mirror's pod, which is empty if the mirror does not respond."""
+    argv = [*cluster.kubectl_argv("exec", mirror["metadata"]["name"]), "--", RELEASE, "doctor", "--json"]
+    done = subprocess.run([*argv, *options], capture_output=True, text=True, check=False)  # noqa: S603
+    with suppress(ValueError):
+        return dict(json.loads(done.stdout))
+    return {}
 
 
 def _pick(mapping: Mapping[str, Any], *keys: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The Helm release: its state, and rendering, writing and testing it."""
+"""The Helm release: its state, and rendering and writing it."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import os
 import re
 import shlex
 import subprocess
-import sys
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,12 +15,6 @@ import yaml
 
 from installer import RELEASE, Pod, step
 from installer.cluster import Cluster, query, run
-
-CHECK_TIMEOUT = 45.0
-"""Seconds to keep retrying a failed `helm test`.
-
-New pods find their peers by DNS, which caches for up to 30 s.
-"""
 
 
 def installed_values(cluster: Cluster) -> dict[str, Any] | None:
@@ -88,19 +80,3 @@ def write_release(cluster: Cluster, chart: Sequence[str]) -> None:
             helm.terminate()
     if helm.returncode:
         raise click.ClickException("`helm upgrade` failed: fix the error above and run this again")
-
-
-def check_release(cluster: Cluster) -> None:
-    """Run `helm test` until it passes or the timeout expires, and print the last report."""
-    argv = cluster.helm_argv("test", RELEASE)
-    deadline = time.monotonic() + CHECK_TIMEOUT
-    while True:
-        done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
-        if done.returncode == 0 or time.monotonic() > deadline:
-            break
-    sys.stderr.write(done.stderr)
-    pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
-    cluster.kubectl("logs", pod, "--tail=-1", remedy="check the test pod's events", capture=False)
-    cluster.kubectl("delete", "pod", pod)
-    if done.returncode:
-        raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")

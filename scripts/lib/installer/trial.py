@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import copy
-import json
-import subprocess
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 import click
 
 from installer import RELEASE, Node, Pod, step
 from installer.cluster import Cluster, run
-from installer.pods import MIRROR_SELECTOR, run_pod
+from installer.pods import MIRROR_SELECTOR, doctor, run_pod
 from installer.release import render_mirror
 from installer.rollout import roll_out
 
@@ -110,16 +107,7 @@ def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout:
 def _prove_pulls(cluster: Cluster, node: str) -> Mapping[str, str]:
     """Return the result of `doctor --pull` on a node, which is empty if no mirror responds there."""
     for pod in cluster.items("pods", MIRROR_SELECTOR, f"--field-selector=spec.nodeName={node}"):
-        argv = [
-            *cluster.kubectl_argv("exec", pod["metadata"]["name"]),
-            "--",
-            RELEASE,
-            "doctor",
-            "--pull",
-            "--json",
-        ]
-        # The exit code also reflects the other checks.
-        done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
-        with suppress(ValueError, StopIteration):
-            return next(one for one in json.loads(done.stdout)["findings"] if one["check"] == "pull")
+        for finding in doctor(cluster, pod, "--pull").get("findings", []):
+            if finding["check"] == "pull":
+                return dict(finding)
     return {}

@@ -1,0 +1,66 @@
+"""The installer's last step: the mirrors check the cluster."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from installer import RELEASE, Node, Pod, step
+from installer.cluster import Cluster
+from installer.nodes import is_ready, unready_names
+from installer.pods import MIRROR_SELECTOR, doctor
+
+CHECK_TIMEOUT = 45.0
+"""Seconds to keep retrying a failed `helm test`.
+
+New pods find their peers by DNS, which caches for up to 30 s.
+"""
+
+
+def check_release(cluster: Cluster) -> None:
+    """Run `helm test` until it passes or the timeout expires, and print the last report."""
+    argv = cluster.helm_argv("test", RELEASE)
+    deadline = time.monotonic() + CHECK_TIMEOUT
+    while True:
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
+        has_passed = done.returncode == 0 or _is_excused(cluster)
+        if has_passed or time.monotonic() > deadline:
+            break
+    if not has_passed:
+        sys.stderr.write(done.stderr)
+    pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
+    cluster.kubectl("logs", pod, "--tail=-1", remedy="check the test pod's events", capture=False)
+    cluster.kubectl("delete", "pod", pod)
+    if not has_passed:
+        raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")
+    if done.returncode:
+        step("the checks fail only for nodes that are not ready")
+
+
+def _is_excused(cluster: Cluster) -> bool:
+    nodes, pods = cluster.items("nodes"), cluster.items("pods", MIRROR_SELECTOR)
+    asked = next(filter(is_ready, pods), None)
+    if asked is None or not unready_names(nodes):
+        return False
+    report = doctor(cluster, asked, "--cluster", "--pull")
+    return bool(report) and fails_only_on_unready_nodes(report, nodes, pods)
+
+
+def fails_only_on_unready_nodes(
+    report: Mapping[str, Any], nodes: Sequence[Node], pods: Sequence[Pod]
+) -> bool:
+    """Judge a report of `doctor --cluster`, which knows a node that never joined only by its address."""
+    unready = unready_names(nodes)
+    down = [pod for pod in pods if pod["spec"].get("nodeName") in unready]
+    excused = unready | {one["ip"] for pod in down for one in pod["status"].get("podIPs", [])}
+    # The only mirror that is left takes itself to be cut off.
+    is_alone = len(pods) - len(down) == 1
+    return all(
+        name in excused or name.rpartition(":")[0].strip("[]") in excused
+        for finding in report["findings"]
+        if finding["level"] == "fail" and not (is_alone and finding["check"] in {"members", "seeds"})
+        for name in finding["about"] or finding["nodes"]
+    )
