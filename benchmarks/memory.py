@@ -17,6 +17,7 @@ import sys
 import termios
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -41,6 +42,7 @@ FAST_START = 2 * MIB
 CRAWL = 256 << 10
 """The bytes that a slow reader takes between two samples."""
 
+ARRIVING_AT_ONCE = 4
 SAMPLES = 8
 STREAMS_PER_ROUND = 4
 
@@ -82,9 +84,14 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
                     os.read(reader.fileno(), CRAWL)
             samples.append(unreclaimable(node))
 
-        readers += [stack.enter_context(_read(node, digests[0], FAST_START)) for _ in range(DOWNLOADS)]
-        sample()
-        readers += [stack.enter_context(_read(neighbour, digests[1], 0)) for _ in range(UPLOADS)]
+        # One at a time, the first readers could time out before the last has arrived.
+        with ThreadPoolExecutor(ARRIVING_AT_ONCE) as pool:
+            for requests in (
+                [(node, digests[0], FAST_START)] * DOWNLOADS,
+                [(neighbour, digests[1], 0)] * UPLOADS,
+            ):
+                readers += map(stack.enter_context, pool.map(lambda request: _read(*request), requests))
+                sample()
         transfers = node.metrics()["spegel_gossip_transfer_in_flight"]
         herd = stack.enter_context(Herd(lab, image, reference))
         for puller in (node, neighbour):
@@ -98,11 +105,11 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
             sample()
     contestants.record_version(bench, name)
     bench.figure("tcp_rmem", node.namespace.run("sysctl", "-n", "net.ipv4.tcp_rmem").split()[-1])
-    peak = max(samples, key=lambda parts: sum(parts.values()))
+    peak = {part: max(sample[part] for sample in samples) for part in samples[0]}
     for part, mebibytes in peak.items():
         bench.figure(f"{part}, MiB", mebibytes)
     bench.at_least("slow transfers", transfers, DOWNLOADS + UPLOADS)
-    bench.at_most("peak MiB", sum(peak.values()), 160)
+    bench.at_most("sum of the peaks, MiB", sum(peak.values()), 160)
 
 
 def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:
