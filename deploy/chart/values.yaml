@@ -167,7 +167,7 @@ resources:
     cpu: 100m
     memory: 96Mi
   limits:
-    # Downloads keep up to 32 MiB of pieces in memory. The page cache counts towards this limit but is reclaimable.
+    # Transfers add up to about 100 MiB of buffers. The page cache counts towards this limit but is reclaimable.
     memory: 256Mi
 revisionHistoryLimit: 10
 # -- How long a new pod must be ready before the rollout continues.
