@@ -87,13 +87,14 @@ class ProbeResult:
     """A description for operators, such as `registry.example: connection refused`."""
 
     progress: Progress = Progress.NONE
-    doubt: Doubt | None = None
 
     endpoint: RegistryEndpoint | None = None
     """The host that this result is about, or None if none was tried."""
 
     server: ProbeResult | None = None
     """The result for the registry itself, or None if the probe ended at a cache."""
+
+    doubt: Doubt | None = None
 
     has_cache: bool = False
     """Whether hosts.toml lists a cache, which may be the only host that probes can reach."""
