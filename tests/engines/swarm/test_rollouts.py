@@ -43,7 +43,8 @@ def test_a_slow_spell_of_the_registry_does_not_excuse_a_slow_holder():
         node.started_at = None
     swarm.registry.up *= 4
     assert seconds_of_others(warm(swarm, LAYER)) <= 2 * 8 + 3
-    assert [one.reason for one in swarm.decisions] == ["late", "turn_granted", "trial_started", "trial_won"]
+    trials = [(one.cause, one.reason) for one in swarm.decisions if one.reason.startswith("trial")]
+    assert trials == [("late", "trial_started"), ("late", "trial_won")]
 
 
 def test_an_unmeasured_registry_that_answers_late_causes_no_stampede():

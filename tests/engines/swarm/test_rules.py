@@ -79,8 +79,8 @@ def seconds_after_a_lease_stalls():
 
 def copies_from_a_registry_that_has_slowed():
     swarm = cluster(8, registry=400).measure_registry()
-    swarm.registry.up /= 10
-    cold(swarm, image := Image.of("app", [40 * MB])).run()
+    swarm.registry.up /= 20
+    cold(swarm, image := Image.of("app", [60 * MB])).run()
     return swarm.copies(image)
 
 
