@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from deploy.test_chart import ROOT
-from deploy.test_installer import check_settings
+from deploy.test_installer import check_rendered
 from deploy.test_values import SCHEMA
 
 SNIPPETS = {
@@ -23,6 +23,6 @@ SNIPPETS = {
 def test_a_snippet_is_accepted_without_a_warning(render, tmp_path, capsys, name):
     (tmp_path / "values.yaml").write_text(SNIPPETS[name])
 
-    check_settings(render, f"--values={tmp_path / 'values.yaml'}")
+    check_rendered(render, f"--values={tmp_path / 'values.yaml'}")
 
     assert capsys.readouterr().err == ""

@@ -5,7 +5,6 @@ import io
 import itertools
 import json
 import random
-import shutil
 import tarfile
 from contextlib import closing, contextmanager
 
@@ -240,12 +239,15 @@ def test_an_image_whose_layer_containerd_skipped_pulls_in_an_outage(scene):
         assert pull(scene.puller, scene.name("app")) == result(app)
 
 
-def test_blocked_probes_are_no_outage_once_containerd_has_reached_the_registry(scene, tmp_path, request):
-    # The mirrors see another hosts.toml than containerd, with a server that refuses connections.
-    shutil.copytree(scene.holder.hosts, tmp_path / "hosts")
-    (tmp_path / "hosts" / HOST / "hosts.toml").write_text('server = "http://127.0.0.1:1"\n')
+def test_blocked_probes_are_no_outage_once_containerd_has_reached_the_registry(scene, request):
+    # A firewall rejects the connections of the mirrors' group to the registry.
+    rule = f"OUTPUT -d {scene.registry.namespace.address} -m owner --gid-owner 4242 -j REJECT".split()
     request.addfinalizer(scene.restart_mirrors)
-    scene.restart_mirrors(f"--hosts-dir={tmp_path / 'hosts'}")
+    with pytest.MonkeyPatch.context() as patch:
+        for node in (scene.holder, scene.puller):
+            node.namespace.run("iptables", "-I", *rule)
+            patch.setattr(node, "wrapper", ("setpriv", "--regid=4242", "--clear-groups", "--"))
+        scene.restart_mirrors()
     image = scene.hold("v1")
 
     assert scene.compare("v1", None) == REFUSED
