@@ -30,17 +30,26 @@ except OSError:
 # NetworkPolicies do not apply to host-network pods, so the node's firewall drops their traffic.
 FIREWALL = ("iptables", "-t", "raw", "-I", "OUTPUT", "-d", API_SERVICE, "-j", "DROP")
 _PEERS = [{"podSelector": {}}]
-POLICY = {
-    "apiVersion": "networking.k8s.io/v1",
-    "kind": "NetworkPolicy",
-    "metadata": {"name": "dns-and-each-other", "namespace": NAMESPACE},
-    "spec": {
-        "podSelector": {},
-        "policyTypes": ["Ingress", "Egress"],
-        "ingress": [{"from": _PEERS}],
-        "egress": [{"to": _PEERS}, {"ports": [{"port": 53, "protocol": one} for one in ("UDP", "TCP")]}],
-    },
-}
+
+
+def policy(registry_address):
+    """Without the rule for the registry, probes are blocked, and an outage has no cover."""
+    egress = [
+        {"to": _PEERS},
+        {"to": [{"ipBlock": {"cidr": f"{registry_address}/32"}}]},
+        {"ports": [{"port": 53, "protocol": one} for one in ("UDP", "TCP")]},
+    ]
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "no-api-server", "namespace": NAMESPACE},
+        "spec": {
+            "podSelector": {},
+            "policyTypes": ["Ingress", "Egress"],
+            "ingress": [{"from": _PEERS}],
+            "egress": egress,
+        },
+    }
 
 
 @dataclass(frozen=True)
@@ -64,10 +73,13 @@ def case(request: pytest.FixtureRequest) -> Case:
 
 @pytest.fixture
 def blocked(cluster: KubeCluster, case: Case) -> Iterator[Release]:
-    """A release whose pods can reach DNS and each other, but not the API server."""
+    """A release whose pods can reach DNS, the registry and each other, but not the API server."""
     release = Release(cluster, IMAGE)
     cluster.registry.start()
-    cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}, POLICY)
+    cluster.apply(
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
+        policy(cluster.registry.namespace.address),
+    )
     if case.is_on_host:
         for node in cluster.nodes:
             node.namespace.run(*FIREWALL)
