@@ -152,9 +152,14 @@ def without_redirect(bench, front, error):
 @pytest.mark.parametrize("by_digest", [False, True], ids=["tag", "digest"])
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_each_attempt_fails_as_without_the_mirror(bench, case, by_digest):
-    front, _, name = prepare(bench, case, by_digest=by_digest)
+    front, image, name = prepare(bench, case, by_digest=by_digest)
 
     for _ in range(2):
+        for node in (bench.control, bench.puller):  # A leftover manifest would save one node some requests.
+            if (manifest := node.containerd.blob_path(image.root.digest)).exists():
+                node.containerd.collect_garbage()
+            assert not manifest.exists()
+
         alone, mirrored = (attempt(bench, node, front, name, case) for node in (bench.control, bench.puller))
 
         print(alone, mirrored, sep="\n")  # noqa: T201

@@ -263,6 +263,10 @@ class Containerd:
         """Remove images and garbage-collect their content."""
         self.ctr("images", "rm", "--sync", *references)
 
+    def collect_garbage(self) -> None:
+        """Delete the unreferenced content now. containerd's own collection runs some time after a pull."""
+        self.ctr("leases", "rm", "--sync", self.ctr("leases", "create").strip())
+
     def images(self) -> list[str]:
         """Return the names of all images."""
         return self.ctr("images", "ls", "-q").split()
