@@ -229,6 +229,16 @@ def test_a_dead_node_excuses_only_its_own_failures(check, where, about, is_excus
     assert fails_only_on_unready_nodes(report, nodes, pods) == is_excused
 
 
+def test_a_dead_node_is_excused_although_its_pod_never_got_an_address():
+    pods = [{"spec": {"nodeName": name}, "status": {}} for name in ("n1", "n2")]
+    failures = {"seeds": "n1", "joined": "10.0.0.2:29501"}
+    findings = [
+        {"check": check, "level": "fail", "nodes": [at], "about": []} for check, at in failures.items()
+    ]
+
+    assert fails_only_on_unready_nodes({"findings": findings}, [member(1), member(2, ready="Unknown")], pods)
+
+
 WITHOUT_LINUX = """
 import fcntl, os, re, socket, trio
 linux = "splice|pipe2|eventfd|memfd|posix_f|rwf_|o_path|o_tmpfile|sched_|f_.etpipe|tcp_info|so_peercred"

@@ -56,6 +56,10 @@ def fails_only_on_unready_nodes(
     unready = unready_names(nodes)
     down = [pod for pod in pods if pod["spec"].get("nodeName") in unready]
     excused = unready | {one["ip"] for pod in down for one in pod["status"].get("podIPs", [])}
+    # A pod that never started has no address, but an earlier mirror may have saved its node's.
+    excused |= {
+        one["address"] for node in nodes if not is_ready(node) for one in node["status"].get("addresses", [])
+    }
     # The only mirror that is left takes itself to be cut off.
     is_alone = len(pods) - len(down) == 1
     return all(
