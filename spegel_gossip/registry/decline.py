@@ -111,8 +111,8 @@ class Decliner:
         if not registry or not (hosts := await self._next_hosts(registry, by_tag=name.digest is None)):
             return None
         host, *others = hosts
-        # A pull that the registry would finish must not wait twice for a dead cache.
-        if others and host.is_cache and not self._is_responding(name.registry, host):
+        # A pull that a later host would finish must not wait twice for a dead one.
+        if others and not self._is_responding(name.registry, host):
             return None
         return escape_message(host.url + request.path.removeprefix("/v2")) + query_for(host, registry)
 

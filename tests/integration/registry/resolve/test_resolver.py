@@ -78,6 +78,7 @@ class Mirror:
             saved_times=node.lookup.saved_tags.resolved,
             **shared,
         )
+        self.later_hosts = []
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
         self.port = listener.getsockname()[1]
         self.server = RegistryServer(
@@ -104,7 +105,7 @@ class Mirror:
         return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
 
     async def _endpoints_of(self, _registry):
-        return [SERVER] if self.server_outcome is None else [CACHE, SERVER]
+        return [SERVER, *self.later_hosts] if self.server_outcome is None else [CACHE, SERVER]
 
     async def _next_hosts(self, registry, **_):
         return await self._endpoints_of(registry) if self.may_redirect else []
@@ -652,6 +653,13 @@ async def test_a_cache_is_neither_skipped_nor_waited_for_twice(start, outcome, e
     mirror.outcome, mirror.server_outcome = outcome, Outcome.DENIED
 
     assert await declined(mirror, "HEAD", "manifests/v1") == expected
+
+
+async def test_a_dead_registry_before_another_host_is_not_waited_for_twice(start):
+    mirror = await start()
+    mirror.outcome, mirror.later_hosts = Outcome.UNREACHABLE, [CACHE]
+
+    assert await declined(mirror, "HEAD", "manifests/v1") == MESSAGE
 
 
 @pytest.mark.parametrize("reference", ["v1", OLD.root.digest])
