@@ -59,7 +59,7 @@ def test_with_the_nodes_cas_a_repository_counts_as_public(cluster, release):
     release.wait_ready(len(cluster.nodes))
     saved = cluster.server.machine.path(Path("/var/lib/spegel-gossip/facts.json"))
 
-    cluster.server.pull(cluster.push(program_image(program("pause"), layers={82: MIB}), "team/ca", "v1"))
+    cluster.server.pull(cluster.push(program_image(program("pause"), layers={85: MIB}), "team/ca", "v1"))
 
     def is_public():
         facts = json.loads(saved.read_text())["facts"] if saved.exists() else []
@@ -86,7 +86,7 @@ def test_a_credential_provider_logs_in_and_the_layers_come_from_a_peer(cluster, 
     node.machine.write(PROVIDERS / "config.yaml", json.dumps(config | {"providers": [provider]}))
     cluster.start_nodes([node])
     release.wait_ready(len(cluster.nodes))
-    reference = cluster.push(program_image(program("pause"), layers={83: MIB}), "team/provided", "v1")
+    reference = cluster.push(program_image(program("pause"), layers={86: MIB}), "team/provided", "v1")
     cluster.server.pull(reference)
     release.wait_holder(node, reference, cluster.server.name)
     cluster.registry.start(is_private=True)

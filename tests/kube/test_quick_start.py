@@ -1,5 +1,7 @@
 """The README's commands, run as written from a machine outside the cluster."""
 
+import time
+
 import pytest
 
 from kube.documents import code_block, command
@@ -8,6 +10,7 @@ from kubelab.archives import program_image
 from kubelab.programs import program
 from lab.images import MIB
 from lab.process import CommandError, Process, wait_until
+from spegel_gossip.diagnostics.cluster.view import DEPARTURE_GRACE
 
 PEER_PORT, STATUS_PORT = 29501, 29502
 
@@ -67,9 +70,11 @@ def test_running_the_installer_again_keeps_the_values_and_the_pods(cluster, rele
 
 def failing_helm_test(cluster):
     """Return the output of `helm test`, which must fail."""
-    with pytest.raises(CommandError) as error:
-        cluster.shell(command("docs/installation.md", "helm test"))
-    cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
+    try:
+        with pytest.raises(CommandError) as error:
+            cluster.shell(command("docs/installation.md", "helm test"))
+    finally:
+        cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
     return error.value.output
 
 
@@ -98,8 +103,9 @@ def test_helm_test_fails_for_a_node_that_is_cut_off(cluster, release):
     release.wait_members(first, 2)
     release.wait_members(second, 2)
     release.wait_members(isolated, 1)
+    time.sleep(DEPARTURE_GRACE + 20)  # Until then, a suspected or dead node may have been scaled down.
 
     output = failing_helm_test(cluster)
 
-    # The test pod may ask a mirror on either side of the cut, and before it has declared a death.
+    # The test pod may ask a mirror on either side of the cut.
     assert "#members" in output or "#responding" in output
