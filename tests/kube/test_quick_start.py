@@ -103,7 +103,8 @@ def test_helm_test_fails_for_a_node_that_is_cut_off(cluster, release):
     release.wait_members(first, 2)
     release.wait_members(second, 2)
     release.wait_members(isolated, 1)
-    time.sleep(DEPARTURE_GRACE + 20)  # Until then, a suspected or dead node may have been scaled down.
+    # Until then, a suspected or dead node may have been scaled down.
+    time.sleep(DEPARTURE_GRACE + 20)  # noqa: TID251
 
     output = failing_helm_test(cluster)
 
