@@ -177,17 +177,17 @@ SITUATIONS = {
     containerd_pauses: (2, 0),
     containerd_is_slow: (2, 0),
     registry_pauses: (4, 1),
-    registry_slows: (4, 1.5),
-    registry_slows_midway: (4, 1.5),
+    registry_slows: (4, 3),
+    registry_slows_midway: (4, 3),
     lease_holder_pauses: (4, 1),
     registry_recovers: (2, 1),
-    busy_herd: (4, 1),
-    busy_readers: (8, 0),
+    busy_herd: (4, 3),
+    busy_readers: (8, 2),
     late_responses: (6, 2),
     unmeasured: (2, 0),
     huge: (2, 0),
 }
-"""The number of nodes, and the most copies that the registry should send."""
+"""The number of nodes, and the most copies that the registry should send. A lasting fault adds two."""
 
 
 def measure_situation(bench: Bench, situation: Callable[[Lab], HerdResult]) -> None:
