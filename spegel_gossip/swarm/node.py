@@ -30,7 +30,6 @@ from spegel_gossip.swarm.pulls import Pulls
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, Slots
 from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Failure, Fallback, Fetch, Lease, Upstream
-from spegel_gossip.swarm.transitions import State
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -38,7 +37,7 @@ FORGET_TIMEOUT: Final = 60.0
 """Seconds without progress after which a node stops reporting a download that containerd has not ended."""
 
 SILENT_PAUSE: Final = 10.0
-"""Seconds for which an owner or holder that did not respond is asked last."""
+"""Seconds for which an owner that did not respond is asked last, also as a holder."""
 
 
 class SwarmNode:
@@ -135,19 +134,19 @@ class SwarmNode:
             can_serve=can_serve,
             is_manifest=is_manifest,
             wants_pieces=pull.is_impatient,
-            failed=dict.fromkeys(avoid, Failure.FINAL),
         )
         pull.opened(fetch, upcoming or {}, now)
+        fetch.failed = dict.fromkeys([*avoid, *pull.slow_holders], Failure.FINAL)
         self._committing.pop(digest, None)
         lease = self.slots.leases.get(digest)
         if lease is not None and lease.is_continued_by(fetch):
             fetch.owner, lease.fetch, lease.offset = lease.fetch.owner, fetch, offset
-            lease.queued_at = lease.started_at = now
+            lease.queued_at = now
             self._finish(fetch, Ending.REGISTRY)
             return fetch
         if lease is not None:  # containerd is back from the registry
             self.slots.leases.pop(digest).is_active = False
-        if pull.state is State.LEFT:
+        if pull.prefers_registry(fetch):
             self._take_lease(fetch, now)
         else:
             self._ask(fetch, now)
@@ -174,7 +173,7 @@ class SwarmNode:
             return
         self._drop_window(fetch)
         if fetch.ending is Ending.STEP_ASIDE or fetch.has_early_headers:
-            self.slots.stepped_aside(fetch, now, free=self.pulls.slots - len(self.fetches))
+            self.slots.stepped_aside(fetch, now)
         if fetch.ending is not Ending.REGISTRY:
             self._tell(fetch, Role.GONE, now)
 
@@ -434,42 +433,37 @@ class SwarmNode:
         if fetch.ending is not None or not fetch.remaining:
             return
         self._move_window(fetch)
-        pull, slots, is_full = self.pulls.of(fetch), self.slots, self.pulls.is_full
+        pull, slots = self.pulls.of(fetch), self.slots
         fetch.has_early_headers |= slots.needs_headers(fetch, now)
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
-        has_trial = pull.trial is not None and pull.trial.lease.is_waiting
-        blocks_trial = (
-            pull.trial is not None
-            and not can_step_aside
-            and is_full
-            and slots.blocks(fetch, pull.trial.lease)
-            and pull.is_urgent
-        )
+        blocks_trial = pull.trial is not None and self.pulls.is_full and slots.blocks(fetch, pull.trial.lease)
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
-        # containerd opens an ingest before it queues the request, so a new one shows that another pull waits.
-        blocks_pull = (
-            pull.fallback is Fallback.LAST_RESORT
-            and len(pull.fetches) >= pull.slots
-            and pull.schedule.stalled_for >= SLACK
-            and self._opened_at > fetch.started_at + QUEUE_TIMEOUT
-        )
-        if pull.state is State.LEFT or blocks_trial or blocks_pull or must_fetch_itself:
+        must_free_slot = (blocks_trial and not can_step_aside) or self._blocks_other_pull(fetch)
+        if pull.prefers_registry(fetch) or must_fetch_itself or must_free_slot:
             self._take_lease(fetch, now)
-        elif (
-            fetch.has_deal
-            and can_step_aside
-            and slots.is_in_the_way(fetch, now, is_full=is_full, has_trial=has_trial)
-        ):
+        elif fetch.has_deal and can_step_aside and (blocks_trial or slots.is_in_the_way(fetch, now)):
             self._finish(fetch, Ending.STEP_ASIDE)
         elif pull.is_impatient and not fetch.wants_pieces:
             fetch.wants_pieces = True
             if fetch.is_small and len(fetch.sources) > 1:
-                self._silent_until[fetch.sources[0]] = now + SILENT_PAUSE
                 self.source_failed(fetch, fetch.sources[0], Failure.SILENT, now)
             else:
                 self._ask(fetch, now)
         elif now >= fetch.owner.due_at:
             self._ask(fetch, now)
+
+    def _blocks_other_pull(self, fetch: Fetch) -> bool:
+        """Return whether a stalled pull without a deadline fills the slots for which another pull waits.
+
+        containerd opens an ingest before it queues the request, so a new ingest shows such a pull.
+        """
+        pull = self.pulls.of(fetch)
+        return (
+            pull.fallback is Fallback.LAST_RESORT
+            and len(pull.fetches) >= pull.slots
+            and pull.schedule.stalled_for >= SLACK
+            and self._opened_at > fetch.started_at + QUEUE_TIMEOUT
+        )
 
     def _finish(self, fetch: Fetch, ending: Ending) -> None:
         fetch.ending, self.changed[fetch] = ending, None
@@ -482,19 +476,14 @@ class SwarmNode:
 
     def _take_lease(self, fetch: Fetch, now: float) -> Lease:
         self._finish(fetch, Ending.REGISTRY)
-        lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, started_at=now, is_announced=False)
+        lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, is_announced=False)
         self.slots.leases[fetch.digest], self._progress_at = lease, now
         self._report_lease(lease, now)
         return lease
 
     def _report_lease(self, lease: Lease, now: float) -> None:
-        """Report a lease. One that stays queued has no progress to tell, and is reported half as often."""
-        if not lease.has_bytes and self.slots.lacks_slot(lease, self.pulls.slots):
-            lease.started_at = now
-        was_queued, lease.is_queued = lease.is_queued, self.slots.is_queued(lease, self.pulls.slots)
-        if not (was_queued and lease.is_queued and now < lease.reported_at + 2 * REPORT_INTERVAL):
-            lease.reported_at = now
-            self._tell(lease.fetch, Role.FETCHING, now, lease)
+        lease.is_queued = self.slots.is_queued(lease)
+        self._tell(lease.fetch, Role.FETCHING, now, lease)
 
     def announced(self, fetch: Fetch) -> None:
         """Record that the mirror declines this request."""

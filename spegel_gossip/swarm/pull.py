@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
-from spegel_gossip.swarm.messages import PullReport, Turn
+from spegel_gossip.swarm.messages import TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.pieces import STEP_BYTES
 from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule, Work
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
@@ -55,9 +55,6 @@ class Conditions(NamedTuple):
     share: float
     """The pull's share of the node's downloads."""
 
-    is_full: bool
-    """Whether requests to the mirror fill all of containerd's download slots."""
-
     is_registry_failing: bool
     is_stopping: bool
     is_starved: bool
@@ -68,7 +65,7 @@ class Trial(NamedTuple):
     in_transit: int
     """The bytes that the peers had under way when the trial began. They count in the peers' favour."""
 
-    had_holder: bool
+    holders: frozenset[str]
 
 
 @dataclass(slots=True)
@@ -132,6 +129,9 @@ class Pull:
         """The request for which the pull wants a trial."""
 
         self.trial: Trial | None = None
+        self.slow_holders: frozenset[str] = frozenset()
+        """The holders that a trial has beaten, for as long as the pull has time for other ones."""
+
         self._started_at = self._retry_at = now
         self._sizes: BoundedTable[Digest, int] = BoundedTable(MAX_BLOBS)
         """The bytes that the pull needs of each blob, including the layers that it has yet to request."""
@@ -143,6 +143,7 @@ class Pull:
         self._peers = Meter()
         """The bytes per second and request since the pull last kept pace."""
 
+        self._from_peers = 0
         self._trial_rate = 0.0
         """The rate of a trial that beat the peers, and that every slot may get."""
 
@@ -177,6 +178,7 @@ class Pull:
         """Record bytes from a peer."""
         self.schedule.record(received=count)
         self._peers.add(count)
+        self._from_peers += count
 
     def source_failed(self, source: str, failure: Failure) -> None:
         self._failures[source] = failure
@@ -207,8 +209,8 @@ class Pull:
         if not is_serving:
             self._move(Reason.REGISTRY_FAILED, now)
         elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
-            in_transit = self._work().in_transit
-            self.trial = Trial(take_lease(fetch, now), in_transit, had_holder=bool(fetch.holders))
+            in_transit = sum(one.in_transit for one in self._reading() if one.has_bytes or one is fetch)
+            self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders))
             self._tally.trials += 1
             self._tally.spent += fetch.remaining
             self._move(Reason.TRIAL_STARTED, now)
@@ -219,6 +221,8 @@ class Pull:
         self._judge_trial(now)
         self._advance(now, min(seconds, now - self._started_at), node)
         if self.state is State.LEFT:
+            if self.schedule.spare(self._work(), self._expected(now), reserve=0.0) <= 0:
+                self.slow_holders = frozenset()
             return
         fallback = Fallback.LAST_RESORT if node.is_registry_failing else self.fallback
         cause = self._complaint(fallback, now) if self.fetches else None
@@ -226,12 +230,12 @@ class Pull:
             self._cause = cause
             self._move(Reason.STOPPING if node.is_stopping else Reason.LAST_RESORT, now)
         elif self.state in {State.READING, State.ASKING}:
-            is_futile = cause is not Reason.STALLED and self._would_lose(node, now)
+            is_futile = cause is not Reason.STALLED and self._would_lose(now)
             self.wanted = None if cause is None or is_futile else self._choose_trial(cause)
             self._cause = cause or self._cause
             if bool(self.wanted) != (self.state is State.ASKING):
                 self._move(self._cause if self.wanted else Reason.RECOVERED, now)
-        self.is_impatient |= self.schedule.is_slipping or self.state is State.ASKING
+        self.is_impatient |= self.schedule.is_slipping
 
     # Queries.
 
@@ -245,11 +249,14 @@ class Pull:
         """Whether the pull may have a tally or a measurement that matters to other pulls."""
         return self._tally.trials > 0 or any(isinstance(one, Lease) for one in self._downloads.values())
 
-    @property
-    def is_urgent(self) -> bool:
-        """Whether it is worth sending more requests to the registry, so that the trial gets a slot."""
-        is_cheap = sum(self._work().sizes) <= CHEAP_BYTES
-        return self._cause is not Reason.UNMEASURED or self.schedule.is_slipping or is_cheap
+    def prefers_registry(self, fetch: Fetch) -> bool:
+        """Return whether a request must go to the registry, whatever the blob's owner says.
+
+        Nodes that have left the same holder fetch its layers in different orders, so they can still share.
+        """
+        if self.state is not State.LEFT:
+            return False
+        return not self.slow_holders or (fetch.has_deal and self.slow_holders.issuperset(fetch.holders))
 
     def has_failed(self, source: str) -> bool:
         return source in self._failures
@@ -291,10 +298,10 @@ class Pull:
             requests=max(1, min(self.slots, len(reading) + len(node.leases))),
             in_transit=sum(fetch.in_transit for fetch in reading),
         )
-        if reading and self._peers.seconds >= LAP_SECONDS * len(reading):
-            self._history.received(self._peers.mean() * len(reading))
-            if self.state is State.READING and self.schedule.behind <= 0:
-                self._peers = Meter()
+        self._history.received(self._from_peers / max(TICK_INTERVAL, now - self._started_at))
+        keeps_pace = self.state is State.READING and self.schedule.behind <= 0
+        if keeps_pace and self._peers.seconds >= LAP_SECONDS * len(reading) > 0:
+            self._peers = Meter()
 
     def _reading(self) -> list[Fetch]:
         return [fetch for fetch in self.fetches if fetch.ending is None and fetch.remaining]
@@ -331,8 +338,11 @@ class Pull:
         return self._cause is not Reason.STALLED and self._spare(now) >= SLACK
 
     def _spare(self, now: float) -> float:
-        is_total_known = self._trial_rate > 0 or self._history.is_total_known(self.upstream.registry, now)
-        return self.schedule.spare(self._work(), self._expected(now), is_total_known=is_total_known)
+        """If only lone downloads were measured, the bound must also hold in case each slot gets that rate."""
+        rates = self._expected(now)
+        if not (self._trial_rate or self._history.is_total_known(self.upstream.registry, now)):
+            rates = rates._replace(total=rates.total * self.slots)
+        return self.schedule.spare(self._work(), rates)
 
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
         """Return why the pull should not just go on waiting for its peers."""
@@ -356,13 +366,9 @@ class Pull:
 
     # Trials.
 
-    def _would_lose(self, node: Conditions, now: float) -> bool:
-        """Return whether the pull's last trial, its leases or the herd's trials speak against another."""
-        if now < self._retry_at or self._turn.lost > sum(self._sizes.values()):
-            return True
-        if not node.leases or node.is_full:
-            return False
-        return all(lease.rate <= WIN_RATIO * self._peers.mean() for lease in node.leases)
+    def _would_lose(self, now: float) -> bool:
+        """Return whether the pull's last trial or the herd's trials speak against another."""
+        return now < self._retry_at or self._turn.lost > sum(self._sizes.values())
 
     def _choose_trial(self, cause: Reason) -> Fetch | None:
         """Return the smallest request that can measure a rate, or else the largest."""
@@ -381,11 +387,11 @@ class Pull:
     def _judge_trial(self, now: float) -> None:
         if self.trial is None:
             return
-        lease, in_transit, had_holder = self.trial
+        lease, in_transit, holders = self.trial
         # A trial that takes far longer for one write than the peers would must not keep the others waiting.
         write_seconds = self._expected(now).latency + STEP_BYTES / max(1.0, self._peers.mean())
         timeout = min(PATIENCE, TRIAL_GRACE + write_seconds)
-        is_silent = now >= max(lease.started_at, lease.written_at) + timeout
+        is_silent = now >= max(lease.queued_at, lease.written_at) + timeout
         is_over = lease.rates is not None or is_silent or not lease.is_unfinished
         is_measuring = self._cause is Reason.UNMEASURED
         if is_measuring and not is_over:
@@ -398,7 +404,7 @@ class Pull:
             self._tally.lost += lease.fetch.remaining
             self._retry_at = self._started_at + RETRY_BACKOFF * (now - self._started_at)
             self._trial_rate = 0.0
-            if lease.rates and had_holder:
+            if lease.rates and holders:
                 self._history.cap(now)
             self._move(Reason.TRIAL_LOST, now)
 
@@ -418,6 +424,7 @@ class Pull:
             trial_rate=self.trial.lease.rate if self.trial and target is not State.TRYING else None,
         )
         self.state = target
+        self.slow_holders = self.trial.holders if self.trial and reason is Reason.TRIAL_WON else frozenset()
         self._tally.requests += target is State.ASKING
         self.trial = self.trial if target is State.TRYING else None
         self.wanted = self.wanted if target in {State.ASKING, State.PROBING} else None

@@ -168,18 +168,15 @@ class Pulls:
         entries = {entry.pull: entry for entry in self.active.values()}
         leased = {pull: [lease for lease in leases if lease.fetch.pull_id == pull.id] for pull in entries}
         downloads = {pull: min(pull.slots, len(pull.fetches) + len(leased[pull])) for pull in entries}
-        total, is_full = sum(downloads.values()), self.is_full
+        total = sum(downloads.values())
         for pull, entry in entries.items():
             if downloads[pull]:
                 entry.active_at = now
             if downloads[pull] or self.is_starved or pull.state not in {State.READING, State.LEFT}:
                 is_failing = now < self._failing_until.get(pull.upstream[:2], -math.inf)
                 share = max(1, downloads[pull]) / max(1, total)
-                pull.tick(
-                    now,
-                    seconds,
-                    Conditions(leased[pull], share, is_full, is_failing, self.is_stopping, self.is_starved),
-                )
+                node = Conditions(leased[pull], share, is_failing, self.is_stopping, self.is_starved)
+                pull.tick(now, seconds, node)
             if now >= entry.active_at + PATIENCE:
                 del self.active[pull.id]
                 self._close(pull)

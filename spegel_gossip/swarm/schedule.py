@@ -107,19 +107,11 @@ class Schedule:
     def is_slipping(self) -> bool:
         return max(self.behind, self.stalled_for) >= SLIP_TIMEOUT
 
-    def spare(self, work: Work, rates: Rates, *, is_total_known: bool = True) -> float:
-        """Return the seconds for which the pull can still wait without a byte.
-
-        If only lone downloads were measured, the bound must also hold in case every slot gets their rate.
-        """
-        best_case = rates if is_total_known else rates._replace(total=rates.total * work.slots)
-        return min(self._spare(work, rates, RESERVE), self._spare(work, best_case, 0.0))
-
-    def _spare(self, work: Work, rates: Rates, reserve: float) -> float:
+    def spare(self, work: Work, rates: Rates, *, reserve: float = RESERVE) -> float:
+        """Return the seconds for which the pull can still wait without a byte."""
         with_no_mirror = rates.seconds_for(work.sizes, work.slots) + work.round_trips * rates.latency
         rest = rates.seconds_for(work.remaining, work.slots)
-        unsent = 1 - work.in_transit / max(1, sum(work.remaining))
-        return FACTOR * with_no_mirror + SLACK - self.waited - rest * (1 + reserve * unsent)
+        return FACTOR * with_no_mirror + SLACK - self.waited - rest * (1 + reserve)
 
     def is_late(self, spare: float) -> bool:
         return self.behind >= SLACK and spare <= 0

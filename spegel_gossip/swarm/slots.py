@@ -9,7 +9,6 @@ frees its slot, and containerd requests the rest later.
 from __future__ import annotations
 
 import math
-from itertools import islice
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
@@ -54,17 +53,10 @@ class Slots:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and empty < MAX_EMPTY_RESPONSES + (fetch.start == 0)
 
-    def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool, has_trial: bool) -> bool:
-        """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
-
-        If requests fill all slots (`is_full`), one that has nothing to read does not wait to be sure, and
-        neither does one whose pull `has_trial` without a byte.
-        """
-        is_idle = not (fetch.has_bytes or fetch.holders)
-        before = now if is_full and (is_idle or has_trial) else now - QUEUE_TIMEOUT
-        return _waits_for_queue(fetch, now) or any(
-            self.blocks(fetch, lease) and lease.queued_at <= before for lease in self.leases.values()
-        )
+    def is_in_the_way(self, fetch: Fetch, now: float) -> bool:
+        """Return whether a request should end, because a lease is waiting for a slot here or on a peer."""
+        overdue = (lease for lease in self.leases.values() if now >= lease.queued_at + QUEUE_TIMEOUT)
+        return _waits_for_queue(fetch, now) or any(self.blocks(fetch, lease) for lease in overdue)
 
     def blocks(self, fetch: Fetch, lease: Lease) -> bool:
         """A request that stepped aside after a lease was queued is behind that lease."""
@@ -75,23 +67,12 @@ class Slots:
         is_waiting = any(lease.is_waiting for lease in self.leases.values())
         return not fetch.sources and (is_waiting or _waits_for_queue(fetch, now))
 
-    def is_queued(self, lease: Lease, slots: int) -> bool:
+    def is_queued(self, lease: Lease) -> bool:
         """Return whether a lease has no byte while containerd is busy with this node's other leases."""
         running = (other.is_unfinished and other.has_bytes for other in self.leases.values())
-        return not lease.has_bytes and (self.lacks_slot(lease, slots) or any(running))
+        return not lease.has_bytes and any(running)
 
-    def lacks_slot(self, lease: Lease, slots: int) -> bool:
-        """Return whether earlier leases fill all slots."""
-        ahead = (one for one in self.leases.values() if one.queued_at < lease.queued_at and one.is_unfinished)
-        return any(islice(ahead, slots - 1, None))
-
-    def stepped_aside(self, fetch: Fetch, now: float, *, free: int) -> None:
-        """Record an early end. `free` is the number of slots that hold no request to the mirror."""
-        leases = [lease for lease in self.leases.values() if lease.is_unfinished]
-        had_queue = len(leases) >= free
-        for lease in leases:
-            if had_queue and self.blocks(fetch, lease):
-                lease.started_at = now
+    def stepped_aside(self, fetch: Fetch, now: float) -> None:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         self._ended[fetch.digest] = now, 0 if fetch.has_bytes else empty + 1
         self.yields += 1

@@ -129,9 +129,6 @@ class Lease:
     queued_at: float
     """When the download last joined containerd's queue."""
 
-    started_at: float
-    """The same, or when it was last seen waiting for a slot."""
-
     is_announced: bool
     """Whether a request has been declined. A response that has begun must end first."""
 
@@ -139,7 +136,6 @@ class Lease:
     is_queued: bool = False
     """What the owners were last told."""
 
-    reported_at: float = -math.inf
     written_at: float = -math.inf
     stopwatch: Stopwatch | None = None
 
@@ -147,7 +143,7 @@ class Lease:
         """Record a write of containerd, and return the rates of the lap that it ends. See `Stopwatch`."""
         self.offset, self.written_at = offset, now
         if self.stopwatch is None:
-            self.stopwatch = Stopwatch(now, waited=now - self.started_at, offset=offset, total=total)
+            self.stopwatch = Stopwatch(now, waited=now - self.queued_at, offset=offset, total=total)
         return self.stopwatch.lap(now, offset=offset, total=total, is_done=offset >= self.fetch.size)
 
     def is_continued_by(self, fetch: Fetch) -> bool:
@@ -168,7 +164,7 @@ class Lease:
         """Bytes per second so far, including the wait for the first."""
         if self.stopwatch is None:
             return 0.0
-        return (self.offset - self.fetch.offset) / max(self.written_at - self.started_at, 1e-3)
+        return (self.offset - self.fetch.offset) / max(self.written_at - self.queued_at, 1e-3)
 
     @property
     def has_bytes(self) -> bool:

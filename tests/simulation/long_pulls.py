@@ -182,6 +182,28 @@ fast_holder_pauses_beside_a_slow_registry = Scenario(
     (*measuring_pulls(), Pull(0, 1, EARLIER.name), *herd(ONE, [1]), NodeFault(6.5, 0, "mirror hangs", 6)),
     (Registry(rate=25),),
 )
+BRIEF = replace(EARLIER, layers=layers("brief", 6 * MB))
+slow_holder_after_a_brief_fast_pull = replace(slow_holder_and_unmeasured_registry, images=(BRIEF, LAYER))
+SIXTY = Image("registry.test/sixty:v1", layers("sixty", *[MB] * 60), held_by=(0,))
+herd_requests_in_different_orders = measured(
+    [replace(FAST, up=10), *[FAST] * 5], SIXTY, *herd(SIXTY, range(1, 6))
+)
+every_uplink_is_slow = replace(herd_requests_in_different_orders, nodes=(replace(FAST, up=10),) * 6)
+TOMCAT = Image(
+    "registry.test/tomcat:v1",
+    layers("tomcat", 59.5 * MB, 392, 28.4 * MB, 75 * MB, 156, 2500, 138, 32, 20.5 * MB, 230_000),
+    held_by=(0,),
+)
+herd_leaves_for_throttled_connections = measured(
+    [Node(up=4), Node(), Node()], TOMCAT, *herd(TOMCAT, [1, 2]), per_connection=20, latency=0.04
+)
+TEN = Image("registry.test/ten:v1", layers("ten", *[1.3 * MB] * 10))
+silent_peers_have_nothing_under_way = Scenario(
+    (Node(),) * 3,
+    (TEN,),
+    (Pull(0, 1, TEN.name), RegistryFault(0, "silent", 25, "blobs", node=0), Pull(3, 0, TEN.name)),
+    (Registry(per_connection=5),),
+)
 COLD = replace(LAYER, held_by=())
 lease_holder_is_slow_and_a_trial_hangs = measured(
     [replace(FAST, route=12), FAST, FAST],
