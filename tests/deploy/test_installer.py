@@ -229,8 +229,10 @@ def test_a_dead_node_excuses_only_its_own_failures(check, where, about, is_excus
     assert fails_only_on_unready_nodes(report, nodes, pods) == is_excused
 
 
-def test_a_dead_node_is_excused_although_its_pod_never_got_an_address():
-    pods = [{"spec": {"nodeName": name}, "status": {}} for name in ("n1", "n2")]
+def test_a_dead_node_is_excused_although_its_pod_was_never_scheduled():
+    terms = {"nodeSelectorTerms": [{"matchFields": [{"values": ["n2"]}]}]}
+    pending = {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}}
+    pods = [{"spec": spec, "status": {}} for spec in ({"nodeName": "n1"}, pending)]
     failures = {"seeds": "n1", "joined": "10.0.0.2:29501"}
     findings = [
         {"check": check, "level": "fail", "nodes": [at], "about": []} for check, at in failures.items()

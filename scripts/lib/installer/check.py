@@ -11,7 +11,7 @@ import click
 from installer import RELEASE, Node, Pod, step
 from installer.cluster import Cluster
 from installer.nodes import is_ready, unready_names
-from installer.pods import MIRROR_SELECTOR, doctor
+from installer.pods import MIRROR_SELECTOR, doctor, node_of
 
 CHECK_TIMEOUT = 45.0
 """Seconds to keep retrying a failed `helm test`.
@@ -54,7 +54,7 @@ def fails_only_on_unready_nodes(
 ) -> bool:
     """Judge a report of `doctor --cluster`, which knows a node that never joined only by its address."""
     unready = unready_names(nodes)
-    down = [pod for pod in pods if pod["spec"].get("nodeName") in unready]
+    down = [pod for pod in pods if node_of(pod) in unready]
     excused = unready | {one["ip"] for pod in down for one in pod["status"].get("podIPs", [])}
     # A pod that never started has no address, but an earlier mirror may have saved its node's.
     excused |= {

@@ -50,6 +50,14 @@ class Failure:
         return self.reason.startswith(("cannot start: ErrImagePull", "cannot start: ImagePullBackOff"))
 
 
+def node_of(pod: Pod) -> str:
+    """Return the node of a DaemonSet's pod, which may not be scheduled yet."""
+    if name := pod["spec"].get("nodeName"):
+        return str(name)
+    required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    return str(required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0])
+
+
 def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
     for pod in pods:
         status = pod.get("status", {})

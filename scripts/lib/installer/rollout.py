@@ -14,7 +14,7 @@ import click
 from installer import RELEASE, Pod, step
 from installer.cluster import Cluster
 from installer.nodes import is_ready, unready_names
-from installer.pods import MIRROR_SELECTOR, POLL_INTERVAL, Failure, failures, run_pod
+from installer.pods import MIRROR_SELECTOR, POLL_INTERVAL, Failure, failures, node_of, run_pod
 from installer.release import write_release
 from spegel_gossip.cli.output import print_line
 
@@ -48,7 +48,7 @@ class Progress:
 
     @property
     def live(self) -> list[Pod]:
-        return [pod for pod in self.pods if _node_of(pod) not in self.unready_nodes]
+        return [pod for pod in self.pods if node_of(pod) not in self.unready_nodes]
 
     @property
     def updated(self) -> list[Pod]:
@@ -66,7 +66,7 @@ class Progress:
     def held_back_by(self, nodes: Collection[str]) -> list[str]:
         """Return the pods that Kubernetes would replace next, had these nodes not used up maxUnavailable."""
         limit = self._max_unavailable
-        down = {_node_of(pod) for pod in self.pods if not is_ready(pod)}
+        down = {node_of(pod) for pod in self.pods if not is_ready(pod)}
         if limit is None or not self._is_settled or len(down) < limit or not down <= set(nodes):
             return []
         return [pod["metadata"]["name"] for pod in self._outdated[:limit]]
@@ -85,7 +85,7 @@ class Progress:
     @property
     def _is_settled(self) -> bool:
         """Whether every node has a pod, and those on ready nodes are available."""
-        placed = len(set(map(_node_of, self.pods))) - self._count("numberMisscheduled")
+        placed = len(set(map(node_of, self.pods))) - self._count("numberMisscheduled")
         return (
             self._is_observed
             and placed >= self._count("desiredNumberScheduled")
@@ -103,13 +103,6 @@ class Progress:
         if isinstance(limit, int):
             return limit
         return math.ceil(int(limit.removesuffix("%")) * self._count("desiredNumberScheduled") / 100)
-
-
-def _node_of(pod: Pod) -> str:
-    if name := pod["spec"].get("nodeName"):
-        return str(name)
-    required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-    return str(required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0])
 
 
 def _revisions(cluster: Cluster) -> list[Any]:
