@@ -157,7 +157,7 @@ def starved(millicores: int, scene: Scene) -> str:
 
 
 def starved_and_cold(scene: Scene) -> str:
-    """No node has the image, so this shows what a starved mirror needs just to respond with 404."""
+    """No node has the image, so this shows what a starved mirror needs just to decline."""
     scene.starve(scene.lab.nodes[1], 20)
     return scene.push([20 * MB])
 

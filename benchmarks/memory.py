@@ -3,7 +3,7 @@
 Parts are named CASE-CONTESTANT. The contestants are `ours`, and `before` for the checkout at $BEFORE.
 
 In `crowded`, one mirror has 60 downloads and all the uploads that it accepts. The downloads start fast, so
-that their buffers grow, and then all readers crawl. Its containerd also slowly pulls three layers in pieces.
+that their buffers grow, and then all readers crawl. Its containerd then slowly pulls three layers in pieces.
 `tls` is the same with TLS between the nodes. `lone` is one stream, nearby and with a round trip of 30 ms.
 """
 
@@ -94,6 +94,10 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
                 sample()
         transfers = node.metrics()["spegel_gossip_transfer_in_flight"]
         herd = stack.enter_context(Herd(lab, image, reference))
+        for _ in range(SAMPLES):
+            herd.let_pass(1.0)
+            sample()
+        bench.figure("worst sample before the pull, MiB", max(sum(one.values()) for one in samples))
         for puller in (node, neighbour):
             loopback = ("dev", "lo", "root")
             rate = ("tbf", "rate", "200mbit", "burst", "256kb", "limit", "64mb")
@@ -108,6 +112,7 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
     peak = {part: max(sample[part] for sample in samples) for part in samples[0]}
     for part, mebibytes in peak.items():
         bench.figure(f"{part}, MiB", mebibytes)
+    bench.figure("worst sample, MiB", max(sum(one.values()) for one in samples))
     bench.at_least("slow transfers", transfers, DOWNLOADS + UPLOADS)
     bench.at_most("sum of the peaks, MiB", sum(peak.values()), 160)
 
