@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
+from spegel_gossip.swarm.mesh import SOURCES
 from spegel_gossip.swarm.messages import TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.pieces import STEP_BYTES
 from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule, Work
@@ -221,7 +222,7 @@ class Pull:
         self._judge_trial(now)
         self._advance(now, min(seconds, now - self._started_at), node)
         if self.state is State.LEFT:
-            if self.schedule.spare(self._work(), self._expected(now), reserve=0.0) <= 0:
+            if self.slow_holders and not self._has_time_for_other_holders(now):
                 self.slow_holders = frozenset()
             return
         fallback = Fallback.LAST_RESORT if node.is_registry_failing else self.fallback
@@ -337,6 +338,12 @@ class Pull:
         """Return whether the pull should stay with its peers, although the registry is faster."""
         return self._cause is not Reason.STALLED and self._spare(now) >= SLACK
 
+    def _has_time_for_other_holders(self, now: float) -> bool:
+        if len(self.slow_holders) >= SOURCES:  # if a whole deal of holders was slow, others will be too
+            return False
+        can_finish = self.schedule.spare(self._work(), self._expected(now), reserve=0.0) > 0
+        return can_finish and not self.schedule.is_late(self._spare(now))
+
     def _spare(self, now: float) -> float:
         """If only lone downloads were measured, the bound must also hold in case each slot gets that rate."""
         rates = self._expected(now)
@@ -425,6 +432,8 @@ class Pull:
         )
         self.state = target
         self.slow_holders = self.trial.holders if self.trial and reason is Reason.TRIAL_WON else frozenset()
+        if self.slow_holders:
+            self.schedule.forgive()
         self._tally.requests += target is State.ASKING
         self.trial = self.trial if target is State.TRYING else None
         self.wanted = self.wanted if target in {State.ASKING, State.PROBING} else None

@@ -197,6 +197,10 @@ TOMCAT = Image(
 herd_leaves_for_throttled_connections = measured(
     [Node(up=4), Node(), Node()], TOMCAT, *herd(TOMCAT, [1, 2]), per_connection=20, latency=0.04
 )
+COMMON = Image("registry.test/m:v1", layers("m", *[12 * MB] * 5, 30 * MB), held_by=(0, *range(2, 9)))
+other_holders_are_slow_too = measured(
+    [Node(up=0.5), Node(), *[Node(up=0.5)] * 7], COMMON, *herd(COMMON, [1]), per_connection=20
+)
 TEN = Image("registry.test/ten:v1", layers("ten", *[1.3 * MB] * 10))
 silent_peers_have_nothing_under_way = Scenario(
     (Node(),) * 3,

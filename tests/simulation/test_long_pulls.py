@@ -42,6 +42,7 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("herd_requests_in_different_orders", 2),
         pytest.param("every_uplink_is_slow", 5, marks=pytest.mark.slow),
         pytest.param("herd_leaves_for_throttled_connections", 1, marks=pytest.mark.slow),
+        ("other_holders_are_slow_too", 1),
         ("silent_peers_have_nothing_under_way", 2),
         ("fast_holder_pauses_beside_a_slow_registry", 0),
         ("lease_holder_is_slow_and_a_trial_hangs", 3),
