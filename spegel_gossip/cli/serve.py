@@ -14,15 +14,15 @@ from spegel_gossip.cli.layouts import HUB_PREFIX, opened_layout, short_tag_of
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.run import configure_logs, termination_signals
 from spegel_gossip.config.values import LogFormat, LogLevel, named, parse_listen_address
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.server import RegistryServer
+from spegel_gossip.endpoint.standalone import NoPeers
 from spegel_gossip.errors import one_failure
 from spegel_gossip.interfaces.content import ContentEvent, ContentNotFoundError, TagChanged
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen as listen_at
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DEFAULT_TAG, TagName
-from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.registry.server import RegistryServer
-from spegel_gossip.registry.standalone import NoPeers
 from spegel_gossip.stores.layout.directory import LayoutDirectory, in_thread
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
 from spegel_gossip.stores.layout.store import IndexServingStore

@@ -26,6 +26,11 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import MAX_CONCURRENT_LOOKUPS
+from spegel_gossip.endpoint.manifests import Tags
+from spegel_gossip.endpoint.resolve.candidates import Candidate
+from spegel_gossip.endpoint.resolve.decision import RegistryState
+from spegel_gossip.endpoint.responses import TagPolicyError
+from spegel_gossip.endpoint.rules import ExcludedError, check_name
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
 from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
@@ -36,11 +41,6 @@ from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.walk import walk
-from spegel_gossip.registry.manifests import Tags
-from spegel_gossip.registry.resolve.candidates import Candidate
-from spegel_gossip.registry.resolve.decision import RegistryState
-from spegel_gossip.registry.responses import TagPolicyError
-from spegel_gossip.registry.rules import ExcludedError, check_name
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, format_names
 

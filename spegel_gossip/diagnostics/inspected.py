@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.membership.clock import ClusterClock
@@ -11,8 +13,6 @@ from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.registry.resolve.resolver import Resolver
-from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.swarm import Swarm

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
+from spegel_gossip.endpoint.resolve.probe import Outcome, Probe, ProbeResult
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.decline import MESSAGE_SCHEME
-from spegel_gossip.registry.resolve.probe import Outcome, Probe, ProbeResult
 
 
 @dataclass(frozen=True, slots=True)

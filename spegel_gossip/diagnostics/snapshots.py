@@ -33,6 +33,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 from spegel_gossip.diagnostics.cluster.traffic import Traffic
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.key_report import KeyReport
+from spegel_gossip.endpoint.metrics import requests_by_outcome
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.content import TagChanged, walk_local
 from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
@@ -42,7 +43,6 @@ from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.walk import all_entries
-from spegel_gossip.registry.metrics import requests_by_outcome
 from spegel_gossip.ring.points import virtual_nodes
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
 from spegel_gossip.swim.introspection import MemberDetail

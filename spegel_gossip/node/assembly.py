@@ -17,6 +17,10 @@ from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_log import make_ledger
+from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
@@ -47,10 +51,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.registry.clients import Client
-from spegel_gossip.registry.decline import Decliner
-from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from spegel_gossip.diagnostics.cluster.early_pulls import EarlyPulls
 from spegel_gossip.diagnostics.pull_log import PullLog
+from spegel_gossip.endpoint.resolve.decision import Origin
 from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.registry.resolve.decision import Origin
 
 
 def make_pull_log(parts: Parts) -> PullLog:

@@ -9,6 +9,9 @@ from typing import ParamSpec
 import structlog
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.endpoint.resolve.probe import Outcome, Probe, ProbeResult
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.clock import ClusterClock
@@ -17,9 +20,6 @@ from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.second_opinion import SecondOpinion
-from spegel_gossip.registry.resolve.probe import Outcome, Probe, ProbeResult
-from spegel_gossip.registry.resolve.resolver import Resolver
-from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.stores.containerd.puller import ContainerdPuller

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.routing import Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore

@@ -9,6 +9,7 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
+from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.content import BlobRemoved, ContentStore
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.splice.delivery import Throttle
@@ -17,7 +18,6 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.state import Fallback, Upstream

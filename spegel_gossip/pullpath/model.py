@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from spegel_gossip.endpoint.resolve.dial import RuntimeView
+from spegel_gossip.endpoint.resolve.prober import Prober
 from spegel_gossip.hosts.checks import check_other_hosts
 from spegel_gossip.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.registry.resolve.dial import RuntimeView
-from spegel_gossip.registry.resolve.prober import Prober
 from spegel_gossip.stores.containerd.config_toml import environment_of, split_path
 from spegel_gossip.stores.containerd.hosts_check import Configuration
 from spegel_gossip.stores.containerd.service import diagnose_socket

@@ -15,14 +15,8 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.interfaces.facts import FactKey, FactKind
-from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
-from spegel_gossip.interfaces.routing import Facts
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.reference import Reference
-from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.registry.resolve.breaker import Progress
-from spegel_gossip.registry.resolve.probe import (
+from spegel_gossip.endpoint.resolve.breaker import Progress
+from spegel_gossip.endpoint.resolve.probe import (
     PATIENCE,
     Depth,
     Doubt,
@@ -31,6 +25,12 @@ from spegel_gossip.registry.resolve.probe import (
     ProbeResult,
     query_for,
 )
+from spegel_gossip.interfaces.facts import FactKey, FactKind
+from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
+from spegel_gossip.interfaces.routing import Facts
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.resources import run_in_thread
 

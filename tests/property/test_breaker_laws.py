@@ -9,15 +9,15 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
+from spegel_gossip.endpoint.resolve.breaker import MEMORY, Progress
+from spegel_gossip.endpoint.resolve.decision import Action, Origin, decide
+from spegel_gossip.endpoint.resolve.dial import CONNECT_TIMEOUT
+from spegel_gossip.endpoint.resolve.probe import CHECK_PATIENCE, PATIENCE, Depth, Outcome, ProbeResult
+from spegel_gossip.endpoint.resolve.upstreams import PROBE_WAIT, UNREACHABLE_INTERVAL, Upstreams
 from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.registry.resolve.breaker import MEMORY, Progress
-from spegel_gossip.registry.resolve.decision import Action, Origin, decide
-from spegel_gossip.registry.resolve.dial import CONNECT_TIMEOUT
-from spegel_gossip.registry.resolve.probe import CHECK_PATIENCE, PATIENCE, Depth, Outcome, ProbeResult
-from spegel_gossip.registry.resolve.upstreams import PROBE_WAIT, UNREACHABLE_INTERVAL, Upstreams
 
 NAME = Reference.parse("registry.test/app:v1")
 SERVER = RegistryEndpoint("https://registry.test/v2")

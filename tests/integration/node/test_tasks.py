@@ -2,10 +2,10 @@ import pytest
 import trio
 from prometheus_client import REGISTRY
 
+from spegel_gossip.endpoint.resolve.probe import Outcome
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.resolution import contain
 from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor
-from spegel_gossip.registry.resolve.probe import Outcome
 from spegel_gossip.util.findings import Check, Diagnosis
 
 

@@ -15,7 +15,7 @@ from spegel_gossip.client.errors import (
     registry_reason,
 )
 from spegel_gossip.client.pull import SOURCE_HEADER
-from spegel_gossip.registry import responses
+from spegel_gossip.endpoint import responses
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
 from spegel_gossip.diagnostics.explain import from_registry
-from spegel_gossip.registry.rules import FilteredError
+from spegel_gossip.endpoint.rules import FilteredError
 from spegel_gossip.util.findings import Level
 
 

@@ -1,0 +1,108 @@
+"""Classifies HTTP clients by their ability to fall back from the mirror to the upstream registry.
+
+A *sticky* client downloads a whole image from the host that served its first manifest. See docs/clients.md.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum, auto
+from typing import Final, NamedTuple, Self
+
+from spegel_gossip.endpoint.resolve.decision import is_runtime
+
+_CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
+
+_CONTAINERD: Final = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})")
+
+_SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
+"""Matches the user agents of command-line tools, which must not be mistaken for lazy-loading snapshotters.
+
+The snapshotters (stargz, SOCI) may send a generic user agent, so they are identified by ruling out these
+tools.
+"""
+
+# A repository name cannot contain a colon, so an underscore may separate the port.
+_LOCATION: Final = re.compile(
+    r"/v2/(?P<host>[a-z0-9.-]+)(?:[_:](?P<port>[0-9]+))?(?P<rest>/.+/(?:manifests|blobs)/[^/]+)"
+)
+
+
+class Client(Enum):
+    RUNTIME = auto()
+    """containerd, Docker or BuildKit, which can repeat any failed request at the upstream registry."""
+
+    STICKY = auto()
+    """podman, CRI-O or Buildah, which fall back to the registry only on the first manifest request.
+
+    If a later request fails, these clients retry the whole pull.
+    """
+
+    STICKY_NO_RETRY = auto()
+    """A client that pulls a whole image from one host, and does not retry a failed pull.
+
+    This covers skopeo, and unknown clients that put the registry's name in the URL path.
+    """
+
+    STICKY_UNQUALIFIED = auto()
+    """A podman-like client whose request does not say which upstream registry the image belongs to.
+
+    The mirror therefore cannot ask the registry whether the image is public.
+    """
+
+    OTHER = auto()
+
+    @property
+    def is_sticky(self) -> bool:
+        return self not in {Client.RUNTIME, Client.OTHER}
+
+    def without_ns(self, *, has_location: bool) -> Client:
+        """Reclassify for a request without `ns`. `has_location` is whether the path names the registry."""
+        if has_location:
+            return Client.STICKY_NO_RETRY if self is Client.OTHER else self
+        return Client.STICKY_UNQUALIFIED if self.is_sticky else self
+
+
+class ContainerdRelease(NamedTuple):
+    major: int
+    minor: int
+
+    @classmethod
+    def of(cls, user_agent: str) -> Self | None:
+        """Return the release in containerd's User-Agent, or None for any other client."""
+        match = _CONTAINERD.match(user_agent)
+        return None if match is None else cls(int(match[1]), int(match[2]))
+
+    @property
+    def has_response_timeout(self) -> bool:
+        """Whether a pull from a silent registry fails, so that the kubelet retries it."""
+        return self >= (2, 3)
+
+    @property
+    def ranks_errors(self) -> bool:
+        """Whether a mirror's 404 can hide the registry's error when containerd resolves a name."""
+        return self >= (2, 0)
+
+
+def identify(user_agent: str) -> Client:
+    if is_runtime(user_agent):
+        return Client.RUNTIME
+    if not _CONTAINERS_IMAGE.match(user_agent):
+        return Client.OTHER
+    return Client.STICKY_NO_RETRY if user_agent.lower().startswith("skopeo/") else Client.STICKY
+
+
+def split_location(path: str) -> tuple[str, str | None]:
+    """Split `/v2/REGISTRY/NAME/...` into `/v2/NAME/...` and REGISTRY. Other paths give `(path, None)`."""
+    match = _LOCATION.fullmatch(path)
+    if match is None or not ("." in match["host"] or match["host"] == "localhost"):
+        return path, None
+    return f"/v2{match['rest']}", ":".join(filter(None, match.group("host", "port")))
+
+
+def is_lazy_probe(range_header: str | None, user_agent: str) -> bool:
+    """Return whether a request is the two-byte test read of a lazy-loading snapshotter (stargz or SOCI).
+
+    The snapshotter keeps using the host that serves this read for as long as the layer is mounted.
+    """
+    return range_header == "bytes=0-1" and not _SCRIPTS.match(user_agent)

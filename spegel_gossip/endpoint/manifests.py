@@ -1,0 +1,223 @@
+"""Loads manifests by digest, and resolves tags for clients other than runtimes.
+
+A manifest is verified before it is served or cached, because a client acts on it immediately.
+
+A tag resolves to the digest that the upstream registry most recently returned to any node. An image that is
+pulled through the mirror inherits the time of that response, so copying an image never makes it look newer.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+
+import structlog
+
+from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.resolve.candidates import Candidate, choose
+from spegel_gossip.endpoint.responses import NotAManifestError, ResponseOutcome, TagPolicyError
+from spegel_gossip.interfaces.content import (
+    BlobReader,
+    ContentStore,
+    ContentStoreError,
+    is_committed,
+    read_whole,
+)
+from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, RoutingError, TagRouter
+from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidManifestError, InvalidRangeError
+from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.tag_policy import TagPolicy
+
+log = structlog.get_logger(__name__)
+
+MAX_CACHED_BYTES = 4 * 1024 * 1024
+"""Size of the manifest cache. At a few KiB per image, it holds hundreds of images."""
+
+MAX_CACHED_MANIFEST_BYTES = 256 * 1024
+"""The size of the largest manifest to cache, so that one image cannot evict all others."""
+
+_SNIFFED_BYTES = 64
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedManifest:
+    """A manifest whose content matches its digest."""
+
+    digest: Digest
+    content: bytes
+    media_type: str
+    children: Mapping[Digest, int]
+    """Maps each digest that the manifest references to its size in bytes, in download order."""
+
+    outcome: ResponseOutcome
+    """Whether the manifest came from the local store or from a peer."""
+
+    is_index: bool = False
+
+
+async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
+    """Return False if a blob's size or first bytes show that it is not a manifest."""
+    if blob.size > MAX_MANIFEST_BYTES:
+        return False
+    first = b""
+    if is_committed(blob):
+        with suppress(ContentStoreError):
+            first = await blob.read_at(0, _SNIFFED_BYTES)
+    elif blob.start == 0:
+        first = blob.head
+    if len(first) == blob.size:  # an image config is JSON too, and usually arrives at once
+        try:
+            parse_manifest_untrusted(first)
+        except InvalidManifestError:
+            return False
+    return _may_be_json(first)
+
+
+def _may_be_json(first: bytes) -> bool:
+    return first[:_SNIFFED_BYTES].lstrip()[:1] in b"{"
+
+
+class Manifests:
+    """Loads manifests by digest through an LRU cache."""
+
+    def __init__(self, *, store: ContentStore, fetcher: BlobFetcher) -> None:
+        self._store = store
+        self._fetcher = fetcher
+        self._cached: OrderedDict[Digest, VerifiedManifest] = OrderedDict()
+        self._cached_bytes = 0
+
+    async def get(self, digest: Digest, *, may_lease: bool) -> VerifiedManifest:
+        """Return a manifest from the cache, the local store or a peer.
+
+        Pass `may_lease=True` if the client will fetch the manifest from the upstream registry after a miss.
+        Other nodes can then wait for that copy instead of fetching their own.
+
+        Raises:
+            RoutingError: no node can serve the digest.
+            NotAManifestError: the content is not a manifest.
+        """
+        cached = self._cached.get(digest)
+        if cached is not None:
+            self._cached.move_to_end(digest)
+            metrics.MANIFEST_CACHE_HITS.inc()
+            # A manifest from a peer may have been stored locally since.
+            return replace(cached, outcome=ResponseOutcome.LOCAL) if digest in self._store.blobs() else cached
+        outcome, content = ResponseOutcome.LOCAL, await self._read_local(digest)
+        if content is None:
+            content = await self._fetcher.fetch_manifest(digest, may_lease=may_lease)
+            outcome = ResponseOutcome.PEER
+        try:
+            parsed = parse_manifest_untrusted(content)
+        except InvalidManifestError as exc:
+            raise NotAManifestError(digest) from exc
+        children = {child.digest: child.size for child in parsed.children}
+        manifest = VerifiedManifest(
+            digest, content, parsed.media_type, children, outcome, bool(parsed.manifests)
+        )
+        self._cache(manifest)
+        return manifest
+
+    def is_local(self, digest: Digest) -> bool:
+        return digest in self._store.blobs()
+
+    async def is_manifest(self, digest: Digest) -> bool:
+        """Return whether a blob on this node or on a peer is a manifest, judging by its content.
+
+        A peer's first bytes usually tell. No pull's deadline covers this read, so it must stay small.
+
+        Raises:
+            RoutingError: a node may have the blob, but none responds.
+        """
+        try:
+            if not (self.is_local(digest) or digest in self._cached):
+                first, _ = await self._fetcher.read(digest, start=0, stop=_SNIFFED_BYTES)
+                if not _may_be_json(first):
+                    return False
+            await self.get(digest, may_lease=False)
+        except HoldersSkippedError:
+            raise
+        except (NotAManifestError, NoHolderError, InvalidRangeError):  # an empty blob has no range
+            return False
+        return True
+
+    async def _read_local(self, digest: Digest) -> bytes | None:
+        """Return verified content from the local store, or None if it is missing or corrupt."""
+        try:
+            async with aclosing(await self._store.open(digest)) as reader:
+                if reader.size > MAX_MANIFEST_BYTES:
+                    raise NotAManifestError(digest)
+                content = await read_whole(reader)
+        except ContentStoreError as exc:
+            metrics.count_store_failure(exc)
+            return None
+        if not digest.matches(content):
+            metrics.CORRUPT_MANIFESTS.inc()
+            log.warning(
+                "corrupt manifest in the local store, trying peers; remove it with `ctr -n k8s.io content "
+                "rm DIGEST`",
+                digest=str(digest),
+            )
+            return None
+        return content
+
+    def _cache(self, manifest: VerifiedManifest) -> None:
+        if len(manifest.content) > MAX_CACHED_MANIFEST_BYTES:
+            return
+        # A second request may have read the same manifest meanwhile.
+        replaced = self._cached.pop(manifest.digest, None)
+        self._cached_bytes += len(manifest.content) - (0 if replaced is None else len(replaced.content))
+        self._cached[manifest.digest] = manifest
+        while self._cached_bytes > MAX_CACHED_BYTES:
+            _, dropped = self._cached.popitem(last=False)
+            self._cached_bytes -= len(dropped.content)
+
+
+class Tags:
+    """Resolves tags to digests, using the local store and the cluster's directory."""
+
+    def __init__(self, *, store: ContentStore, router: TagRouter) -> None:
+        self._store = store
+        self._router = router
+
+    async def acceptable(self, name: TagName, policy: TagPolicy, now: float) -> list[Candidate]:
+        """Return the tag's known digests that are recent enough for `policy`, newest first.
+
+        `now` is the current Unix time. The result is never empty.
+
+        Raises:
+            TagPolicyError: the policy accepts none of the digests.
+            RoutingError: no node knows the tag.
+        """
+        if policy.is_never:
+            raise TagPolicyError(name, "the policy for this tag is `never`")
+        known = await self._candidates(name)
+        if accepted := choose(known, policy, now):
+            return accepted
+        reason = policy.reason(choose(known)[0].confirmed_at, now)
+        raise TagPolicyError(name, f"the digest that the cluster has for the tag is too old ({reason})")
+
+    async def _candidates(self, name: TagName) -> list[Candidate]:
+        local = await self._local_candidates(name)
+        try:
+            found = await self._router.lookup_tag(name)
+        except RoutingError:
+            if not local:
+                raise
+            return local
+        # The directory includes this node's record, with its inherited timestamp.
+        others = [candidate for candidate in local if candidate.digest != found.digest]
+        return [Candidate.of_tag_record(found.digest, found.observed_at), *others]
+
+    async def _local_candidates(self, name: TagName) -> list[Candidate]:
+        try:
+            digest = (await self._store.resolve(name)).target.digest
+        except ContentStoreError as exc:
+            metrics.count_store_failure(exc)
+            return []
+        observed_at = self._router.tag_observed_at(name, digest)
+        return [] if observed_at is None else [Candidate.of_tag_record(digest, observed_at)]

@@ -1,0 +1,249 @@
+"""Chooses the response to a request: applies the filters, then tries the local store, then peers.
+
+`server.py` sends the response. After any miss, containerd falls back to the registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.blobs import Blobs
+from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.manifests import Manifests, Tags, VerifiedManifest
+from spegel_gossip.endpoint.resolve.candidates import Candidate
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.responses import (
+    LOCAL,
+    PEER,
+    DeferredToRegistryError,
+    Kind,
+    MissingPlatformError,
+    RegistryResponse,
+    ResponseOutcome,
+    TagPolicyError,
+    content_headers,
+)
+from spegel_gossip.endpoint.rules import FilteredError, RegistryConfig, check_name
+from spegel_gossip.endpoint.sticky import StickyPulls
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
+from spegel_gossip.interfaces.routing import RoutingError, TagRouter
+from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.range import parse_range_header
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
+
+_BY_DIGEST = {
+    **dict.fromkeys(ResponseOutcome, "digest"),
+    ResponseOutcome.LOCAL: "the requested digest is on this node",
+    ResponseOutcome.PEER: "the requested digest is on a peer",
+}
+_API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
+
+
+class Mirror:
+    def __init__(
+        self,
+        *,
+        store: ContentStore,
+        router: TagRouter,
+        fetcher: BlobFetcher,
+        filters: ContentFilter,
+        config: RegistryConfig,
+        reach: Reach | None,
+        resolver: Resolver | None,
+        store_client: Client,
+        wall_clock: Callable[[], float],
+    ) -> None:
+        self._store = store
+        self._filters = filters
+        self._config = config
+        self._reach = reach
+        self._resolver = resolver
+        self._store_client = store_client
+        self._wall_clock = wall_clock
+        self._blobs = Blobs(store=store, fetcher=fetcher)
+        self._manifests = Manifests(store=store, fetcher=fetcher)
+        self._sticky = StickyPulls(self._manifests, self._blobs)
+        self._tags = Tags(store=store, router=router)
+
+    async def respond(
+        self,
+        request: DistributionRequest,
+        *,
+        is_head: bool,
+        range_header: str | None,
+        client: Client,
+        may_hang: bool,
+    ) -> RegistryResponse:
+        """Return the response to a request. The caller sends it and closes its body.
+
+        The If-Range header is ignored, because a blob's content never changes. `may_hang` is whether the
+        client would wait forever for a silent registry.
+
+        Raises:
+            SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
+        """
+        if isinstance(request, ApiRequest):
+            return RegistryResponse(Kind.OTHER, 200, _API_HEADERS, b"{}", ResponseOutcome.LOCAL)
+        reference = request.reference if isinstance(request, ManifestRequest) else request.digest
+        scope = self._reach if self._config.repository_scope else None
+        try:
+            check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
+        except FilteredError:
+            if self._reach is not None and isinstance(reference, Digest):
+                # Before its first byte is stored. The image gets its name only when the pull ends.
+                self._reach.exclude(request.registry, request.repository, (reference,))
+            raise
+        if isinstance(reference, Digest):
+            if await self._is_excluded(reference):
+                raise FilteredError(f"the filters keep {reference} private on this node")
+            # Record the digest even on a miss: this node can share it once containerd has fetched it from the
+            # registry.
+            self._record_references(request, (reference,))
+        resolver = None if client is Client.OTHER else self._resolver
+        if isinstance(request, BlobRequest):
+            response = await self._blob(request, client, is_head=is_head, range_header=range_header)
+            return response.with_decision(_BY_DIGEST[response.outcome])
+        if resolver is None:
+            manifest, why = await self._manifest(request, client, is_head=is_head)
+        elif client.is_sticky:
+            manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
+        else:
+            manifest, why = await self._manifest_for_runtime(
+                request, resolver, is_head=is_head, may_hang=may_hang
+            )
+        self._record_references(request, (manifest.digest, *manifest.children))
+        return _manifest_response(manifest).with_decision(why)
+
+    async def _manifest_for_runtime(
+        self, request: ManifestRequest, resolver: Resolver, *, is_head: bool, may_hang: bool
+    ) -> tuple[VerifiedManifest, str]:
+        """Return the manifest that a container runtime requested, and a short reason for serving it.
+
+        A runtime resolves an image name with a `HEAD` request or a request by tag. `resolver` may refuse
+        these requests, which makes the runtime ask the upstream registry instead.
+        """
+        name = request.name
+        if name.digest is not None and not is_head:
+            manifest = await resolver.fetch_manifest(name, name.digest, self._manifests)
+            return manifest, _BY_DIGEST[manifest.outcome]
+        try:
+            return await resolver.resolve(name, self._manifests, may_hang=may_hang)
+        except DeferredToRegistryError as deferred:
+            # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
+            self._record_references(request, () if deferred.known is None else (deferred.known,))
+            raise
+
+    async def _manifest_for_sticky_client(
+        self, request: ManifestRequest, resolver: Resolver, client: Client
+    ) -> tuple[VerifiedManifest, str]:
+        name = request.name
+        # The request names no platform. Assume this node's only if a retry can correct the guess.
+        platform = None if client is Client.STICKY_NO_RETRY else resolver.catalog.platform
+
+        async def load(digest: Digest) -> VerifiedManifest:
+            manifest = await self._manifests.get(digest, may_lease=False)
+            await self._sticky.require_complete(manifest, platform)
+            return manifest
+
+        if name.digest is not None and self._sticky.is_promised(name):
+            with suppress(RoutingError, DeferredToRegistryError):
+                if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
+                    why = "the manifest belongs to an image index that the mirror just served"
+                    return await load(name.digest), why
+            self._sticky.record_failure(name.digest)
+            raise MissingPlatformError(f"the cluster does not have a complete copy of {name}")
+        is_unqualified = client is Client.STICKY_UNQUALIFIED
+        if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
+            manifest, why = await self._manifest(request, client, is_head=True)
+            await self._sticky.require_complete(manifest, platform)
+        else:
+            manifest, why = await resolver.resolve_anonymously(name, load)
+        if not is_unqualified:
+            self._sticky.promise(name, manifest)
+        return manifest, why
+
+    async def _blob(
+        self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
+    ) -> RegistryResponse:
+        name, digest = request.name, request.digest
+        resolver, requested, guard = self._resolver, parse_range_header(range_header), None
+        if resolver is not None and client is Client.RUNTIME:
+            resolver.admit_blob(name, digest, is_head=is_head)
+            if resolver.handles(name):
+                guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
+        if is_head:
+            return await self._blobs.head(digest)
+        try:
+            return await self._blobs.get(digest, requested, guard_manifest=guard)
+        except RoutingError:
+            if client.is_sticky:
+                self._sticky.record_failure(digest)
+            raise
+
+    async def _is_excluded(self, digest: Digest) -> bool:
+        """Return whether this node stores a blob that the filters keep private."""
+        if self._reach is None or not self._filters.is_set or self._reach.is_reached(digest):
+            return False
+        try:
+            await self._store.size(digest)  # Unlike `blobs`, this finds a blob that has only just arrived.
+        except ContentStoreError:
+            return False
+        return True
+
+    def _record_references(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
+        if self._reach is not None:
+            self._reach.add(request.registry, request.repository, digests)
+
+    async def _manifest(
+        self, request: ManifestRequest, client: Client, *, is_head: bool
+    ) -> tuple[VerifiedManifest, str]:
+        """Load a manifest for a client that is not a runtime. Return it with the reason why it is served."""
+        if isinstance(request.reference, Digest):
+            manifest = await self._manifests.get(request.reference, may_lease=not is_head)
+            return manifest, _BY_DIGEST[manifest.outcome]
+        recorder = self._resolver if client is self._store_client else None
+        try:
+            manifest, why, served = await self._manifest_of_tag(request.reference)
+        except SpegelGossipError:
+            if recorder is not None:
+                await recorder.record_other_pull(request.name, None)
+            raise
+        if recorder is not None:
+            await recorder.record_other_pull(request.name, served)
+        return manifest, why
+
+    async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str, Candidate]:
+        """Resolve a tag to an image that is complete on a node, for any platform.
+
+        The digests that the tag policy accepts are tried, newest first, until a manifest can be loaded.
+        """
+        policy, now = self._config.tag_policies.policy_of(name), self._wall_clock()
+        try:
+            candidates = await self._tags.acceptable(name, policy, now)
+        except TagPolicyError:
+            metrics.TAGS_REFUSED.labels(policy.kind).inc()
+            raise
+        failures: list[RoutingError] = []
+        for candidate in candidates:
+            try:
+                manifest = await self._manifests.get(candidate.digest, may_lease=False)
+            except RoutingError as exc:
+                failures.append(exc)
+            else:
+                return manifest, policy.reason(candidate.confirmed_at, now), candidate
+        raise failures[-1]
+
+
+def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:
+    source = LOCAL if manifest.outcome is ResponseOutcome.LOCAL else PEER
+    headers = content_headers(manifest.digest, manifest.media_type, len(manifest.content), source=source)
+    return RegistryResponse(Kind.MANIFEST, 200, headers, manifest.content, manifest.outcome)

@@ -1,0 +1,68 @@
+"""Remembers which repositories are public, and which imported names also exist upstream.
+
+A response proves something only about the host that sent it. Each fact that a 200 creates therefore names its
+host, and counts only while hosts.toml lists that host. Only the registry itself can show that a repository is
+public, because a cache may serve private images to anyone.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from spegel_gossip.endpoint.resolve.probe import EndpointsOf, Outcome, ProbeResult
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.routing import Facts
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference, repository_of
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    facts: Facts
+    endpoints_of: EndpointsOf
+
+    async def is_public(self, name: Reference) -> bool:
+        """Return whether the image's repository allowed anonymous access when a node last probed it."""
+        public_at_ms, private_at_ms = await self._visibility(name)
+        return public_at_ms > private_at_ms
+
+    async def surveyed_at_ms(self, name: Reference) -> int:
+        """Return when a node last learned whether the repository is public, or 0."""
+        return max(await self._visibility(name))
+
+    async def record_visibility(self, name: Reference, result: ProbeResult, at_ms: int) -> None:
+        """Publish the registry's response above all earlier ones, even if those came from a wrong clock."""
+        if result.endpoint is not None and result.proves_public:
+            key = _key(FactKind.PUBLIC, repository_of(name), result.endpoint)
+        elif result.outcome is Outcome.DENIED:
+            key = FactKey(FactKind.PRIVATE, repository_of(name))
+        else:
+            return
+        self.facts.publish(key, Fact(max(at_ms, await self.surveyed_at_ms(name) + 1)))
+
+    async def is_listed(self, name: Reference) -> bool:
+        """Return whether one of the registry's hosts had the name when a node last probed it."""
+        return await self._latest(await self._listing_keys(name)) > 0
+
+    async def record_listing(self, name: Reference, result: ProbeResult, at_ms: int) -> None:
+        if result.endpoint is not None and result.outcome is Outcome.FOUND:
+            self.facts.publish(_key(FactKind.LISTED, str(name), result.endpoint), Fact(at_ms))
+        elif result.outcome is Outcome.NOT_FOUND:
+            for key in await self._listing_keys(name):
+                self.facts.withdraw(key)
+
+    async def _listing_keys(self, name: Reference) -> list[FactKey]:
+        return [_key(FactKind.LISTED, str(name), one) for one in await self.endpoints_of(name.registry)]
+
+    async def _visibility(self, name: Reference) -> tuple[int, int]:
+        """Return when a probe last found the repository public, and when private."""
+        repository, endpoints = repository_of(name), await self.endpoints_of(name.registry)
+        public = [_key(FactKind.PUBLIC, repository, one) for one in endpoints if one.shows_public_access]
+        return await self._latest(public), await self._latest([FactKey(FactKind.PRIVATE, repository)])
+
+    async def _latest(self, keys: list[FactKey]) -> int:
+        return max([fact.version for key in keys if (fact := await self.facts.lookup(key))], default=0)
+
+
+def _key(kind: FactKind, subject: str, endpoint: RegistryEndpoint) -> FactKey:
+    return FactKey(kind, f"{subject} at {endpoint.url}")

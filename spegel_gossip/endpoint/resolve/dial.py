@@ -1,0 +1,217 @@
+"""Connects to a registry as containerd does: with the node's resolver, CAs, client certificate and proxy."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import certifi
+import httpcore
+import trio
+
+from spegel_gossip.net.proxies import Proxies, is_loopback
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.util.node_files import OWN_ROOT
+from spegel_gossip.util.resources import run_in_thread
+
+CONNECT_TIMEOUT: Final = 3.5
+"""Seconds for a TCP connection. The kernel sends at least three SYNs in this time."""
+
+NEXT_ADDRESS_AFTER: Final = 0.25
+"""Seconds after which the next address of a host is tried in parallel (Happy Eyeballs)."""
+
+MAX_ADDRESSES: Final = 16
+
+_CA_BUNDLES: Final = (
+    "etc/ssl/certs/ca-certificates.crt",
+    "etc/pki/tls/certs/ca-bundle.crt",
+    "etc/ssl/ca-bundle.pem",
+    "etc/pki/tls/cacert.pem",
+    "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "etc/ssl/cert.pem",
+)
+"""The files in which Go programs look for the system's CAs."""
+
+_TCP_INFO_RTT: Final = struct.Struct("68xI")
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeView:
+    """What the mirror knows of containerd's way to one registry."""
+
+    endpoints: Sequence[RegistryEndpoint]
+    environment: Mapping[str, str]
+
+    root: Path = OWN_ROOT
+    """The directory under which the node's `/etc` is visible."""
+
+    def proxy_of(self, url: str) -> str | None:
+        if is_loopback(urlsplit(url).hostname or ""):
+            return None
+        named = {
+            scheme: self.environment.get(f"{scheme.upper()}_PROXY")
+            or self.environment.get(f"{scheme}_proxy", "")
+            for scheme in ("http", "https", "no")
+        }
+        return Proxies(named).proxy_of(url)
+
+    def tls_context(self, endpoint: RegistryEndpoint, *, verify: bool) -> ssl.SSLContext:
+        """Return the TLS settings for an endpoint. This call blocks.
+
+        Raises:
+            OSError: the client certificate cannot be loaded.
+        """
+        client = tuple(
+            (certificate, key, Path(certificate).stat().st_mtime_ns)
+            for certificate, key in endpoint.client_files
+        )
+        if not verify or endpoint.skip_verify:
+            return _tls_context(None, None, client)
+        bundles = [str(root / name) for root in (self.root, OWN_ROOT) for name in _CA_BUNDLES]
+        system = next(_read_all([self.environment.get("SSL_CERT_FILE", ""), *bundles, certifi.where()]), "")
+        return _tls_context(
+            (system, *_read_all(endpoint.ca_files)), self.environment.get("SSL_CERT_DIR"), client
+        )
+
+
+class SlowLookupError(Exception):
+    """A DNS lookup has not ended in time."""
+
+
+class Dialer(httpcore.AsyncNetworkBackend):
+    """Opens the TCP connections of one probe, and records how that went."""
+
+    def __init__(self, root: Path, lookup_timeout: float, on_connected: Callable[[], None]) -> None:
+        self._root = root
+        self._lookup_timeout = lookup_timeout
+        self._on_connected = on_connected
+        self.lookup_seconds = 0.0
+        self.round_trip = 0.0
+
+    async def connect_tcp(
+        self,
+        host: str,
+        port: int,
+        timeout: float | None = None,  # noqa: ARG002, ASYNC109 - httpcore's signature
+        local_address: str | None = None,  # noqa: ARG002
+        socket_options: Iterable[httpcore.SOCKET_OPTION] | None = None,  # noqa: ARG002
+    ) -> httpcore.AsyncNetworkStream:
+        began_at = trio.current_time()
+        with trio.move_on_after(self._lookup_timeout) as lookup:
+            addresses = await _look_up(host, self._root)
+        self.lookup_seconds = max(self.lookup_seconds, trio.current_time() - began_at)
+        if lookup.cancelled_caught:
+            raise SlowLookupError
+        with trio.move_on_after(CONNECT_TIMEOUT):
+            stream = await _connect(addresses[:MAX_ADDRESSES], port)
+            self.round_trip = _round_trip(stream)
+            self._on_connected()
+            return stream
+        raise httpcore.ConnectTimeout
+
+
+async def _connect(addresses: Sequence[str], port: int) -> httpcore.AsyncNetworkStream:
+    streams: list[httpcore.AsyncNetworkStream] = []
+    errors: list[httpcore.ConnectError] = []
+
+    async def attempt(address: str, failed: trio.Event) -> None:
+        try:
+            streams.append(await httpcore.TrioBackend().connect_tcp(address, port))
+            nursery.cancel_scope.cancel()
+        except httpcore.ConnectError as exc:
+            errors.append(exc)
+            failed.set()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                nursery.start_soon(attempt, address, failed := trio.Event())
+                with trio.move_on_after(NEXT_ADDRESS_AFTER):
+                    await failed.wait()
+        if streams:
+            return streams.pop()
+        raise errors[0]
+    finally:
+        with trio.CancelScope(shield=True):
+            for stream in streams:
+                await stream.aclose()
+
+
+def _round_trip(stream: httpcore.AsyncNetworkStream) -> float:
+    """Return the kernel's measurement in seconds, which CPU load does not distort, or 0 if it has none."""
+    with suppress(AttributeError, OSError, struct.error):
+        info = stream.get_extra_info("socket").getsockopt(
+            socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size
+        )
+        return float(_TCP_INFO_RTT.unpack(info)[0]) / 1e6
+    return 0.0
+
+
+async def _look_up(host: str, root: Path) -> list[str]:
+    """Return a host's addresses from the node's resolver, or else from this process's.
+
+    The mounted copy of the node's configuration can be stale, so its failure alone must not look like an
+    outage.
+    """
+    try:
+        return [str(socket.getaddrinfo(host, None, flags=socket.AI_NUMERICHOST)[0][4][0])]
+    except UnicodeError as exc:
+        raise socket.gaierror(socket.EAI_NONAME, "not a valid host name") from exc
+    except socket.gaierror:
+        pass  # not an address
+    if root != OWN_ROOT and (
+        addresses := await run_in_thread(_look_up_on_node, host, root, abandon_on_cancel=True)
+    ):
+        return addresses
+    found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(str(entry[4][0]) for entry in found))
+
+
+def _look_up_on_node(host: str, root: Path) -> list[str]:
+    # The kubelet copies the node's hosts file into a pod on the host network.
+    lines = (
+        line.partition("#")[0].lower().split()
+        for text in _read_all([root / "etc/hosts", "/etc/hosts"])
+        for line in text.splitlines()
+    )
+    if addresses := [fields[0] for fields in lines if host.lower() in fields[1:]]:
+        return addresses
+    if not (root / "etc/resolv.conf").exists():
+        return []
+    # Imported on demand, because dnspython takes several megabytes.
+    from spegel_gossip.endpoint.resolve.node_dns import addresses_of
+
+    return addresses_of(host, root / "etc/resolv.conf")
+
+
+def _read_all(paths: Iterable[str | Path]) -> Iterator[str]:
+    """Yield the text of each file that is readable. In a pod, some of the node's files are not mounted."""
+    for path in paths:
+        with suppress(OSError):
+            yield Path(path).read_text(encoding="ascii", errors="ignore")
+
+
+@lru_cache(maxsize=16)  # loading the system's authorities takes longer than a probe
+def _tls_context(
+    authorities: tuple[str, ...] | None, directories: str | None, client: tuple[tuple[str, str, int], ...]
+) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if authorities is None:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    for authority in authorities or ():
+        with suppress(ssl.SSLError, ValueError):
+            context.load_verify_locations(cadata=authority)
+    if directories:
+        with suppress(OSError):
+            context.load_verify_locations(capath=directories)
+    for certificate, key, _modified_at in client:
+        context.load_cert_chain(certificate, key or None, password="")
+    return context

@@ -1,0 +1,161 @@
+"""Follows the images in this node's store, matches them to pulls, and publishes the facts about them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+import trio
+
+from spegel_gossip.endpoint.resolve.catalog import Catalog
+from spegel_gossip.endpoint.resolve.decision import (
+    Origin,
+    effective_policy,
+)
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.interfaces.content import (
+    BlobAdded,
+    BlobRemoved,
+    ContentEvent,
+    ImageChanged,
+    ImageRemoved,
+    TagChanged,
+    TagRemoved,
+    local_manifest,
+)
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.ledger.resolutions import Resolutions
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
+
+BACKLOG_WORKERS: Final = 8
+"""Images that are published concurrently at startup. Each takes a call to containerd."""
+
+
+class LocalImages:
+    def __init__(
+        self,
+        catalog: Catalog,
+        upstreams: Upstreams,
+        pulls: Resolutions,
+        *,
+        filters: ContentFilter,
+        config: RegistryConfig,
+    ) -> None:
+        self._catalog = catalog
+        self._upstreams = upstreams
+        self._pulls = pulls
+        self._filters = filters
+        self._config = config
+        self._images: dict[Reference, ImageChanged] = {}
+        self._tag_counts: Counter[Reference] = Counter()
+        self._published: dict[Reference, dict[FactKey, Fact]] = {}
+        self._backlog: dict[Reference, ImageChanged] = {}
+        self._has_backlog = trio.Event()
+        self.is_publishing = False
+
+    async def run(self) -> None:
+        while True:
+            await self._has_backlog.wait()
+            self._has_backlog = trio.Event()
+            async with trio.open_nursery() as workers:
+                for _ in range(BACKLOG_WORKERS):
+                    workers.start_soon(self._publish_backlog)
+            self.is_publishing = self._has_backlog.is_set()
+
+    async def _publish_backlog(self) -> None:
+        while self._backlog:
+            await self._publish(self._backlog.popitem()[1])
+            await trio.lowlevel.checkpoint()
+
+    async def on_content(self, event: ContentEvent) -> None:
+        match event:
+            case BlobAdded(digest):
+                # Other nodes may be pulling the same image, so this does not wait for the layers.
+                if (
+                    requested := self._pulls.manifest_stored(digest, int(1000 * self._catalog.wall_clock()))
+                ) is not None:
+                    self._catalog.scope.add(requested, digest)
+            case BlobRemoved(digest):
+                self._catalog.scope.blob_removed(digest)
+            case ImageChanged(name) if self._filters.allows_image(name):
+                self._pulls.stored(name, event.digest)
+                self._forget(name)
+                self._images[name] = event
+                if name.tag is not None:
+                    self._tag_counts[pinned(name, event.digest)] += 1
+                await self._update(name)
+            case ImageRemoved(name):
+                self._forget(name)
+                self._replace_facts(name, {})
+            case TagChanged(tag) | TagRemoved(tag):
+                # The image became complete or incomplete.
+                await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
+            case _:
+                pass
+
+    def _forget(self, name: Reference) -> None:
+        if (image := self._images.pop(name, None)) is not None and name.tag is not None:
+            key = pinned(name, image.digest)
+            self._tag_counts[key] -= 1
+            if not self._tag_counts[key]:
+                del self._tag_counts[key]
+
+    async def _update(self, name: Reference) -> None:
+        """Publish the current state of a local image to the cluster.
+
+        Images that already existed at startup are published in the background, so that they do not delay the
+        handling of new changes.
+        """
+        if (image := self._images.get(name)) is None:
+            return
+        if image.updated_at >= self._catalog.started_at:
+            await self._publish(image)
+        else:
+            self._backlog[name] = image
+            self._has_backlog.set()
+            self.is_publishing = True
+
+    async def _publish(self, image: ImageChanged) -> None:
+        was_deferred = self._pulls.expects(image.name, image.digest, int(image.updated_at * 1000))
+        origin = await self._catalog.origin_in_store(image, was_deferred=was_deferred)
+        # containerd also stores a maintenance page as a tag's target, before it fails the pull.
+        if origin is Origin.PULLED and await local_manifest(self._catalog.store, image.digest) is not None:
+            if not image.is_spare:
+                self._finish_pull(image)
+            if self._may_survey(image):
+                self._upstreams.note_pulled_image(image.name, is_local=True)
+        facts = await self._catalog.describe(image, origin)
+        if self._images.get(image.name) == image:
+            self._replace_facts(image.name, facts)
+
+    def _may_survey(self, image: ImageChanged) -> bool:
+        """Return whether the image came from a registry that the mirror may probe."""
+        is_copy_of_import = self._catalog.facts.own(
+            FactKey(FactKind.LOCAL, str(pinned(image.name, image.digest)))
+        )
+        is_probed = effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK
+        return self._catalog.pull_sources is not None and is_probed and not is_copy_of_import
+
+    def _finish_pull(self, image: ImageChanged) -> None:
+        pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
+        if pull is None:
+            has_other_tag = self._tag_counts[pinned(image.name, image.digest)] > 1
+            self._catalog.record_unseen_pull(image, has_other_tag=has_other_tag)
+            return
+        self._catalog.confirm(image.name, image.digest, pull.version)
+        if pull.is_watched and effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK:
+            resolved_at_ms = self._catalog.cluster_ms(pull.resolved_at_ms / 1000)
+            self._upstreams.pull_succeeded(
+                image.name, resolved_at_ms=resolved_at_ms, could_connect=pull.could_connect
+            )
+
+    def _replace_facts(self, name: Reference, facts: dict[FactKey, Fact]) -> None:
+        for key in self._published.pop(name, {}).keys() - facts.keys():
+            self._catalog.facts.withdraw(key)
+        for key, fact in facts.items():
+            self._catalog.facts.publish(key, fact)
+        if facts:
+            self._published[name] = facts

@@ -1,0 +1,521 @@
+"""Drives each registry's circuit breaker: runs its checks and probes, and shares what they find."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.resolve.access import Access
+from spegel_gossip.endpoint.resolve.breaker import (
+    MEMORY,
+    Breaker,
+    Event,
+    Progress,
+    State,
+    Step,
+    Trust,
+    is_outage,
+    trust,
+)
+from spegel_gossip.endpoint.resolve.decision import RegistryState
+from spegel_gossip.endpoint.resolve.probe import PATIENCE, Depth, EndpointsOf, Outcome, Probe, ProbeResult
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.routing import Facts
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import Check, Finding, format_names
+
+log = structlog.get_logger(__name__)
+
+CHECK_INTERVAL: Final = 10.0
+"""Seconds for which a check that did not fail serves all pulls from its registry."""
+
+NEAR: Final = 0.05
+"""Round-trip time in seconds below which every pull opens a connection, even within `CHECK_INTERVAL`."""
+
+PROBE_WAIT: Final = 4.5
+"""Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
+
+PATIENT_WAIT: Final = PATIENCE + PROBE_WAIT
+"""The same for a pull that would hang at a silent registry, so that no retry would follow."""
+
+ATTEMPTS: Final = 3
+"""Failures in a row after which a probe has failed, unless they would take longer than containerd waits."""
+
+ATTEMPT_INTERVAL: Final = 0.05
+
+UNREACHABLE_INTERVAL: Final = 5.0
+"""Seconds for which a connect timeout is reused."""
+
+RATE_WINDOW: Final = 1.0
+"""Seconds between a probe and the retry that follows it. Some registries allow one request a second."""
+
+SURVEY_INTERVAL_MS: Final = 3_600_000
+"""Age at which the cluster's knowledge of whether a repository is public is renewed after a pull."""
+
+MAX_PROBES: Final = 256
+"""Maximum number of concurrent probes. Beyond it, a registry is assumed to be up."""
+
+MAX_REGISTRIES: Final = 256
+MAX_SURVEYED: Final = 4_096
+
+_STATES: Final = {Outcome.FOUND: RegistryState.HAS_IMAGE, Outcome.NOT_FOUND: RegistryState.LACKS_IMAGE}
+_NO_RESULT: Final = ProbeResult(Outcome.INCONCLUSIVE, "no registry outage has been detected")
+_PENDING: Final = ProbeResult(Outcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
+_FIX_PROBES: Final = (
+    "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
+    "certificates as containerd"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    state: RegistryState
+    detail: str
+
+    digest: Digest | None = None
+    """The digest that the registry returned for the image."""
+
+    is_probed: bool = False
+    """Whether a probe of this name has just used up one of the registry's responses."""
+
+    probe: ProbeResult | None = None
+    """The result of this pull's probe of the name, if it sent one."""
+
+    cannot_connect: bool = False
+    """Whether the latest probe got no connection. If containerd's pull succeeds, probes are blocked."""
+
+
+_DECLARED: Final = Assessment(RegistryState.DOWN, "an operator has declared an outage")
+
+
+@dataclass(slots=True)
+class _Probe:
+    name: Reference
+    depth: Depth
+    started_at: float
+    result: ProbeResult = _PENDING
+    event: Event = Event.PENDING
+    done: trio.Event = field(default_factory=trio.Event)
+
+    is_awaited: bool = False
+    """Whether a pull asked for it. Other probes only collect facts, and do not move the breaker."""
+
+
+@dataclass(slots=True)
+class _Registry:
+    breaker: Breaker = field(default_factory=Breaker)
+    latest: _Probe | None = None
+    ended_at: float = -math.inf
+    checked_at: float = -math.inf
+    blocked_at_ms: int = 0
+    has_pulled_images: bool = False
+
+    @property
+    def result(self) -> ProbeResult:
+        return _NO_RESULT if self.latest is None else self.latest.result
+
+
+class Upstreams:
+    def __init__(
+        self,
+        probe: Probe,
+        endpoints_of: EndpointsOf,
+        facts: Facts,
+        unix_ms: Callable[[], int],
+        is_declared_down: Callable[[str], bool],
+    ) -> None:
+        self.access = Access(facts, endpoints_of)
+        self._probe = probe
+        self._facts = facts
+        self._unix_ms = unix_ms
+        self._is_declared_down = is_declared_down
+        self._registries: BoundedTable[str, _Registry] = BoundedTable(MAX_REGISTRIES)
+        self._next_survey_at_ms: BoundedTable[str, int] = BoundedTable(MAX_SURVEYED)
+        self._running: list[_Probe] = []
+        # Bounded by MAX_PROBES and MAX_SURVEYED.
+        self._tasks, self._queued = trio.open_memory_channel[Callable[[], Awaitable[None]]](math.inf)
+
+    async def run(self) -> None:
+        """Run probes in their own tasks, so that a probe outlives the request that started it."""
+        async with trio.open_nursery() as nursery:
+            async for task in self._queued:
+                nursery.start_soon(task)
+
+    # -- pulls ----------------------------------------------------------------------------------
+
+    async def refresh(self, registry: str) -> None:
+        """Ask the cluster whether probes of `registry` are blocked. Call this before `assess`."""
+        blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
+        self._registry(registry).blocked_at_ms = 0 if blocked is None else blocked.version
+
+    async def assess(self, name: Reference, *, is_retry: bool, may_hang: bool = False) -> Assessment:
+        """Return the state of the registry for a pull that containerd can try by itself.
+
+        `may_hang` is whether containerd would wait forever for a silent registry, although the cluster could
+        serve the image. The pull then waits here instead, until the registry responds or has failed.
+        """
+        if self._is_declared_down(name.registry):
+            return _DECLARED
+        registry, now = self._registry(name.registry), trio.current_time()
+        step = registry.breaker.handle(Event.RETRY if is_retry else Event.PULL, now)
+        trusted = self._trust(name.registry)
+        if trusted is Trust.NONE or (trusted is Trust.AFTER_RETRY and step is Step.CHECK):
+            self._start(name, Depth.PING)
+            return self._assessment(name.registry, Step.DEFER)
+        may_hang = may_hang and await self._has_responded(name.registry)
+        if step is Step.CHECK:
+            is_checked = now - registry.checked_at < CHECK_INTERVAL and not (
+                may_hang and registry.result.is_silent
+            )
+            if is_checked and registry.result.round_trip > NEAR:
+                return self._assessment(name.registry, Step.DEFER)
+            step, result = await self._await(
+                name, Depth.CONNECT if is_checked else Depth.PING, may_hang=False
+            )
+            # containerd never requests /v2/, so only the silence of the manifest is an outage.
+            if step is not Step.PROBE and not (may_hang and result.is_silent):
+                return self._assessment(name.registry, step, result)
+        assessment = await self.assess_exactly(name, may_hang=may_hang)
+        if assessment.state is RegistryState.RATE_LIMITED and not is_retry:
+            # The limit may apply only to anonymous requests.
+            return replace(assessment, state=RegistryState.UNDISCLOSED)
+        if is_retry and assessment.state is RegistryState.HAS_IMAGE:
+            await trio.sleep(RATE_WINDOW)
+        return assessment
+
+    async def assess_exactly(self, name: Reference, *, may_hang: bool = False) -> Assessment:
+        """Return the state of the registry, and whether it has `name`."""
+        if self._is_declared_down(name.registry):
+            return _DECLARED
+        step, result = await self._await(name, Depth.RESOLVE, may_hang=may_hang)
+        if result.outcome is Outcome.THROTTLED and not result.doubt and await self.access.is_public(name):
+            return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
+        if result.outcome in _STATES:
+            return Assessment(
+                _STATES[result.outcome], result.detail, result.digest, is_probed=True, probe=result
+            )
+        return replace(
+            self._assessment(name.registry, step, result),
+            is_probed=result.outcome is Outcome.DENIED,
+            probe=result,
+        )
+
+    async def assess_for_import(self, name: Reference, *, may_hang: bool) -> Assessment:
+        """Check whether the upstream registry also has `name`, an image that was imported on a node.
+
+        If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
+        """
+        assessment = await self.assess_exactly(name, may_hang=may_hang)
+        if assessment.probe is not None and assessment.state in _STATES.values():
+            await self.access.record_listing(name, assessment.probe, self._unix_ms())
+        elif assessment.state is not RegistryState.DOWN and await self.access.is_listed(name):
+            return replace(assessment, state=RegistryState.HAS_IMAGE)
+        return assessment
+
+    async def is_up(self, name: Reference) -> bool:
+        """Return whether the registry answers a probe of `name` now. In doubt, return False."""
+        if self._is_declared_down(name.registry):
+            return False
+        probe = self._start(name, Depth.RESOLVE)
+        await probe.done.wait()
+        return probe.result.progress is Progress.COMPLETED and not probe.result.outcome.is_failure
+
+    def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
+        """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
+        registry = self._registry(name.registry)
+        registry.breaker.handle(
+            Event.RESPONSE, trio.current_time() - (self._unix_ms() - resolved_at_ms) / 1000
+        )
+        if not could_connect and registry.result.progress is Progress.NONE:
+            registry.blocked_at_ms = resolved_at_ms
+            self._facts.publish(FactKey(FactKind.PROBES_BLOCKED, name.registry), Fact(resolved_at_ms))
+            # The registry may have returned between the probe and the pull. A connection withdraws the fact.
+            self._start(name, Depth.PING)
+        self._queue_survey(name, repository_of(name))
+
+    def note_pulled_image(self, name: Reference, *, is_local: bool) -> None:
+        """Record that the cluster holds an image that was pulled, so the cluster is not air-gapped."""
+        self._registry(name.registry).has_pulled_images = True
+        if is_local and not self._progress(name.registry):
+            self._queue_survey(name, name.registry)
+
+    # -- reports --------------------------------------------------------------------------------
+
+    def last_assessment(self, registry: str) -> Assessment:
+        """Return the registry's state as far as it is known without a probe."""
+        if self._is_declared_down(registry):
+            return _DECLARED
+        known = self._registries.get(registry)
+        if known is None or known.breaker.state(trio.current_time()) is State.CLOSED:
+            return Assessment(RegistryState.UNDISCLOSED, _NO_RESULT.detail)
+        return self._assessment(registry, Step.FALL_BACK)
+
+    def is_responding(self, registry: str, host: RegistryEndpoint) -> bool:
+        """Return whether `host` answered the latest check or probe of `registry`."""
+        result = self._registries.get(registry, _Registry()).result
+        return result.endpoint == host and bool(result.status) and not result.outcome.is_failure
+
+    def considered_down(self) -> list[str]:
+        return [name for name in self._registries if self.last_assessment(name).state is RegistryState.DOWN]
+
+    def last_probe_age(self) -> float | None:
+        """Return the seconds since a probe of any registry ended, or None if none has."""
+        ends = [registry.ended_at for registry in self._registries.values() if registry.latest is not None]
+        return trio.current_time() - max(ends) if ends else None
+
+    def findings(self) -> Iterator[Finding]:
+        air_gapped = []
+        for name, registry in self._registries.items():
+            result, age = registry.result, trio.current_time() - registry.ended_at
+            if self._is_declared_down(name):
+                continue
+            if self.last_assessment(name).state is RegistryState.DOWN:
+                yield Check.REGISTRY.warn(
+                    f"{name} is considered down ({result.detail}, {age:.0f} s ago); "
+                    "the cluster serves the images that it holds",
+                    f"check the registry; if it is up, {_FIX_PROBES}",
+                )
+            elif result.doubt and registry.latest and registry.latest.is_awaited:
+                summary, remedy = result.doubt.value
+                yield Check.REGISTRY.warn(f"{summary.format(name)}, so outages go undetected", remedy)
+            elif self._trust(name) is not Trust.FULL and result.progress is Progress.NONE:
+                yield Check.REGISTRY.warn(
+                    f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
+                    _FIX_PROBES,
+                )
+            elif self._lacks_cover(name, result) and registry.has_pulled_images:
+                yield Check.REGISTRY.warn(
+                    f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
+                    "have no outage cover",
+                    f"{_FIX_PROBES}; in an outage, run `spegel-gossip outage start {name} --for 1h`",
+                )
+            elif self._lacks_cover(name, result):
+                air_gapped.append(name)
+        yield Check.REGISTRY.ok(
+            f"these registries have never responded, as expected in an air-gapped cluster: "
+            f"{format_names(air_gapped)}"
+            if air_gapped
+            else "no upstream registry outage detected"
+        )
+
+    def _lacks_cover(self, registry: str, result: ProbeResult) -> bool:
+        best = self._progress(registry)
+        if result.outcome.is_failure:
+            return not is_outage(result.progress, best)
+        return result is not _NO_RESULT and best < Progress.RESPONDED
+
+    # -- verdicts -------------------------------------------------------------------------------
+
+    def _assessment(self, registry: str, step: Step, own: ProbeResult = _NO_RESULT) -> Assessment:
+        """Combine the breaker's step with the trust in probes. `own` is the result of the pull's probe."""
+        latest = self._registries.get(registry, _Registry()).result
+        result = latest if own is _NO_RESULT or own is _PENDING else own
+        best, is_failure = self._progress(registry), result.outcome.is_failure
+        cannot_connect = is_failure and result.progress is Progress.NONE
+        if result.doubt or self._trust(registry) is Trust.NONE:
+            state = RegistryState.UNDISCLOSED
+        elif step is Step.FALL_BACK and is_failure and is_outage(result.progress, best):
+            state = RegistryState.DOWN
+        elif (step is Step.FALL_BACK and cannot_connect) or (own is _PENDING and not best):
+            state = RegistryState.NEVER_REACHED
+        elif step is Step.FALL_BACK or own.has_bad_certificate:
+            state = RegistryState.SUSPECT
+        else:
+            state = RegistryState.UNDISCLOSED
+        # While the pull's probe is pending, the check before it may show why.
+        is_telling = is_failure or (result is not _NO_RESULT and result.progress is Progress.NONE)
+        return Assessment(state, (result if is_telling else own).detail, cannot_connect=cannot_connect)
+
+    def _trust(self, registry: str) -> Trust:
+        known = self._registries.get(registry)
+        if known is None or not known.blocked_at_ms:
+            return Trust.FULL
+        if not self._progress(registry) and known.result.progress is Progress.NONE:
+            return Trust.NONE
+        reached = self._facts.own(FactKey(FactKind.REACHED, registry))
+        reached_at = 0 if reached is None else reached.version / 1000
+        return trust(reached_at=reached_at, blocked_at=known.blocked_at_ms / 1000, now=self._unix_ms() / 1000)
+
+    def _progress(self, registry: str) -> Progress:
+        """Return the furthest that a probe of any node is known to have got, at a host that is in use."""
+        fact = self._facts.own(FactKey(FactKind.PROGRESS, registry))
+        result = self._registries.get(registry, _Registry()).result
+        is_direct = result.server is not None and not result.has_cache
+        has_responded = fact is not None and fact.version >= Progress.RESPONDED
+        if is_direct and has_responded and not self._facts.own(FactKey(FactKind.SERVER_REACHED, registry)):
+            return Progress.NONE  # Only a cache responded, and it has been removed.
+        return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
+
+    async def _has_responded(self, registry: str) -> bool:
+        """Return whether the registry has ever responded to a probe. Otherwise its silence proves nothing."""
+        if self._progress(registry) < Progress.RESPONDED:
+            await self._copy_progress(registry)
+        return self._progress(registry) >= Progress.RESPONDED
+
+    def _registry(self, name: str) -> _Registry:
+        registry = self._registries[name] = self._registries.get(name) or _Registry()
+        return registry
+
+    # -- probes ---------------------------------------------------------------------------------
+
+    async def _await(self, name: Reference, depth: Depth, *, may_hang: bool) -> tuple[Step, ProbeResult]:
+        registry = self._registry(name.registry)
+        is_recent = trio.current_time() - registry.ended_at < UNREACHABLE_INTERVAL
+        probe = registry.latest
+        if probe is None or not (is_recent and probe.result.outcome is Outcome.UNREACHABLE):
+            probe = self._start(name, depth)
+            probe.is_awaited = True
+            is_stalled = registry.breaker.state(trio.current_time()) is State.STALLED
+            with trio.move_on_after(PATIENT_WAIT if may_hang and not is_stalled else PROBE_WAIT):
+                await probe.done.wait()
+        return registry.breaker.handle(probe.event, probe.started_at), probe.result
+
+    def _start(self, name: Reference, depth: Depth) -> _Probe:
+        now = trio.current_time()
+        for probe in self._running:
+            is_same = probe.name.registry == name.registry if depth.is_check else probe.name == name
+            # An older probe may hang on a connection from before the registry's return.
+            if is_same and probe.depth is depth and now - probe.started_at < PROBE_WAIT:
+                return probe
+        probe = _Probe(name, depth, now)
+        if len(self._running) < MAX_PROBES:
+            self._running.append(probe)
+            self._tasks.send_nowait(partial(self._run_probe, probe))
+        else:
+            probe.done.set()
+        return probe
+
+    async def _run_probe(self, probe: _Probe) -> None:
+        name = probe.name
+        result = await self._probe_patiently(probe)
+        is_late = trio.current_time() - probe.started_at > PROBE_WAIT
+        self._publish(name, probe.depth, result)
+        if result.outcome.is_failure:
+            await self._copy_progress(name.registry)
+        is_slow = probe.depth is Depth.PING and result.outcome is Outcome.INCONCLUSIVE
+        if is_slow and self._progress(name.registry) is Progress.CONNECTED:
+            self._queue_survey(name, name.registry)  # slowness often precedes an outage
+        probe.result = result
+        if not result.outcome.is_failure:
+            probe.event = Event.RESPONSE
+        elif result.is_silent:
+            probe.event = Event.LATE_FAILURE
+        elif probe.depth.is_check and result.outcome is not Outcome.UNREACHABLE:
+            probe.event = Event.CHECK_FAILED
+        else:
+            probe.event = Event.LATE_FAILURE if is_late and not probe.depth.is_check else Event.FAILURE
+        # A mere connection adds nothing to the check before it.
+        if probe.depth is not Depth.CONNECT or result.outcome.is_failure:
+            metrics.PROBES.labels(result.outcome.name.lower()).inc()
+            self._record(probe)
+        self._running.remove(probe)
+        probe.done.set()
+
+    async def _probe_patiently(self, probe: _Probe) -> ProbeResult:
+        if probe.depth.is_check:
+            return await self._probe(probe.name, probe.depth)
+        attempts = 0
+        while True:
+            result = await self._without_cache_miss(probe.name.registry, await self._probe(probe.name))
+            attempts += 1
+            average = (trio.current_time() - probe.started_at) / attempts
+            is_over = attempts == ATTEMPTS or average * (attempts + 1) > PATIENCE
+            if result.outcome is not Outcome.FAILED or is_over:
+                return result
+            await trio.sleep(ATTEMPT_INTERVAL)
+
+    async def _without_cache_miss(self, registry: str, result: ProbeResult) -> ProbeResult:
+        """Convert a pull-through cache's 404 into a failure if the registry behind the cache is down.
+
+        If no node has ever reached the registry itself, the cache is the only source of images, and its 404
+        stands.
+        """
+        server = result.server
+        if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:
+            return result
+        was_reached = await self._facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
+        return replace(server, outcome=Outcome.FAILED, doubt=result.doubt) if was_reached else result
+
+    def _record(self, probe: _Probe) -> None:
+        name, now = probe.name.registry, trio.current_time()
+        registry = self._registry(name)
+        was_closed = registry.breaker.state(now) is State.CLOSED
+        if probe.is_awaited:
+            registry.breaker.handle(probe.event, probe.started_at)
+        if registry.latest is None or registry.latest.started_at <= probe.started_at:
+            registry.latest, registry.ended_at = probe, now
+            if probe.result.outcome.is_failure or probe.result.has_bad_certificate:
+                registry.checked_at = -math.inf
+            elif probe.depth is Depth.PING:
+                registry.checked_at = now
+        is_closed = registry.breaker.state(now) is State.CLOSED
+        if was_closed and not is_closed:
+            log.warning("registry probe failed", registry=name, reason=probe.result.detail)
+        elif is_closed and not was_closed:
+            log.info("registry is reachable again", registry=name)
+
+    # -- facts ----------------------------------------------------------------------------------
+
+    def _publish(self, name: Reference, depth: Depth, result: ProbeResult) -> None:
+        now = Fact(self._unix_ms())
+        self._raise_progress(name.registry, result.progress)
+        if result.progress >= Progress.CONNECTED:
+            self._facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, name.registry))
+        if result.progress >= Progress.RESPONDED:
+            self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)
+        if result.server is not None and result.server.progress >= Progress.RESPONDED:
+            self._facts.publish(FactKey(FactKind.SERVER_REACHED, name.registry), Fact(0))
+        if result.server is not None and not depth.is_check:
+            self._tasks.send_nowait(partial(self.access.record_visibility, name, result.server, now.version))
+
+    def _raise_progress(self, registry: str, progress: int) -> None:
+        key = FactKey(FactKind.PROGRESS, registry)
+        if progress > (self._facts.own(key) or Fact(0)).version:
+            self._facts.publish(key, Fact(int(progress)))
+
+    async def _copy_progress(self, registry: str) -> None:
+        """Adopt what other nodes' probes have achieved, so that it outlives those nodes."""
+        reached = FactKey(FactKind.SERVER_REACHED, registry)
+        if not self._facts.own(reached) and await self._facts.lookup(reached):
+            self._facts.publish(reached, Fact(0))
+        if self._progress(registry) is Progress.COMPLETED:
+            return
+        if (shared := await self._facts.lookup(FactKey(FactKind.PROGRESS, registry))) is not None:
+            self._raise_progress(registry, shared.version)
+        # Release 0.3.0 saved no progress.
+        elif await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None:
+            self._raise_progress(registry, Progress.RESPONDED)
+
+    def _queue_survey(self, name: Reference, subject: str) -> None:
+        now_ms = self._unix_ms()
+        if now_ms >= self._next_survey_at_ms.get(subject, 0):
+            self._next_survey_at_ms[subject] = now_ms + int(MEMORY * 1000)
+            self._tasks.send_nowait(partial(self._survey, name))
+
+    async def _survey(self, name: Reference) -> None:
+        """Learn, while the registry is up, what an outage requires and checks do not reveal.
+
+        That is whether probes can complete, whether the repository is public, and whether the registry behind
+        a pull-through cache is reachable.
+        """
+        if self._unix_ms() - await self.access.surveyed_at_ms(name) < SURVEY_INTERVAL_MS:
+            await self._copy_progress(name.registry)
+            if self._progress(name.registry) is Progress.COMPLETED:
+                return
+        probe = self._start(name, Depth.RESOLVE)
+        await probe.done.wait()
+        if probe.result.progress is Progress.COMPLETED:
+            # Behind a cache or a header, there may never be a fact that postpones the next survey.
+            self._next_survey_at_ms[repository_of(name)] = self._unix_ms() + SURVEY_INTERVAL_MS
+        if probe.result.server is None and probe.result.has_cache:
+            self._publish(name, Depth.RESOLVE, await self._probe(name, skips_caches=True))

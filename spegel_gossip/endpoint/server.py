@@ -1,0 +1,302 @@
+"""The HTTP server that containerd uses as its registry mirror.
+
+Registry requests are handled directly. Only the health probes use the Quart web framework.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+
+import structlog
+import trio
+from quart_trio import QuartTrio
+
+from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.clients import Client, ContainerdRelease, identify, is_lazy_probe, split_location
+from spegel_gossip.endpoint.decline import Decliner, decline_test
+from spegel_gossip.endpoint.mirror import Mirror
+from spegel_gossip.endpoint.pause import PauseGate
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.responses import (
+    BlobBody,
+    DeferredToRegistryError,
+    Kind,
+    MethodNotAllowedError,
+    RegistryResponse,
+    ResponseOutcome,
+    error_response,
+)
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.tag_lists import TagsOf, tag_list_response
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import TagRouter
+from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.ledger.downloads import Relay
+from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.head import Request
+from spegel_gossip.net.http.quart import QuartHandler, add_probes
+from spegel_gossip.net.http.server import HttpServer
+from spegel_gossip.net.splice.delivery import EndReason
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.range import ByteRange, parse_range_header
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import DOCKER_HUB, Reference
+from spegel_gossip.oci.request import (
+    ApiRequest,
+    BlobRequest,
+    DistributionRequest,
+    ManifestRequest,
+    parse_request_untrusted,
+)
+from spegel_gossip.util.health import HealthCheck
+
+log = structlog.get_logger(__name__)
+
+METHODS = frozenset({"GET", "HEAD"})
+QUART_PATHS = frozenset({"/readyz", "/livez"})
+
+_LAZY_SNAPSHOTTERS = (
+    "lazy-loading snapshotters must read layers from the registry, so that running containers do not depend "
+    "on the mirror"
+)
+_KINDS = {ApiRequest: Kind.OTHER, BlobRequest: Kind.BLOB, ManifestRequest: Kind.MANIFEST}
+
+
+class RegistryServer:
+    def __init__(
+        self,
+        listener: socket.socket,
+        *,
+        store: ContentStore,
+        router: TagRouter,
+        fetcher: BlobFetcher,
+        health: HealthCheck,
+        filters: ContentFilter,
+        config: RegistryConfig,
+        pump: Pump,
+        reach: Reach | None = None,
+        resolver: Resolver | None = None,
+        decliner: Decliner | None = None,
+        tags_of: TagsOf | None = None,
+        ledger: Ledger | None = None,
+        store_client: Client = Client.RUNTIME,
+        is_paused: Callable[[], bool] = lambda: False,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        """Create a server on the socket `listener`, which is closed when the server stops.
+
+        `reach` records which digests belong to each repository. It is needed to apply image filters and
+        `--repository-scope` to requests by digest.
+
+        Pass `resolver` and `decliner` to run as a mirror. To run as a standalone registry, pass `tags_of`,
+        which lists a repository's tags. `wall_clock` returns the cluster's Unix time.
+
+        `ledger` records the requests of `store_client`, the kind of client that writes to `store`.
+        """
+        self._mirror = Mirror(
+            store=store,
+            router=router,
+            fetcher=fetcher,
+            filters=filters,
+            config=config,
+            reach=reach,
+            resolver=resolver,
+            store_client=store_client,
+            wall_clock=wall_clock,
+        )
+        self._ledgers = {} if ledger is None else {store_client: ledger}
+        self.before_resolve: Callable[[Reference], Awaitable[None]] | None = None
+        """A hook that is awaited with each name that containerd begins to pull, even during a pause."""
+        self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
+        """A hook that is awaited with the digest of each blob that the container runtime requests.
+
+        It runs before any response, even a decline. It is used to protect layers from garbage collection.
+        """
+        self.before_pull: Callable[[], Awaitable[None]] | None = None
+        """A hook that is awaited before a pull's first request, the HEAD for its manifest, is answered."""
+
+        self.intercept: Callable[[Reference], bool] = lambda _name: False
+        """A hook that picks out the requests of test pulls, which get a 404 and leave no other trace."""
+
+        self.test_target: Callable[[Reference], str | None] = lambda _name: None
+        """The same for test pulls whose error matters. It returns their next URL, or None for other pulls."""
+
+        probes = QuartTrio(__name__, static_folder=None)
+        add_probes(probes, health)
+        self._quart = QuartHandler(probes)
+        self._pump = pump
+        self._gate = PauseGate(is_paused)
+        self._is_mirror = resolver is not None
+        self._decliner = decliner
+        self._default_registry = config.default_registry
+        self._tags_of = tags_of
+        self.http = HttpServer(listener, self._serve, sheds_load=self._is_mirror)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        await self._quart.serve_through(self.http, task_status=task_status)
+
+    async def drain(self) -> None:
+        """Stop accepting requests, and wait for the active ones. The caller sets the timeout."""
+        await self.http.drain()
+
+    async def _serve(self, exchange: Exchange) -> None:
+        with ExitStack() as until_sent:
+            await self._handle(exchange, until_sent)
+
+    async def _handle(self, exchange: Exchange, until_sent: ExitStack) -> None:
+        """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
+        request, started_at = exchange.request, trio.current_time()
+        method = request.method if request.method in METHODS else "other"
+        client = identify(request.headers.get("user-agent", ""))
+        if method != "other" and request.path in QUART_PATHS:
+            await self._quart(exchange)
+            return
+        response = None
+        with exchange.cancel_on_disconnect():
+            response = await self._respond(exchange, client, until_sent)
+        if response is None:
+            raise trio.BrokenResourceError("the client disconnected before the response was ready")
+        counts = metrics.counts(response.kind.value, method, response.outcome.value)
+        counts.requests.inc()
+        counts.first_byte_seconds.observe(trio.current_time() - started_at)
+        log.debug("sending response", method=method, target=request.target, status=response.status)
+        # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
+        # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
+        exchange.is_chunked = client is Client.RUNTIME and response.status == 206
+        # From here on, the pump detects a disconnect and reports the bytes sent.
+        ledger = self._ledgers.get(client) if method == "GET" else None
+        relay = None if ledger is None else _open_relay(ledger, response)
+        sent = 0
+        try:
+            sent = await self._send(response, exchange)
+        finally:
+            if ledger is not None:
+                ledger.close_relay(relay, sent, trio.current_time())
+        counts.sent_bytes.inc(sent)
+
+    async def _send(self, response: RegistryResponse, exchange: Exchange) -> int:
+        """Send a response, and return the number of content bytes sent, which excludes error bodies."""
+        if isinstance(response.body, BlobBody):
+            return await self._send_blob(response, response.body, exchange)
+        if response.outcome is ResponseOutcome.YIELDED:
+            # The promised body never follows, so containerd repeats the request.
+            await exchange.start(response.status, response.headers, content_length=1)
+            return 0
+        await exchange.respond(response.status, response.headers, response.body, reason=response.reason)
+        return len(response.body) if response.status == 200 and exchange.request.method != "HEAD" else 0
+
+    async def _send_blob(self, response: RegistryResponse, body: BlobBody, exchange: Exchange) -> int:
+        delivery = await self._pump.respond(
+            exchange, response.status, response.headers, body.source, body.part, permit=exchange.permit
+        )
+        metrics.DELIVERIES.labels(delivery.ending.value).inc()
+        if not delivery.is_complete:
+            # Clients disconnect whenever a pull is cancelled.
+            write = log.debug if delivery.ending is EndReason.CLIENT_GONE else log.info
+            write(
+                "blob response ended before all bytes were sent",
+                path=exchange.request.path,
+                ending=delivery.ending.value,
+                sent=delivery.moved,
+                detail=delivery.detail,
+            )
+        return delivery.moved
+
+    async def _respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
+        """Return the response to any request. An unexpected exception is logged and becomes a 500."""
+        request, kind, decliner = exchange.request, Kind.OTHER, self._decliner
+        containerd = ContainerdRelease.of(request.headers.get("user-agent", ""))
+        parsed: DistributionRequest | None = None
+        try:
+            if request.method not in METHODS:
+                raise MethodNotAllowedError(f"method {request.method[:32]} is not allowed")  # noqa: TRY301
+            if self._tags_of is not None:
+                tag_list = await tag_list_response(
+                    request, self._tags_of, default_registry=self._default_registry
+                )
+                if tag_list is not None:
+                    return tag_list
+            parsed, client = self._parse(request, client)
+            kind = _KINDS[type(parsed)]
+            if not isinstance(parsed, ApiRequest):
+                if request.method == "HEAD" and self.intercept(parsed.name):
+                    return error_response(DeferredToRegistryError("this is a test pull"), kind)
+                if containerd and (target := self.test_target(parsed.name)) is not None:
+                    miss = error_response(DeferredToRegistryError("this is a test pull"), kind)
+                    return decline_test(miss, target, containerd)
+                if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
+                    return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)
+                if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):
+                    return response
+            return await self._look_up(parsed, request, client, containerd, until_sent)
+        except Exception as exc:
+            response = error_response(exc, kind)
+            if response.status == 500:
+                log.exception("unhandled exception in request handler", path=request.path)
+        is_miss = response.status in {404, 503}
+        if decliner and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
+            return await decliner.decline(response, parsed, exchange, containerd)
+        return response
+
+    async def _look_up(
+        self,
+        parsed: DistributionRequest,
+        request: Request,
+        client: Client,
+        containerd: ContainerdRelease | None,
+        until_sent: ExitStack,
+    ) -> RegistryResponse:
+        """Run the hooks, and return the content. A miss raises an exception."""
+        is_head = request.method == "HEAD"
+        if containerd and is_head and isinstance(parsed, ManifestRequest) and self.before_resolve:
+            await self.before_resolve(parsed.name)
+        if client in self._ledgers and not isinstance(parsed, ApiRequest):
+            _record(self._ledgers[client], parsed, request)
+        self._gate.admit(parsed, client, is_head=is_head)
+        until_sent.enter_context(self._gate.serving(parsed))
+        if is_head and isinstance(parsed, ManifestRequest) and self.before_pull is not None:
+            await self.before_pull()
+        if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
+            await self.before_blob(parsed.digest)
+        response = await self._mirror.respond(
+            parsed,
+            is_head=is_head,
+            may_hang=containerd is not None and not containerd.has_response_timeout,
+            range_header=request.headers.get("range"),
+            client=client,
+        )
+        self._gate.served(parsed, client, is_head=is_head)
+        return response
+
+    def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:
+        path, registry = request.path, request.query().get("ns")
+        # Outside Docker Hub a repository may begin with a dotted name, which scripts can still request.
+        is_ambiguous = client is Client.OTHER and self._default_registry != DOCKER_HUB
+        if not registry and self._is_mirror and not is_ambiguous:
+            path, registry = split_location(path)
+            client = client.without_ns(has_location=registry is not None)
+        return parse_request_untrusted(path, registry, default_registry=self._default_registry), client
+
+
+def _record(ledger: Ledger, parsed: ManifestRequest | BlobRequest, request: Request) -> None:
+    wanted = parse_range_header(request.headers.get("range"))
+    start = 0 if wanted is None else wanted.start or 0
+    ledger.requested(parsed, trio.current_time(), is_head=request.method == "HEAD", start=start)
+
+
+def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:
+    digest, body = response.headers.get("Docker-Content-Digest"), response.body
+    if digest is None or not body:
+        return None
+    part = body.part if isinstance(body, BlobBody) else ByteRange(0, len(body))
+    return ledger.open_relay(Digest.parse(digest), part.start, part.stop)
+
+
+def _is_lazy_probe(request: Request) -> bool:
+    return is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", ""))

@@ -1,0 +1,302 @@
+"""Probes time out only when a test advances `mock_clock`. pytest-trio uses it only if it is an argument."""
+
+import socket
+import ssl
+from contextlib import suppress
+
+import pytest
+import trio
+import trio.testing
+
+from integration.net.wire.certificates import Authority
+from lab.ports import free_port
+from spegel_gossip.endpoint.resolve.breaker import Progress
+from spegel_gossip.endpoint.resolve.dial import OWN_ROOT, RuntimeView
+from spegel_gossip.endpoint.resolve.probe import Depth, Outcome
+from spegel_gossip.endpoint.resolve.prober import Prober
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
+
+NAME = Reference.parse("registry.test/team/app:v1")
+
+
+def response(status, header="X-Test: 1", body=""):
+    return (
+        f"HTTP/1.1 {status} X\r\n{header}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}"
+    )
+
+
+@pytest.fixture
+def serve(nursery):
+    """Start a server that sends the given responses in order; return its URL and the requests it gets."""
+
+    async def serve(*responses, tls=None):
+        remaining, requests = list(responses), []
+
+        async def handle(stream):
+            stream = trio.SSLStream(stream, tls, server_side=True) if tls else stream
+            with suppress(trio.BrokenResourceError):
+                requests.append((await stream.receive_some()).decode("latin-1"))
+                text = remaining.pop(0)
+                text = await text() if callable(text) else text
+                await stream.send_all(text.replace("SELF", url).encode())
+
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        await nursery.start(trio.serve_listeners, handle, listeners)
+        url = f"{'https' if tls else 'http'}://127.0.0.1:{listeners[0].socket.getsockname()[1]}"
+        return url, requests
+
+    return serve
+
+
+async def probe(*urls, depth=Depth.RESOLVE, environment=None, root=OWN_ROOT, **options):
+    view = RuntimeView([RegistryEndpoint(f"{url}/v2", **options) for url in urls], environment or {}, root)
+    return await Prober(lambda _: view).probe(NAME, depth)
+
+
+CHALLENGE = response(401, 'WWW-Authenticate: Bearer realm="SELF/token",service="a,b"')
+TOKEN = response(200, body='{"access_token": "anonymous"}')
+
+
+BASIC = 'WWW-Authenticate: Basic realm="x"'
+BEARER = 'Bearer service="a", realm = "SELF/token"'
+_, _, CONNECTED, RESPONDED, COMPLETED = Progress
+
+
+@pytest.mark.parametrize(
+    ("responses", "outcome", "progress"),
+    [
+        ([response(200)], Outcome.FOUND, COMPLETED),
+        ([response(401, BASIC)], Outcome.DENIED, COMPLETED),
+        ([response(403)], Outcome.DENIED, CONNECTED),
+        ([response(404)], Outcome.NOT_FOUND, COMPLETED),
+        ([response(405)], Outcome.INCONCLUSIVE, CONNECTED),
+        ([response(429)], Outcome.THROTTLED, CONNECTED),
+        ([response(502)], Outcome.FAILED, CONNECTED),
+        ([""], Outcome.FAILED, CONNECTED),
+        ([response(200, "Content-Type: text/html; charset=utf-8")], Outcome.FAILED, CONNECTED),
+        ([response(307, "Location: /elsewhere"), response(200)], Outcome.FOUND, COMPLETED),
+        ([response(307, "Location: /again")] * 6, Outcome.INCONCLUSIVE, CONNECTED),
+        ([response(307, "Location: ftp://[")], Outcome.INCONCLUSIVE, CONNECTED),
+        ([CHALLENGE, TOKEN, CHALLENGE], Outcome.DENIED, COMPLETED),
+        ([CHALLENGE, response(404)], Outcome.DENIED, COMPLETED),
+        ([CHALLENGE, response(503)], Outcome.FAILED, RESPONDED),
+        ([CHALLENGE, response(200, body="garbage")], Outcome.INCONCLUSIVE, RESPONDED),
+        ([response(401, f"{BASIC}, {BEARER}"), TOKEN, response(200)], Outcome.FOUND, COMPLETED),
+        (
+            [response(401, f"{BASIC}\r\nWWW-Authenticate: {BEARER}"), TOKEN, response(200)],
+            Outcome.FOUND,
+            COMPLETED,
+        ),
+    ],
+    ids=lambda value: getattr(value, "name", ""),
+)
+async def test_responses_are_classified(serve, responses, outcome, progress, mock_clock):
+    url, requests = await serve(*responses)
+
+    result = await probe(url)
+    assert (result.outcome, result.progress) == (outcome, progress)
+    assert len(requests) == len(responses)
+
+
+async def test_a_check_requests_neither_a_manifest_nor_a_token(serve, mock_clock):
+    url, requests = await serve(CHALLENGE, "")
+
+    assert (await probe(url, depth=Depth.PING)).progress is RESPONDED
+    assert (await probe(url, depth=Depth.CONNECT)).progress is CONNECTED
+    assert [one.partition(" HTTP")[0] for one in requests if one] == ["GET /v2/?ns=registry.test"]
+
+
+async def test_an_anonymous_token_is_not_sent_to_another_host(serve, mock_clock):
+    other, redirected = await serve(response(200))
+    url, requests = await serve(CHALLENGE, TOKEN, response(307, f"Location: {other}/x"))
+
+    assert (await probe(url)).outcome is Outcome.FOUND
+    assert requests[0].startswith("HEAD /v2/team/app/manifests/v1?ns=registry.test ")
+    assert requests[1].startswith("GET /token?scope=repository%3Ateam%2Fapp%3Apull&service=a%2Cb ")
+    assert ["Authorization" in one for one in (*requests, *redirected)] == [False, False, True, False]
+
+
+@pytest.mark.parametrize(("status", "outcome"), [(200, Outcome.FOUND), (401, Outcome.DENIED)])
+async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status, outcome, mock_clock):
+    cache, _ = await serve(response(status))
+    registry, requests = await serve()
+
+    assert (await probe(f"http://127.0.0.1:{free_port()}", cache, registry)).outcome is outcome
+    assert requests == []
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "goes_on"),
+    [("", 404, False), ("/hub", 404, False), ("/hub", 500, False), ("", 503, True)],
+)
+async def test_a_check_does_not_pass_a_cache_that_merely_lacks_an_api_root(
+    serve, path, status, goes_on, mock_clock
+):
+    cache, _ = await serve(response(status))
+    registry, requests = await serve(response(200))
+
+    await probe(cache + path, registry, depth=Depth.PING, is_cache=True)
+
+    assert bool(requests) == goes_on
+
+
+HEADERS = (("x-key", "secret"), ("host", "ignored"))
+
+
+async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_nothing(serve, mock_clock):
+    other, redirected = await serve(response(503))
+    url, requests = await serve(response(200), response(503), response(307, f"Location: {other}/x"))
+
+    results = [await probe(url, headers=HEADERS) for _ in range(3)]
+
+    assert [one.outcome for one in results] == [Outcome.FOUND, Outcome.FAILED, Outcome.INCONCLUSIVE]
+    assert not results[0].proves_public
+    assert ["X-Key: secret" in one for one in (*requests, *redirected)] == [True, True, True, False]
+
+
+async def test_headers_are_not_sent_to_an_unverified_server(serve, tls, mock_clock):
+    url, requests = await serve(response(503), tls=tls)
+
+    assert (await probe(url, headers=HEADERS)).outcome is Outcome.INCONCLUSIVE
+    assert requests == []
+
+
+async def test_a_rewritten_repository_is_probed_under_its_new_name_or_not_at_all(serve, mock_clock):
+    url, requests = await serve(CHALLENGE, TOKEN, response(200))
+
+    assert (await probe(url, rewrites=(("^team", "hub"),))).outcome is Outcome.FOUND
+    assert (await probe(url, rewrites=(("^team", "hub"), ("app", "b")))).outcome is Outcome.INCONCLUSIVE
+    assert ["hub" in one and "team" not in one for one in requests] == [True] * 3
+
+
+async def test_a_refused_connection_is_named(mock_clock):
+    host = f"127.0.0.1:{free_port()}"
+    result = await probe(f"http://{host}")
+
+    assert (result.outcome, result.detail) == (Outcome.FAILED, f"{host}: connection refused")
+
+
+class NoRecords:
+    async def getaddrinfo(self, *_):
+        raise socket.gaierror(socket.EAI_NONAME, "unknown")
+
+
+async def test_a_name_that_does_not_resolve_is_an_outage_unless_a_proxy_reaches_it(serve, mock_clock):
+    trio.socket.set_custom_hostname_resolver(NoRecords())
+    proxy, _ = await serve(response(200), response(407), response(502))
+    proxies = {"HTTP_PROXY": proxy, "https_proxy": proxy}
+
+    assert (await probe("http://registry.test")).outcome is Outcome.FAILED
+    assert (await probe("http://registry.test", environment=proxies)).outcome is Outcome.FOUND
+    assert (await probe("https://registry.test", environment=proxies)).outcome is Outcome.INCONCLUSIVE
+    result = await probe("https://registry.test", environment=proxies)
+    assert (result.outcome, result.progress) == (Outcome.FAILED, Progress.NONE)
+
+
+async def test_the_nodes_hosts_file_is_used_and_each_address_is_tried(serve, tmp_path, mock_clock):
+    trio.socket.set_custom_hostname_resolver(NoRecords())
+    url, _ = await serve(response(200))
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/hosts").write_text("127.0.0.2 registry.test # refuses\n127.0.0.1 other Registry.Test\n")
+
+    assert (await probe(url.replace("127.0.0.1", "registry.test"), root=tmp_path)).outcome is Outcome.FOUND
+
+
+@pytest.fixture
+def files(tmp_path):
+    return Authority(tmp_path).issue("registry")
+
+
+@pytest.fixture
+def tls(files):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.certificate, files.key)
+    return context
+
+
+async def test_the_cas_of_hosts_toml_of_containerd_and_of_the_node_are_trusted(
+    serve, files, tls, tmp_path, mock_clock
+):
+    url, _ = await serve(*[response(200)] * 4, tls=tls)
+    (tmp_path / "etc/ssl").mkdir(parents=True)
+    (tmp_path / "etc/ssl/cert.pem").write_text(files.authority.read_text())
+
+    for options in (
+        {"ca_files": (str(files.authority),)},
+        {"environment": {"SSL_CERT_FILE": str(files.authority)}},
+        {"root": tmp_path},
+        {"skip_verify": True},
+    ):
+        assert (await probe(url, **options)).outcome is Outcome.FOUND
+
+
+@pytest.mark.parametrize(
+    ("status", "outcome", "is_named"),
+    [(200, Outcome.INCONCLUSIVE, True), (404, Outcome.INCONCLUSIVE, False), (503, Outcome.FAILED, False)],
+)
+async def test_behind_an_unknown_ca_only_a_failure_is_believed(
+    serve, tls, tmp_path, status, outcome, is_named, mock_clock
+):
+    url, _ = await serve(response(status, f"Docker-Content-Digest: sha256:{'0' * 64}"), tls=tls)
+
+    result = await probe(url, ca_files=(str(tmp_path / "missing"),))
+
+    assert (result.outcome, result.digest, result.has_bad_certificate) == (outcome, None, is_named)
+
+
+async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_outage(
+    serve, files, tls, mock_clock
+):
+    tls.verify_mode = ssl.CERT_REQUIRED
+    tls.load_verify_locations(files.authority)
+    url, _ = await serve(response(200), tls=tls)
+
+    for key, outcome in ((files.key, Outcome.FOUND), (files.key.with_name("missing"), Outcome.INCONCLUSIVE)):
+        client = ((str(files.certificate), str(key)),)
+        assert (await probe(url, skip_verify=True, client_files=client)).outcome is outcome
+
+
+async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve, mock_clock):
+    url, _ = await serve("")
+
+    assert (await probe(url.replace("http", "https"))).outcome is Outcome.FAILED
+
+
+async def test_a_probe_is_as_patient_as_containerd_and_a_check_is_not(serve, mock_clock):
+    def after(seconds, text):
+        async def respond():
+            for _ in range(2 * seconds):
+                await trio.testing.wait_all_tasks_blocked()
+                mock_clock.jump(0.5)
+            return text or await trio.sleep_forever()
+
+        return respond
+
+    url, _ = await serve(
+        after(20, CHALLENGE), after(20, TOKEN), after(20, response(200)), after(30, ""), after(1, "")
+    )
+
+    assert (await probe(url)).outcome is Outcome.FOUND
+    assert (await probe(url)).outcome is Outcome.FAILED
+    assert (await probe(url, depth=Depth.PING)).outcome is Outcome.INCONCLUSIVE
+
+
+@pytest.mark.parametrize(("freezes", "outcome"), [(1, Outcome.FOUND), (2, Outcome.INCONCLUSIVE)])
+async def test_a_stalled_mirror_does_not_report_an_outage(serve, mock_clock, freezes, outcome):
+    async def freeze():
+        mock_clock.jump(31)
+        await trio.sleep_forever()
+
+    url, _ = await serve(*[freeze] * freezes, response(200))
+
+    assert (await probe(url)).outcome is outcome
+
+
+@pytest.mark.parametrize(
+    ("body", "outcome"), [("", Outcome.FOUND), ("{}", Outcome.FOUND), ("<p>", Outcome.FAILED)]
+)
+async def test_a_check_takes_only_markup_for_a_web_page(serve, body, outcome, mock_clock):
+    url, _ = await serve(response(200, "Content-Type: text/html", body=body))
+
+    assert (await probe(url, depth=Depth.PING)).outcome == outcome

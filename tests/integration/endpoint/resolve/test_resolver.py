@@ -1,0 +1,691 @@
+"""Mirrors on a real directory, with a scripted registry probe."""
+
+import itertools
+import json
+import time
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import replace
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from fakes.http_client import HttpClient
+from fakes.memory_store import MemoryStore
+from integration.net.wire.endpoints import make_keyring
+from integration.routing.lookup.nodes import Nodes, until_true
+from lab import images
+from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.resolve import upstreams
+from spegel_gossip.endpoint.resolve.breaker import Progress
+from spegel_gossip.endpoint.resolve.probe import Depth, Outcome, ProbeResult
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.server import RegistryServer
+from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
+from spegel_gossip.interfaces.facts import FactKey, FactKind
+from spegel_gossip.ledger.resolutions import RETRY_AFTER
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.node.listeners import listen
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
+from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.swim.address import Address
+
+NAME = Reference.parse("registry.test:5000/team/app:v1")
+SOURCE = "registry.test/team/app"
+SERVER = RegistryEndpoint("https://registry.test:5000/v2")
+CACHE = RegistryEndpoint("https://cache.test/v2", is_cache=True)
+OLD, NEW = images.image(1), images.image(2)
+ARM = images.image(3, architecture="arm64")
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch):
+    monkeypatch.setattr(upstreams, "ATTEMPT_INTERVAL", 0)
+    monkeypatch.setattr(upstreams, "RATE_WINDOW", 0)
+
+
+def result_of(outcome, depth, endpoint=SERVER):
+    progress = Progress.RESPONDED if depth.is_check else Progress.COMPLETED
+    if outcome.is_failure:
+        return ProbeResult(outcome, "test", Progress.NONE, endpoint)
+    return ProbeResult(outcome, "test", progress, endpoint, status=200)
+
+
+class Mirror:
+    def __init__(self, node, fetcher, clock, config):
+        self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
+        self.outcome, self.server_outcome, self.probes = Outcome.DENIED, None, 0
+        self.is_declared, self.clock_offset, self.signatures = False, 0, set()
+        self.sources, self.correction, self.may_redirect = {}, 0, True
+        shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
+        self.resolver = Resolver(
+            facts=node.lookup.facts,
+            probe=self._probe,
+            endpoints_of=self._endpoints_of,
+            is_declared_down=lambda _: self.is_declared,
+            pull_sources=self._pull_sources,
+            platform=Platform("linux", "amd64"),
+            wall_clock=lambda: clock() + self.clock_offset,
+            clock_offset=lambda: self.correction,
+            saved_times=node.lookup.saved_tags.resolved,
+            **shared,
+        )
+        self.later_hosts = []
+        listener = listen("--registry-listen", Address("127.0.0.1", 0))
+        self.port = listener.getsockname()[1]
+        self.server = RegistryServer(
+            listener,
+            fetcher=fetcher,
+            health=None,
+            pump=Pump(),
+            reach=Reach(),
+            resolver=self.resolver,
+            decliner=Decliner(self._next_hosts, self.resolver.upstreams.is_responding),
+            **shared,
+        )
+
+    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_caches=False):
+        self.probes += 1
+        server = result_of(self.server_outcome or self.outcome, depth)
+        if skips_caches:
+            return replace(server, server=server)
+        if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
+            return result_of(Outcome.NOT_FOUND, depth)
+        if self.server_outcome is None:
+            return replace(server, server=server)
+        server = None if self.outcome is Outcome.FOUND else server
+        return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
+
+    async def _endpoints_of(self, _registry):
+        return [SERVER, *self.later_hosts] if self.server_outcome is None else [CACHE, SERVER]
+
+    async def _next_hosts(self, registry, **_):
+        return await self._endpoints_of(registry) if self.may_redirect else []
+
+    async def _pull_sources(self, digest):
+        return self.sources[digest]
+
+    async def request(
+        self, method, path, *, repository="team/app", agent="docker/28.0", registry=NAME.registry
+    ):
+        """Ask as Docker does, for which a decline keeps its plain status."""
+        target = f"/v2/{repository}/{path}?ns={registry}"
+        return await self.client.ask(target, method=method, headers=[("User-Agent", agent)])
+
+    async def resolve(self, reference="v1", **options):
+        """Return the digest with which the mirror responds, or else the status."""
+        reply = await self.request("HEAD", f"manifests/{reference}", **options)
+        return reply.headers.get("docker-content-digest", reply.status)
+
+    async def retry(self, reference="v1", **options):
+        self.clock_offset += RETRY_AFTER
+        return await self.resolve(reference, **options)
+
+    async def eventually_resolves(self, expected, reference="v1"):
+        with trio.fail_after(20):
+            while await self.retry(reference) != expected:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+    async def add(self, image, *sources):
+        root = Digest.parse(image.root.digest)
+        self.sources[root] = sources
+        events = []
+        for blob in (*image.manifests, *image.blobs):
+            self._fetcher.add_blob(blob.head)
+            events.append(BlobAdded(self.store.add_blob(blob.head), blob.size))
+        target = Descriptor(root, image.root.size, image.root.media_type)
+        self.store.tag(NAME.tag_name, target)
+        for event in (
+            *events,
+            ImageChanged(NAME, root, self.clock() + self.clock_offset),
+            TagChanged(NAME.tag_name, target, 0),
+        ):
+            await self.resolver.on_content(event)
+            await self.node.lookup.on_content(event)
+
+    async def pull(self, image):
+        await self.resolve()
+        await self.request("GET", f"manifests/{image.root.digest}")
+        await self.add(image, SOURCE)
+        await wait_all_tasks_blocked()
+
+    async def reach(self):
+        """Let a check reach the registry."""
+        await self.resolve("other")
+
+
+@pytest.fixture
+async def start(fetcher):
+    ticks, mirrors = itertools.count(time.time() - 3600, 0.01), []
+    with ExitStack() as stack:
+        async with AsyncExitStack() as clients, trio.open_nursery() as nursery:
+            nodes = Nodes(nursery, stack, make_keyring())
+
+            async def start(name="a", *, state_dir=None, **config):
+                node = await nodes.make(name, state_dir=state_dir)
+                node.meets(*(one.node for one in mirrors if not one.node.scope.cancel_called))
+                mirror = Mirror(node, fetcher, ticks.__next__, RegistryConfig(**config))
+                nursery.start_soon(mirror.resolver.run)
+                await nursery.start(mirror.server.run)
+                mirror.client = await HttpClient.connect(mirror.port)
+                clients.push_async_callback(mirror.client.aclose)
+                mirrors.append(mirror)
+                return mirror
+
+            yield start
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("outcome", Outcome)
+async def test_only_an_outage_unlocks_a_private_image(start, outcome):
+    mirror = await start()
+    await mirror.pull(OLD)
+    mirror.outcome = outcome
+    expected = OLD.root.digest if outcome in {Outcome.FAILED, Outcome.UNREACHABLE} else 404
+
+    assert await mirror.resolve() == await mirror.resolve(OLD.root.digest) == expected
+    assert (await mirror.request("HEAD", f"blobs/{OLD.root.digest}")).status == 404
+
+
+async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
+    mirror = await start()
+    for visibility, expected in ((Outcome.FOUND, OLD.root.digest), (Outcome.DENIED, 404)):
+        mirror.outcome = visibility
+        await mirror.pull(OLD)
+        mirror.outcome = Outcome.THROTTLED
+        assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
+        mirror.clock_offset += 3601
+
+
+@pytest.mark.parametrize(("server", "expected"), [(Outcome.FOUND, OLD.root.digest), (Outcome.DENIED, 404)])
+async def test_only_the_registry_shows_that_a_repository_is_public(start, server, expected):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, server
+    await mirror.pull(OLD)
+    assert (await mirror.request("GET", f"manifests/{OLD.root.digest}", agent="containers/5")).status == 404
+
+    mirror.outcome, mirror.server_outcome = Outcome.THROTTLED, None
+    assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
+
+
+async def test_a_repository_that_release_0_5_saved_as_public_is_not_public(start, tmp_path):
+    row = ["public", f"{NAME.registry}/{NAME.repository}", int(time.time()) * 1000, str(Digest.of(b""))]
+    (tmp_path / "facts.json").write_text(json.dumps({"facts": [row]}))
+    mirror = await start(state_dir=tmp_path)
+    mirror.outcome = Outcome.THROTTLED
+    await mirror.pull(OLD)
+
+    assert [await mirror.resolve(), await mirror.retry()] == [404, 404]
+
+
+async def test_a_removed_cache_does_not_make_blocked_probes_an_outage(start):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, Outcome.FAILED
+    await mirror.pull(OLD)
+    mirror.outcome = Outcome.FAILED
+    assert await mirror.resolve() == OLD.root.digest
+
+    mirror.server_outcome = None
+    assert await mirror.resolve() == 503
+
+
+async def test_a_removed_cache_does_not_keep_overruling_an_import(start):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, Outcome.DENIED
+    await mirror.add(OLD)
+    assert await mirror.resolve() == 404
+
+    mirror.outcome, mirror.server_outcome = Outcome.DENIED, None
+    assert await mirror.resolve() == OLD.root.digest
+
+
+async def test_another_pods_pull_is_not_a_retry(start):
+    mirror = await start()
+    mirror.outcome = Outcome.FOUND
+    await mirror.pull(OLD)
+    mirror.outcome = Outcome.THROTTLED
+
+    assert [await mirror.resolve(), await mirror.resolve()] == [404, 404]
+    await mirror.request("GET", f"manifests/{NEW.root.digest}")
+    # These pods join a long download, and request no manifest of their own.
+    assert [await mirror.retry() for _ in range(5)] == [404] * 5
+    await mirror.add(NEW, SOURCE)
+    assert await mirror.retry() == 404
+
+
+async def test_a_manifest_stays_in_its_repository_and_a_layer_does_not(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    mirror.outcome = Outcome.FAILED
+    paths = f"manifests/{OLD.root.digest}", f"blobs/{OLD.root.digest}", f"blobs/{OLD.blobs[1].digest}"
+
+    async def statuses(**options):
+        return [(await mirror.request("GET", path, **options)).status for path in paths]
+
+    assert await statuses() == await statuses(repository="other", agent="curl/8") == [200, 200, 200]
+    assert await statuses(repository="other") == [404, 404, 200]
+    assert await mirror.resolve(OLD.root.digest, repository="other") == 503
+
+
+@pytest.mark.parametrize(
+    ("resolve", "tags", "while_up", "in_outage"),
+    [
+        ([r"team/app$=registry"], [".=cluster"], False, False),
+        ([".*=cluster"], [], True, True),
+        (["other=registry"], [":v2$=never"], False, True),
+        ([], [":v1$=cluster"], True, True),
+        ([], [":v1$=never"], False, False),
+    ],
+)
+async def test_policies_replace_the_default(start, resolve, tags, while_up, in_outage):
+    mirror = await start(
+        resolve_policies=ResolvePolicies.parse(resolve), tag_policies=TagPolicies.parse(tags)
+    )
+    await mirror.pull(OLD)
+
+    for mirror.outcome, is_served in ((Outcome.DENIED, while_up), (Outcome.FAILED, in_outage)):
+        assert await mirror.resolve() == (OLD.root.digest if is_served else 404)
+
+
+async def test_other_programs_get_the_clusters_image_without_a_probe(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    mirror.probes = 0
+
+    assert (await mirror.resolve(agent="curl/8"), mirror.probes) == (OLD.root.digest, 0)
+
+
+async def test_with_repository_scope_a_deferred_tag_is_still_fetched_from_the_cluster(start):
+    mirror = await start(repository_scope=True)
+    await mirror.add(OLD, SOURCE)
+
+    assert await mirror.resolve() == 404
+    assert (await mirror.request("GET", f"manifests/{OLD.root.digest}")).status == 200
+
+
+async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(start):
+    mirror = await start()
+    await mirror.pull(NEW)
+    await mirror.pull(OLD)
+    await mirror.add(NEW, SOURCE)
+    mirror.outcome = Outcome.FAILED
+    assert await mirror.resolve() == OLD.root.digest
+
+    await mirror.node.purge(NAME.tag_name)
+    assert await mirror.resolve() == 503
+
+
+async def test_tagging_an_image_during_an_outage_does_not_end_the_fallback(start):
+    mirror = await start()
+    await mirror.reach()
+    mirror.outcome = Outcome.FAILED
+    assert await mirror.resolve() == 503
+    await mirror.add(OLD, SOURCE)
+
+    assert await mirror.resolve() == OLD.root.digest
+
+
+async def test_a_copy_of_an_import_is_an_import_and_a_newer_import_wins(start):
+    a, b = await start("a"), await start("b")
+    await a.add(OLD)
+    await b.eventually_resolves(OLD.root.digest)
+    await b.pull(OLD)
+    await a.resolver.on_content(ImageRemoved(NAME))
+    await a.add(ARM)
+    await a.eventually_resolves(OLD.root.digest)
+
+    await a.add(NEW)
+    await b.eventually_resolves(NEW.root.digest)
+
+
+@pytest.mark.parametrize("rules", [[], [".*=cluster"]], ids=["fallback", "cluster"])
+@pytest.mark.parametrize("skew", [120, 86_400, -86_400])
+@pytest.mark.parametrize("how", ["pull", "add"], ids=["pulled", "imported"])
+async def test_the_later_image_wins_although_a_clock_is_wrong(start, how, skew, rules):
+    wrong, right = await start("a"), await start("b")
+    asker = await start("c", resolve_policies=ResolvePolicies.parse(rules))
+    wrong.clock_offset, asker.is_declared = skew, True
+    await getattr(wrong, how)(OLD)
+    await asker.eventually_resolves(OLD.root.digest)
+
+    await getattr(right, how)(NEW)
+
+    for mirror in (asker, right, wrong):
+        mirror.is_declared = True
+        await mirror.eventually_resolves(NEW.root.digest)
+
+
+async def test_a_slow_pull_on_a_fast_clock_does_not_roll_a_tag_back(start):
+    fast, right = await start("a"), await start("b")
+    fast.clock_offset, fast.correction = 120, -120
+    await fast.resolve()
+    await fast.request("GET", f"manifests/{OLD.root.digest}")
+    await right.pull(NEW)
+    await fast.add(OLD, SOURCE)
+    fast.is_declared = True
+
+    await fast.eventually_resolves(NEW.root.digest)
+
+
+async def test_a_restart_does_not_make_an_import_newer(start, tmp_path):
+    key = FactKey(FactKind.LOCAL, f"{NAME.registry}/{NAME.repository}@{OLD.root.digest}")
+    first = await start(state_dir=tmp_path)
+    imported_at = first.clock()
+    first.correction, first.clock = -120, lambda: imported_at
+    await first.add(OLD)
+    first.node.scope.cancel()
+    await until_true((tmp_path / "facts.json").exists)
+
+    again = await start(state_dir=tmp_path)
+    again.clock = first.clock
+    await again.add(OLD)
+    await until_true(lambda: not again.resolver.is_publishing)
+
+    assert again.node.lookup.facts.own(key) == first.node.lookup.facts.own(key)
+
+
+async def test_only_a_recent_confirmation_is_fresh(start):
+    mirror = await start(tag_policies=TagPolicies.parse([":v1$=fresh:1m"]))
+    await mirror.add(OLD, SOURCE)
+    assert await mirror.resolve() == 404
+    await mirror.pull(NEW)
+
+    for mirror.clock_offset, expected in ((0, NEW.root.digest), (61, 404), (-60, 404)):
+        assert await mirror.resolve() == expected
+
+
+async def test_the_time_that_an_earlier_release_saved_for_a_tag_becomes_its_confirmation(start, tmp_path):
+    saved = {"observed": [[str(NAME), OLD.root.digest, 1_700_000_000.5]], "purged": []}
+    (tmp_path / "tags.json").write_text(json.dumps(saved))
+    mirror = await start(state_dir=tmp_path)
+
+    await mirror.add(OLD, SOURCE)
+
+    assert mirror.node.lookup.tag_observed_at(NAME.tag_name, Digest.parse(OLD.root.digest)) == 1_700_000_000.5
+
+
+async def test_an_import_for_another_platform_is_not_served_even_in_an_outage(start):
+    mirror = await start()
+    await mirror.add(ARM)
+    mirror.outcome = Outcome.FAILED
+
+    assert await mirror.resolve() == 503
+
+
+async def test_new_and_restarted_nodes_know_that_probes_are_blocked(start, tmp_path):
+    first = await start("a", state_dir=tmp_path)
+    first.outcome = Outcome.FAILED
+    await first.pull(OLD)
+    first.node.scope.cancel()
+    await until_true((tmp_path / "facts.json").exists)
+
+    restarted, new = await start("a", state_dir=tmp_path), await start("b")
+    restarted.outcome = new.outcome = Outcome.FAILED
+    assert await restarted.resolve() == 404
+    await new.eventually_resolves(404)
+
+    new.outcome = Outcome.DENIED
+    await new.reach()
+    await wait_all_tasks_blocked()
+    new.outcome = Outcome.FAILED
+    await new.eventually_resolves(OLD.root.digest)
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"facts": [["public", 1, 2, 3]]}', '{"facts": [[]]}'])
+async def test_a_damaged_state_file_is_ignored(start, tmp_path, content):
+    (tmp_path / "facts.json").write_text(content)
+
+    assert await (await start(state_dir=tmp_path)).resolve() == 404
+
+
+@pytest.mark.parametrize(("before", "expected"), [(Outcome.FOUND, OLD.root.digest), (Outcome.FAILED, 404)])
+async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reached(start, before, expected):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, before
+    await mirror.pull(OLD)
+    mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.FAILED
+
+    assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
+
+
+async def test_a_pull_that_the_mirror_missed_is_not_rolled_back(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    await mirror.add(NEW, SOURCE)
+    mirror.outcome = Outcome.FAILED
+
+    assert await mirror.resolve() == NEW.root.digest
+
+
+async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_have_the_tag(start):
+    mirror = await start()
+    await mirror.add(OLD, SOURCE)
+    await mirror.add(NEW)
+
+    assert await mirror.resolve() == 404
+    for mirror.outcome in (Outcome.NOT_FOUND, Outcome.FAILED):
+        assert await mirror.resolve() == NEW.root.digest
+
+
+async def test_newly_blocked_probes_are_no_outage_until_the_evidence_expires(start):
+    mirror = await start()
+    await mirror.reach()
+    mirror.outcome = Outcome.FAILED
+    await mirror.pull(OLD)
+    assert [await mirror.resolve() for _ in range(3)] == [404] * 3
+
+    mirror.clock_offset = 601
+    assert OLD.root.digest in [await mirror.resolve(), await mirror.retry()]
+
+
+async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired(start, tmp_path):
+    day_ago, nothing = int(time.time() - 86_400) * 1000, str(Digest.of(b""))
+    kinds = {"reached": day_ago, "server-reached": 0}
+    kinds |= {"probes-blocked": day_ago + 1, "probes-rejected": day_ago}
+    rows = [[kind, NAME.registry, version, nothing] for kind, version in kinds.items()]
+    (tmp_path / "facts.json").write_text(json.dumps({"facts": rows}))
+    mirror = await start(state_dir=tmp_path)
+    mirror.outcome = Outcome.FAILED
+    await mirror.add(OLD, SOURCE)
+    await wait_all_tasks_blocked()
+
+    assert [await mirror.resolve(), await mirror.retry()] == [404, OLD.root.digest]
+
+
+@pytest.mark.parametrize(("rules", "expected"), [([], OLD.root.digest), (["app=registry"], 404)])
+async def test_a_declared_outage_needs_no_probe_and_yields_to_the_policy(start, rules, expected):
+    mirror = await start(resolve_policies=ResolvePolicies.parse(rules))
+    await mirror.pull(OLD)
+    mirror.is_declared, mirror.probes = True, 0
+
+    assert (await mirror.resolve(), mirror.probes) == (expected, 0)
+
+
+async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_failing(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+
+    def is_suggested():
+        return any(f"outage start {NAME.registry}" in one.remedy for one in mirror.resolver.findings())
+
+    for expected in (False, False, True):
+        await mirror.resolve()
+        await mirror.resolve("missing")
+        mirror.clock_offset += RETRY_AFTER
+        assert is_suggested() == expected
+    await mirror.pull(OLD)
+    assert not is_suggested()
+
+
+async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(start):
+    mirror = await start()
+    mirror.outcome = Outcome.FAILED
+    await mirror.add(OLD, SOURCE)
+
+    assert [await mirror.resolve() for _ in range(3)] == [503] * 3
+    await mirror.request("HEAD", "manifests/v1", registry="other.test")
+    assert any("no outage cover" in one.summary for one in mirror.resolver.findings())
+
+
+async def test_a_maintenance_page_is_not_confirmed_as_the_tags_image(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    await mirror.resolve()
+    page = mirror.store.add_blob(b"<html>maintenance</html>")
+    mirror.sources[page] = [SOURCE]
+    await mirror.resolver.on_content(ImageChanged(NAME, page, mirror.clock()))
+    mirror.outcome = Outcome.FAILED
+
+    assert await mirror.resolve() == OLD.root.digest
+
+
+async def test_a_purge_withdraws_the_estimate_of_a_pull_that_the_mirror_missed(start):
+    mirror, key = await start(), FactKey(FactKind.PRESUMED, str(NAME))
+    await mirror.add(OLD, SOURCE)
+    assert mirror.node.lookup.facts.own(key) is not None
+
+    await mirror.node.purge(NAME.tag_name)
+
+    await until_true(lambda: mirror.node.lookup.facts.own(key) is None)
+
+
+@pytest.mark.parametrize(("is_signed", "expected"), [(False, 200), (True, 404)])
+async def test_podman_gets_a_signed_image_from_the_registry(start, is_signed, expected):
+    mirror = await start()
+    mirror.outcome = Outcome.FOUND
+    await mirror.pull(OLD)
+    mirror.signatures = {f"{OLD.root.digest}.sig".replace(":", "-")} if is_signed else set()
+
+    assert (
+        await mirror.request("GET", f"manifests/{OLD.root.digest}", agent="containers/5")
+    ).status == expected
+
+
+async def test_an_anonymous_200_keeps_overruling_an_import(start):
+    mirror = await start()
+    await mirror.add(OLD)
+
+    for mirror.outcome in (Outcome.FOUND, Outcome.THROTTLED, Outcome.DENIED):
+        assert await mirror.resolve() == 404
+
+
+@pytest.mark.parametrize("reason", ["import", "outage", "policy"])
+async def test_only_the_blobs_of_a_running_pull_that_the_cluster_resolved_lack_a_registry(start, reason):
+    rules = [":v1$=cluster"] if reason == "policy" else []
+    mirror, index = await start(resolve_policies=ResolvePolicies.parse(rules)), images.index(4)
+    await (mirror.add(index) if reason == "import" else mirror.pull(index))
+    mirror.is_declared = reason == "outage"
+
+    async def ask(image):
+        layer = Digest.parse(image.blobs[1].digest)
+        await mirror.request("GET", f"blobs/{layer}")
+        found = mirror.resolver
+        return found.lacks_registry(layer), await found.serves_blob(layer)
+
+    assert await mirror.resolve() == index.root.digest
+    await mirror.resolve("v2")
+    assert await ask(index) == (True, reason == "policy")
+    assert await ask(NEW) == (False, True)
+    await mirror.add(index, SOURCE)
+    assert await ask(index) == (False, True)
+
+
+@pytest.mark.parametrize(("agent", "status"), [("curl/8", 206), ("Go-http-client/1.1", 404)])
+async def test_scripts_still_get_the_range_that_lazy_snapshotters_probe_with(start, agent, status):
+    mirror = await start()
+    await mirror.add(OLD)
+    headers = [("User-Agent", agent), ("Range", "bytes=0-1")]
+
+    assert (await mirror.client.ask(f"/v2/app/blobs/{OLD.blobs[1].digest}", headers=headers)).status == status
+
+
+async def test_a_dotted_repository_of_the_default_registry_is_not_taken_for_a_location(start):
+    mirror = await start(default_registry="registry.test")
+    await mirror.add(OLD)
+
+    reply = await mirror.client.ask(f"/v2/my.team/app/manifests/{OLD.root.digest}")
+
+    assert (reply.status, mirror.probes) == (200, 0)
+
+
+LAYER = f"blobs/{OLD.blobs[1].digest}"
+MESSAGE = "registry-error"
+
+
+async def declined(mirror, method, path, *, release="2.4.3", wanted=None):
+    """Return the host to which containerd is redirected, `MESSAGE`, or else the status."""
+    headers = [("User-Agent", f"containerd/v{release}"), *([("Range", wanted)] if wanted else [])]
+    reply = await mirror.client.ask(f"/v2/team/app/{path}?ns={NAME.registry}", method=method, headers=headers)
+    hosts = {
+        f"{SERVER.url}/team/app/{path}": SERVER,
+        f"{CACHE.url}/team/app/{path}?ns=registry.test%3A5000": CACHE,
+    }
+    location = reply.headers.get("location", "")
+    return hosts.get(location) or location.partition(":")[0] or reply.status
+
+
+@pytest.mark.parametrize(
+    ("release", "may_redirect", "name", "download"),
+    [("1.7.27", True, 404, SERVER), ("2.0.0", True, SERVER, SERVER), ("2.0.0", False, MESSAGE, 502)],
+)
+@pytest.mark.parametrize("outcome", [Outcome.DENIED, Outcome.FAILED])
+async def test_a_request_is_declined_with_the_response_that_hides_least(
+    start, outcome, release, may_redirect, name, download
+):
+    mirror = await start()
+    mirror.outcome, mirror.may_redirect = outcome, may_redirect
+
+    assert await declined(mirror, "HEAD", "manifests/v1", release=release) == name
+    assert await declined(mirror, "GET", LAYER, release=release) == download
+
+
+@pytest.mark.parametrize(("outcome", "expected"), [(Outcome.FOUND, CACHE), (Outcome.UNREACHABLE, MESSAGE)])
+async def test_a_cache_is_neither_skipped_nor_waited_for_twice(start, outcome, expected):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = outcome, Outcome.DENIED
+
+    assert await declined(mirror, "HEAD", "manifests/v1") == expected
+
+
+async def test_a_dead_registry_before_another_host_is_not_waited_for_twice(start):
+    mirror = await start()
+    mirror.outcome, mirror.later_hosts = Outcome.UNREACHABLE, [CACHE]
+
+    assert await declined(mirror, "HEAD", "manifests/v1") == MESSAGE
+
+
+@pytest.mark.parametrize("reference", ["v1", OLD.root.digest])
+async def test_a_redirected_name_stays_with_the_registry_when_another_pull_finishes(start, reference):
+    mirror, path = await start(), f"manifests/{reference}"
+    assert await declined(mirror, "HEAD", path) == SERVER
+    await mirror.add(OLD, SOURCE)
+
+    assert [await declined(mirror, one, path) for one in ("HEAD", "GET", "HEAD")] == [SERVER, SERVER, MESSAGE]
+
+
+async def test_a_download_that_containerd_may_split_into_ranges_is_not_redirected(start):
+    mirror, ranges = await start(), ["bytes=9-", None, "bytes=9-", "bytes=0-", "bytes=9-"]
+
+    replies = [await declined(mirror, "GET", LAYER, wanted=wanted) for wanted in ranges]
+
+    assert replies == [502, SERVER, SERVER, 502, 502]
+
+
+@pytest.mark.parametrize(
+    ("query", "location"),
+    [("?ns=Index.docker.io", f"{SERVER.url}/app/{LAYER}?ns=Index.docker.io"), ("", None)],
+)
+async def test_a_redirect_keeps_the_spelling_of_the_request(start, query, location):
+    mirror = await start()
+
+    reply = await mirror.client.ask(f"/v2/app/{LAYER}{query}", headers=[("User-Agent", "containerd/v2.4.3")])
+
+    assert reply.headers.get("location") == location

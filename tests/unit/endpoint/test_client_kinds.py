@@ -1,0 +1,34 @@
+import pytest
+
+from spegel_gossip.endpoint.clients import Client, identify, split_location
+
+
+@pytest.mark.parametrize(
+    ("user_agent", "client"),
+    [
+        ("containerd/v2.1.4", Client.RUNTIME),
+        ("containers/5.39.2 (github.com/containers/image)", Client.STICKY),
+        ("cri-o/1.33.0 go/go1.24 os/linux arch/amd64", Client.STICKY),
+        ("Buildah/1.28.2", Client.STICKY),
+        ("skopeo/1.9.3", Client.STICKY_NO_RETRY),
+        ("curl/8", Client.OTHER),
+        ("", Client.OTHER),
+    ],
+)
+def test_clients_are_identified_by_user_agent(user_agent, client):
+    assert identify(user_agent) is client
+
+
+@pytest.mark.parametrize(
+    ("name", "repository", "registry"),
+    [
+        ("quay.io/team/app", "team/app", "quay.io"),
+        ("registry.example_5000/app", "app", "registry.example:5000"),
+        ("localhost_5000/app", "app", "localhost:5000"),
+        ("library/nginx", "library/nginx", None),
+        ("team_1/app", "team_1/app", None),
+        ("node.js", "node.js", None),
+    ],
+)
+def test_a_leading_host_name_selects_the_registry(name, repository, registry):
+    assert split_location(f"/v2/{name}/manifests/v1") == (f"/v2/{repository}/manifests/v1", registry)
