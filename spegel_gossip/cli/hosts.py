@@ -13,15 +13,15 @@ import click
 from spegel_gossip.cli.output import json_option, print_json, print_line, print_table
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
-from spegel_gossip.hosts.link import LinkError, create_link, remove_links
-from spegel_gossip.hosts.plan import HostsEntry, HostsState
+from spegel_gossip.pullpath.containerd_config.config_toml import node_root
+from spegel_gossip.pullpath.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.link import LinkError, create_link, remove_links
+from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.config_toml import node_root
 from spegel_gossip.util.findings import Level
 
 if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.hosts_check import Configuration
+    from spegel_gossip.pullpath.containerd_config.checks import Configuration
 
 HOSTS_SETTINGS = ("hosts_dir", "registry_listen", "mirror_address", "mirror_registries")
 
@@ -126,7 +126,7 @@ def hosts_config(values: Mapping[str, Any]) -> HostsConfig:
 def _ask_containerd(values: Mapping[str, Any]) -> tuple[HostsConfig, Configuration | None]:
     """Return the settings with the directories that containerd may read, and its configuration if it runs."""
     # Imported here because grpc is slow to import.
-    from spegel_gossip.stores.containerd.hosts_check import read_once, search_path
+    from spegel_gossip.pullpath.containerd_config.checks import read_once, search_path
 
     config = hosts_config(values)
     directories = config.hosts_dir.directories

@@ -20,11 +20,11 @@ from spegel_gossip.config import setting, values
 from spegel_gossip.config.setting import Setting
 from spegel_gossip.config.values import Discovery, LogFormat, LogLevel, SeedAddress, Store
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies, ResolvePolicy
 from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.replication.spares.placement import MAX_COUNTED_COPIES
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.space import DEFAULT_FLOOR_PERCENT, DEFAULT_SPARE_BUDGET, FreeSpaceFloor

@@ -18,11 +18,11 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.doctor import docker
-from spegel_gossip.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
-from spegel_gossip.hosts.document import mirror_url
 from spegel_gossip.ledger.pulls import Bypass, Ledger
+from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, UNREADABLE, ConfigurationFollower
+from spegel_gossip.pullpath.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
+from spegel_gossip.pullpath.hosts.document import mirror_url
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, UNREADABLE, ConfigurationFollower
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.node_files import locate

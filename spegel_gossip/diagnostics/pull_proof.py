@@ -20,12 +20,12 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.mirror_use import check_port
 from spegel_gossip.endpoint.resolve.probe import Outcome, Probe
-from spegel_gossip.hosts.checks import BYPASSED, has_other_hosts
-from spegel_gossip.hosts.document import mirror_url
-from spegel_gossip.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.pullpath.hosts.checks import BYPASSED, has_other_hosts
+from spegel_gossip.pullpath.hosts.document import mirror_url
+from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names

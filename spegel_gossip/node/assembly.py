@@ -50,10 +50,10 @@ from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.pullpath.containerd_config.checks import ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller

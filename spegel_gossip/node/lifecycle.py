@@ -25,8 +25,6 @@ from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.app import create_status_app, export_findings
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts
-from spegel_gossip.hosts.keeper import HostsKeeper
 from spegel_gossip.membership.discovery.taint_watcher import TaintWatcher, WatcherRanking
 from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
 from spegel_gossip.net.wire.credentials import run_keyring_reload
@@ -43,6 +41,8 @@ from spegel_gossip.node.status import StatusServers
 from spegel_gossip.node.storage import make_retention, settle_downloads
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
+from spegel_gossip.pullpath.hosts.keeper import HostsKeeper
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.systemd import notify_ready
 from spegel_gossip.version import __version__

@@ -18,10 +18,10 @@ from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
+from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.second_opinion import SecondOpinion
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.resources import missing_resource, shortage

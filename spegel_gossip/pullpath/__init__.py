@@ -1,5 +1,7 @@
-"""What the mirror knows of the way in which this node's containerd pulls.
+"""How this node's containerd pulls, and how the mirror gets into that path.
 
-model           the configuration, directories, hosts and trust, each known or unknown
-second_opinion  has containerd confirm a failed probe, because its proxy and resolver are unknown
+hosts              writes, repairs and removes the hosts.toml files
+containerd_config  reads containerd's own configuration
+model              the configuration, directories, hosts and trust, each known or unknown
+second_opinion     has containerd confirm a failed probe, because its proxy and resolver are unknown
 """

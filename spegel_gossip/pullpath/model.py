@@ -13,11 +13,11 @@ from pathlib import Path
 
 from spegel_gossip.endpoint.resolve.dial import RuntimeView
 from spegel_gossip.endpoint.resolve.prober import Prober
-from spegel_gossip.hosts.checks import check_other_hosts
-from spegel_gossip.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.stores.containerd.config_toml import environment_of, split_path
-from spegel_gossip.stores.containerd.hosts_check import Configuration
+from spegel_gossip.pullpath.containerd_config.checks import Configuration
+from spegel_gossip.pullpath.containerd_config.config_toml import environment_of, split_path
+from spegel_gossip.pullpath.hosts.checks import check_other_hosts
+from spegel_gossip.pullpath.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
 from spegel_gossip.stores.containerd.service import diagnose_socket
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names

@@ -7,7 +7,7 @@ from pathlib import Path
 from lab.absent import not_run
 from lab.containerd import BOTH, ContainerdMissingError, containerd_build
 from lab.process import run
-from spegel_gossip.stores.containerd.config_toml import (
+from spegel_gossip.pullpath.containerd_config.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
     from_files,

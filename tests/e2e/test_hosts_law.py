@@ -22,8 +22,8 @@ from lab.absent import not_run
 from lab.containerd import BOTH, NEWEST, TOOLS
 from lab.node import MIRROR_PORT
 from lab.process import WAIT_TIMEOUT
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
-from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
 CONTAINERD_VERSIONS = BOTH

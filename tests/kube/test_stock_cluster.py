@@ -92,7 +92,7 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
 @pytest.fixture
 def faulty(cluster, tmp_path):
     """A values file that makes the mirror leave `server` out of hosts.toml, as 0.5.0 did."""
-    patch = "import spegel_gossip.hosts.document as document; document._DEFAULT_SERVER = '#'"
+    patch = "import spegel_gossip.pullpath.hosts.document as document; document._DEFAULT_SERVER = '#'"
     where = {"name": "fault", "namespace": NAMESPACE}
     cluster.apply(
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},

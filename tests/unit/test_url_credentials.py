@@ -5,9 +5,9 @@ import pytest
 from spegel_gossip.client.endpoint import _mirror_url, endpoint_of_url
 from spegel_gossip.config.values import parse_default_registry
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.hosts.checks import check_mirror_is_first
-from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.pullpath.hosts.checks import check_mirror_is_first
+from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 
 pytestmark = pytest.mark.parametrize(

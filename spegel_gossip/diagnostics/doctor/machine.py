@@ -128,7 +128,7 @@ def containerd(
     """Check containerd's socket, content directory and registry configuration."""
     # Imported here because grpc is slow to import.
     from spegel_gossip.interfaces.content import ContentStoreUnavailableError
-    from spegel_gossip.stores.containerd.hosts_check import (
+    from spegel_gossip.pullpath.containerd_config.checks import (
         CRI_NAMESPACE,
         check_configuration,
         read_configuration,

@@ -17,11 +17,11 @@ from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatu
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import Depth, Outcome, ProbeResult
 from spegel_gossip.endpoint.resolve.prober import Prober
-from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
+from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
+from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.stores.containerd.config_toml import environment_of
-from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, read_once
 from spegel_gossip.swim.address import Address
 
 TIMEOUT: Final = 15.0

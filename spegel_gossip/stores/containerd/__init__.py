@@ -11,8 +11,5 @@ unpack        unpacks warm images into the snapshotter
 space         the free-space floor and size budgets
 verifier      detects and aborts corrupt downloads
 puller        pulls images through CRI
-hosts_check   checks that containerd reads the mirror's hosts.toml
-config_toml   reads containerd's registry settings
-config_patch  renders a change to them as a diff
 config        connection settings
 """

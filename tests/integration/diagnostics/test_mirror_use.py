@@ -10,12 +10,12 @@ from trio.testing import wait_all_tasks_blocked
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
-from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.ledger.pulls import Bypass
 from spegel_gossip.node.resolution import make_pull_path
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.containerd.config_toml import RegistrySettings, default_table
-from spegel_gossip.stores.containerd.hosts_check import Configuration, ConfigurationFollower
+from spegel_gossip.pullpath.containerd_config.checks import Configuration, ConfigurationFollower
+from spegel_gossip.pullpath.containerd_config.config_toml import RegistrySettings, default_table
+from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
 

@@ -21,8 +21,8 @@ from spegel_gossip.config.values import (
     parse_zone,
 )
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.net.wire.keyring import new_key
+from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
 ANY_V4 = "0.0.0.0"  # noqa: S104 - not bound

@@ -13,12 +13,12 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from spegel_gossip.errors import redact_url
-from spegel_gossip.hosts.disk import HOSTS_FILE, certificate_settings
-from spegel_gossip.hosts.document import UneditableFileError, hosts_of
-from spegel_gossip.hosts.plan import effective_folder
-from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, certificate_settings
+from spegel_gossip.pullpath.hosts.document import UneditableFileError, hosts_of
+from spegel_gossip.pullpath.hosts.plan import effective_folder
+from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.node_files import locate
 from spegel_gossip.util.textfiles import parse_toml

@@ -1,8 +1,8 @@
 import pytest
 
-from spegel_gossip.hosts.checks import check_other_hosts, check_syntax
-from spegel_gossip.hosts.endpoints import hosts_from_mirrors, read_hosts
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.pullpath.hosts.checks import check_other_hosts, check_syntax
+from spegel_gossip.pullpath.hosts.endpoints import hosts_from_mirrors, read_hosts
 from spegel_gossip.swim.address import Address
 
 MIRROR = Address("127.0.0.1", 5000)

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import ConfigError, redact_url
-from spegel_gossip.hosts.disk import HOSTS_FILE, read_folders
-from spegel_gossip.hosts.document import UneditableFileError, hosts_of, mirror_url
-from spegel_gossip.hosts.endpoints import parse_hosts_file, read_hosts
-from spegel_gossip.hosts.plan import Folder, effective_folder
 from spegel_gossip.oci.reference import DOCKER_HUB
+from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, read_folders
+from spegel_gossip.pullpath.hosts.document import UneditableFileError, hosts_of, mirror_url
+from spegel_gossip.pullpath.hosts.endpoints import parse_hosts_file, read_hosts
+from spegel_gossip.pullpath.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.textfiles import parse_toml

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.stores.containerd.config_toml import (
+from spegel_gossip.pullpath.containerd_config.config_toml import (
     DEFAULT_FILE,
     NEW_PLUGIN,
     PluginTable,

@@ -16,8 +16,8 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
-from spegel_gossip.hosts.plan import HostsEntry, HostsState
+from spegel_gossip.pullpath.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.inotify import Inotify, Mask
 from spegel_gossip.util.node_files import locate

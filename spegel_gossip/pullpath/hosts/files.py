@@ -14,9 +14,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
-from spegel_gossip.hosts.document import WantedMirror, mirror_url
-from spegel_gossip.hosts.plan import (
+from spegel_gossip.net.proxies import is_loopback
+from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
+from spegel_gossip.pullpath.hosts.document import WantedMirror, mirror_url
+from spegel_gossip.pullpath.hosts.plan import (
     Folder,
     HostsEntry,
     HostsState,
@@ -30,8 +31,7 @@ from spegel_gossip.hosts.plan import (
     unremovable_folders,
     wanted_folders,
 )
-from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
-from spegel_gossip.net.proxies import is_loopback
+from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.node_files import locate

@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.hosts.link import LinkError, create_link, remove_links
+from spegel_gossip.pullpath.hosts.link import LinkError, create_link, remove_links
 
 CERTS = Path("/etc/containerd/certs.d")
 LIST = f"{CERTS}:/etc/docker/certs.d"

@@ -30,8 +30,8 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.net.proxies import is_loopback
+from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
 

@@ -5,8 +5,8 @@ from types import MappingProxyType
 
 import pytest
 
-from spegel_gossip.hosts import document
-from spegel_gossip.hosts.document import (
+from spegel_gossip.pullpath.hosts import document
+from spegel_gossip.pullpath.hosts.document import (
     CreatedFor,
     UneditableFileError,
     WantedMirror,
@@ -16,7 +16,7 @@ from spegel_gossip.hosts.document import (
     mirror_url,
     remove_mirror,
 )
-from spegel_gossip.hosts.values import RegistryUrl
+from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import parse_toml
 

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.checks import check_mirror_is_first, check_syntax
-from spegel_gossip.hosts.files import (
+from spegel_gossip.pullpath.hosts.checks import check_mirror_is_first, check_syntax
+from spegel_gossip.pullpath.hosts.files import (
     HostsConfig,
     remove_hosts,
     show_hosts,
     write_hosts,
 )
-from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
+from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
 MIRROR = "http://127.0.0.1:29500"

@@ -17,15 +17,15 @@ import trio
 from spegel_gossip.interfaces.content import (
     ContentStoreUnavailableError,
 )
-from spegel_gossip.stores.containerd import config_toml
-from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
-from spegel_gossip.stores.containerd.config_toml import (
+from spegel_gossip.pullpath.containerd_config import config_toml
+from spegel_gossip.pullpath.containerd_config.config_toml import (
     DEFAULT_DIRECTORIES,
     PluginTable,
     RegistrySettings,
     Release,
 )
+from spegel_gossip.pullpath.containerd_config.patch import Edit, render_diff, restart_advice
+from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService, diagnose_socket
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.node_files import is_in_pod

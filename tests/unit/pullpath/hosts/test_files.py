@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts import disk
-from spegel_gossip.hosts.disk import ConcurrentChangeError, apply
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts, show_hosts, write_hosts
-from spegel_gossip.hosts.plan import HostsState, RemoveFile, Step, WriteFile
-from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
+from spegel_gossip.pullpath.hosts import disk
+from spegel_gossip.pullpath.hosts.disk import ConcurrentChangeError, apply
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, show_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.plan import HostsState, RemoveFile, Step, WriteFile
+from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
 MIRROR = Address("127.0.0.1", 29500)
@@ -287,9 +287,9 @@ def test_an_unwritable_folder_does_not_block_the_others(config: HostsConfig) -> 
 CRASHING = """
 import os, sys
 from pathlib import Path
-from spegel_gossip.hosts.disk import ConcurrentChangeError, apply
-from spegel_gossip.hosts.values import ConfigPath
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.disk import ConcurrentChangeError, apply
+from spegel_gossip.pullpath.hosts.values import ConfigPath
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.swim.address import Address
 directory, what, left = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 config = HostsConfig(hosts_dir=ConfigPath((directory,)), mirror=Address("127.0.0.1", 29500))

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.hosts.disk import read_folders
-from spegel_gossip.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
+from spegel_gossip.pullpath.hosts.disk import read_folders
+from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
 from spegel_gossip.util.findings import format_names
 
 

@@ -13,7 +13,9 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from spegel_gossip.hosts.document import (
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.reference import normalize_registry
+from spegel_gossip.pullpath.hosts.document import (
     CreatedFor,
     UneditableFileError,
     WantedMirror,
@@ -24,9 +26,7 @@ from spegel_gossip.hosts.document import (
     may_list_mirror,
     remove_mirror,
 )
-from spegel_gossip.hosts.values import RegistryUrl
-from spegel_gossip.oci.errors import InvalidReferenceError
-from spegel_gossip.oci.reference import normalize_registry
+from spegel_gossip.pullpath.hosts.values import RegistryUrl
 
 DEFAULT_FOLDER: Final = "_default"
 

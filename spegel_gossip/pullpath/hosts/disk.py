@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.hosts.document import is_created_by_mirror
-from spegel_gossip.hosts.plan import MAX_FILE_BYTES, TOO_LARGE, Folder, RemoveFile, Step, WriteFile
+from spegel_gossip.pullpath.hosts.document import is_created_by_mirror
+from spegel_gossip.pullpath.hosts.plan import MAX_FILE_BYTES, TOO_LARGE, Folder, RemoveFile, Step, WriteFile
 from spegel_gossip.util.durable import sync_directory
 
 HOSTS_FILE: Final = "hosts.toml"

@@ -3,9 +3,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.hosts.files import HostsConfig
-from spegel_gossip.hosts.keeper import CONFLICT_REPAIRS, HostsKeeper
-from spegel_gossip.hosts.values import ConfigPath
+from spegel_gossip.pullpath.hosts.files import HostsConfig
+from spegel_gossip.pullpath.hosts.keeper import CONFLICT_REPAIRS, HostsKeeper
+from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Level
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts, show_hosts, write_hosts
-from spegel_gossip.hosts.plan import HostsState
-from spegel_gossip.hosts.values import ConfigPath
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, show_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.plan import HostsState
+from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
 MIRROR = Address("127.0.0.1", 29500)

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.stores.containerd.config_toml import (
+from spegel_gossip.pullpath.containerd_config.checks import Configuration, check_configuration, search_path
+from spegel_gossip.pullpath.containerd_config.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
     PluginTable,
@@ -18,7 +19,6 @@ from spegel_gossip.stores.containerd.config_toml import (
     read_files,
     table_to_edit,
 )
-from spegel_gossip.stores.containerd.hosts_check import Configuration, check_configuration, search_path
 from spegel_gossip.util.findings import Check, Level
 
 FILE = Path("/etc/containerd/config.toml")

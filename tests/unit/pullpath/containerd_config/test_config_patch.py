@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.stores.containerd.config_patch import Edit, render_diff
+from spegel_gossip.pullpath.containerd_config.patch import Edit, render_diff
 
 EDIT = Edit('plugins."a.b".registry', "config_path", "/certs")
 

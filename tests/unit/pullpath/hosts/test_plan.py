@@ -4,8 +4,8 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.document import WantedMirror, add_mirror
-from spegel_gossip.hosts.plan import (
+from spegel_gossip.pullpath.hosts.document import WantedMirror, add_mirror
+from spegel_gossip.pullpath.hosts.plan import (
     Folder,
     HostsState,
     RemoveFile,
@@ -16,7 +16,7 @@ from spegel_gossip.hosts.plan import (
     plan_write,
     wanted_folders,
 )
-from spegel_gossip.hosts.values import RegistryUrl
+from spegel_gossip.pullpath.hosts.values import RegistryUrl
 
 MIRROR = "http://127.0.0.1:29500"
 HUB = RegistryUrl("https", "docker.io")

@@ -2,11 +2,11 @@ import errno
 
 import trio
 
-from spegel_gossip.hosts import keeper
-from spegel_gossip.hosts.disk import MAX_READ_BYTES
-from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
-from spegel_gossip.hosts.plan import MAX_FILE_BYTES
-from spegel_gossip.hosts.values import ConfigPath
+from spegel_gossip.pullpath.hosts import keeper
+from spegel_gossip.pullpath.hosts.disk import MAX_READ_BYTES
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.plan import MAX_FILE_BYTES
+from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Level
 

@@ -1,0 +1,6 @@
+"""containerd's own configuration, as far as it decides where images are pulled from.
+
+config_toml  reads the registry settings from containerd's files, as each release interprets them
+checks       follows them while the node runs, and checks that containerd reads the mirror's hosts.toml
+patch        renders a suggested change to them as a diff
+"""
