@@ -4,4 +4,5 @@ import sys
 from pathlib import Path
 
 # The benchmarks reuse the tests' lab, fakes and fault scenarios.
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+_TESTS = Path(__file__).resolve().parents[1] / "tests"
+sys.path[:0] = [str(_TESTS), str(_TESTS / "support")]

@@ -156,7 +156,7 @@ def measure_crowd(bench: Bench) -> None:
         argv = [
             sys.executable, "-m", "benchmarks.crowd", f"--key-file={key}", f"--port-file={port_file}",
         ]  # fmt: skip
-        path = os.pathsep.join([str(ROOT), str(ROOT / "tests")])
+        path = os.pathsep.join([str(ROOT), str(ROOT / "tests"), str(ROOT / "tests/support")])
         crowd = Process(argv, log=directory / "crowd.log", environment={"PYTHONPATH": path})
         stack.callback(crowd.kill)
         wait_until(

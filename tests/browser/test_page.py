@@ -67,7 +67,7 @@ class Stage:
     def play(self, scene: str) -> None:
         self.end()
         argv = [sys.executable, "-m", "browser.scenes", scene, str(self.port)]
-        self.process = subprocess.Popen(argv, cwd=TESTS)
+        self.process = subprocess.Popen(argv, cwd=TESTS, env=os.environ | {"PYTHONPATH": "support"})
         wait_until(self.answers, what=f"the scene {scene}", timeout=WAIT_TIMEOUT)
 
     def show(self, scene: str) -> None:

@@ -18,7 +18,7 @@ from lab.process import CommandError, Process, run, tail, wait_until
 
 QEMU = "qemu-system-x86_64"
 ADDRESS = "10.77.0.100"
-PYTHON = f"env PYTHONPATH={CHECKOUT}/tests:/opt/pytest /opt/venv/bin/python"
+PYTHON = f"env PYTHONPATH={CHECKOUT}/tests:{CHECKOUT}/tests/support:/opt/pytest /opt/venv/bin/python"
 _ANSWER_TIMEOUT = 3600
 _KERNEL_OPTIONS = "root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet mitigations=off cryptomgr.notests"
 

@@ -19,7 +19,7 @@ SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", "198"
 
 def simulate(*arguments):
     """Run in a process of its own, as `scripts/simulate` does, because replays need a fixed hash seed."""
-    environment = {"PYTHONHASHSEED": "0", "PYTHONPATH": str(TESTS)}
+    environment = {"PYTHONHASHSEED": "0", "PYTHONPATH": f"{TESTS}:{TESTS}/support"}
     command = [sys.executable, "-m", "simulation", *arguments]
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert not result.stderr

@@ -529,7 +529,7 @@ def test_a_part_of_a_layout_may_be_a_mount_of_the_same_disk(tmp_path: Path, moun
     subprocess.run(
         ["unshare", "-rm", "sh", "-c", mount, volume, root / mounted, sys.executable, PUT_ONE, root],
         check=True,
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     )
 
     digest = Digest.of(b"some bytes")

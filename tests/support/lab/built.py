@@ -6,7 +6,7 @@ from pathlib import Path
 from lab.absent import not_run
 from spegel_gossip.version import __version__
 
-_DIST = Path(__file__).resolve().parents[2] / "dist"
+_DIST = Path(__file__).resolve().parents[3] / "dist"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 

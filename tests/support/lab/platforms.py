@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 CERTS, DOCKER_CERTS = "/etc/containerd/certs.d", "/etc/docker/certs.d"
 DISCARDS = "discard_unpacked_layers = true"
 MIRROR = "http://127.0.0.1:29500"

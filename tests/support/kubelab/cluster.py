@@ -25,7 +25,7 @@ from lab.registry import HOST
 from lab.stock_registry import SYSTEM_CAS, StockRegistry
 from lab.tokens import BASIC
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 READY_TIMEOUT = 120.0
 HELM_TIMEOUT = 180.0
 _SIZE = "12g"

@@ -19,7 +19,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
-TOOLS = Path(__file__).resolve().parents[2] / ".tools"
+TOOLS = Path(__file__).resolve().parents[3] / ".tools"
 """Where scripts/build-containerd leaves the versions it builds."""
 
 OLDEST = "debian"

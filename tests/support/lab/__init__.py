@@ -1,7 +1,7 @@
 """The lab: a small cluster of real programs in network namespaces on one machine.
 
-Import it as `lab` (`from lab.cluster import Lab`); scripts need `PYTHONPATH=tests`. It requires root and
-cleans up after itself.
+Import it as `lab` (`from lab.cluster import Lab`); scripts need `PYTHONPATH=tests/support`. It requires
+root and cleans up after itself.
 
 The code is synchronous. Every wait has a timeout, whose error shows the relevant logs. Timeouts are generous,
 because tests assert bytes, counts and results rather than times.
