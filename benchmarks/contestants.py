@@ -1,7 +1,7 @@
 """The mirrors that the lab benchmarks compare.
 
 - `no_mirror`: nothing listens on the mirror's port, so containerd uses the registry.
-- `spegel`: the program at $SPEGEL, or else the one from scripts/build-spegel, with its default settings.
+- `spegel`: the program at $SPEGEL, or else the one from scripts/make spegel, with its default settings.
 - `ours`: this checkout.
 - `before`: the checkout at $BEFORE.
 - `mixed`: `ours` and `before` on alternate nodes.
@@ -36,7 +36,7 @@ def spegel_program() -> Path | None:
 def is_available(bench: Bench, name: str) -> bool:
     """Return whether a contestant can run, and print the remedy if it cannot."""
     if name == "spegel" and spegel_program() is None:
-        bench.progress("skipping spegel: run scripts/build-spegel, or set SPEGEL to the program")
+        bench.progress("skipping spegel: run scripts/make spegel, or set SPEGEL to the program")
         return False
     if name in {"before", "mixed"} and "before" not in checkouts():
         bench.progress(f"skipping {name}: set BEFORE to a checkout of the earlier release")

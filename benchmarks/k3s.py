@@ -1,6 +1,6 @@
 """Time until a DaemonSet with a new image is ready on three k3s nodes.
 
-The parts are `no_mirror`, `built_in` (k3s's embedded Spegel) and `ours`. Run scripts/build-k3s and
+The parts are `no_mirror`, `built_in` (k3s's embedded Spegel) and `ours`. Run scripts/make k3s and
 scripts/image first: `ours` installs the image in dist/.
 """
 

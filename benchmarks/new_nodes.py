@@ -6,7 +6,7 @@ DNS begin to work 10 s after the Node appears.
 
 A part is SETUP-1 or SETUP-3, for one node or three at once. The setups are no_mirror, built_in (k3s's
 Spegel), default, hints_gone, instant_network, preloaded, systemd, systemd_outage, taint and taint_outage.
-Run scripts/build-k3s and scripts/image first.
+Run scripts/make k3s and scripts/image first.
 """
 
 from __future__ import annotations

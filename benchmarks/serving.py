@@ -1,7 +1,7 @@
 """Request rates, throughput and CPU cost on loopback, compared with nginx and Spegel.
 
 The parts are `manifests`, `peer` and `large`. Each figure is the median of five rounds, in which the
-contestants alternate. Spegel takes part if scripts/build-spegel has built it, or if $SPEGEL names it.
+contestants alternate. Spegel takes part if scripts/make spegel has built it, or if $SPEGEL names it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A DaemonSet's rolling update on three k3s nodes, with a private registry on an unlimited link.
 
 The parts are `no_mirror`, `built_in` (k3s's embedded Spegel) and `ours` (with `--warm-updates`). Run
-`no_mirror` first, because the target is relative to it. Run scripts/build-k3s and scripts/image beforehand:
+`no_mirror` first, because the target is relative to it. Run scripts/make k3s and scripts/image beforehand:
 `ours` installs the image in dist/.
 
 The part `cri` needs no Kubernetes. Three containerds pull the image in turn, without a mirror and then with

@@ -6,7 +6,7 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
-# Property tests use the same examples on every run, so that results are reproducible. `scripts/search` tries
+# Property tests use the same examples on every run, so that results are reproducible. `scripts/test search` tries
 # new examples.
 settings.register_profile(
     "fixed", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
@@ -29,8 +29,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # CI's `timeout` sends SIGTERM. Treat it as Ctrl-C, so that the labs are torn down before exit.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
-    config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test-all")
-    config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test-all")
+    config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
+    config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -1,4 +1,4 @@
-# Runs scripts/ci, and scripts/test-all once a week.
+# Runs scripts/test ci, and scripts/test all once a week.
 #
 # This file has not run on GitHub yet (CONTRIBUTING.md).
 name: ci
@@ -27,4 +27,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: sh ${{ github.event_name == 'schedule' && 'scripts/test-all' || '.ci/run' }}
+      - run: sh ${{ github.event_name == 'schedule' && 'scripts/test all' || '.ci/run' }}

@@ -5,6 +5,7 @@ set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
 venv="$root/.venv"
 cd "$root"
+invocation=$0
 # Always cache bytecode, because the tests start the program hundreds of times.
 unset PYTHONDONTWRITEBYTECODE
 # The hash seed orders sets, and so decides what a simulated cluster does.
@@ -21,6 +22,27 @@ retry() {
         sleep "$retry_delay"
     done
     "$@"
+}
+
+# list_parts DIRECTORY: prints the name and the first line of each script in scripts/lib/DIRECTORY.
+list_parts() {
+    for part in "scripts/lib/$1"/*.sh; do
+        printf '  %-14s %s\n' "$(basename "$part" .sh)" "$(sed -n '1s/^# //p' "$part")"
+    done
+}
+
+# print_help FILE: prints the comment at the top of a script.
+print_help() { sed -n '/^#!/d; /^#/!q; s/^# \{0,1\}//p' "$1"; }
+
+# run_part DIRECTORY NAME [ARGUMENT...]: runs scripts/lib/DIRECTORY/NAME.sh in this shell, and exits with its status.
+run_part() {
+    part="scripts/lib/$1/$2.sh" invocation="$0 $2"
+    shift 2
+    case "${1:-}" in
+    -h | --help) print_help "$part" ;;
+    *) . "$part" ;;
+    esac
+    exit
 }
 
 is_root() { [ "$(id -u)" -eq 0 ]; }
@@ -45,7 +67,7 @@ need_packages() {
 
 # need_lab [PROGRAM=PACKAGE...]: requires root and the packages for nodes in network namespaces. Assumes util-linux.
 need_lab() {
-    is_root || fail "network namespaces need root. Run: sudo $0"
+    is_root || fail "network namespaces need root. Run: sudo $invocation"
     need_packages containerd=containerd runc=runc docker-registry=docker-registry skopeo=skopeo ip=iproute2 iptables=iptables \
         mkfs.ext4=e2fsprogs sysctl=procps openssl=openssl zstd=zstd "$@"
 }

@@ -1,4 +1,4 @@
-# Sourced after common.sh by the scripts that run lib/imagebuild. Sets $work, a temporary directory.
+# Sourced after common.sh by the scripts that run deploy/imagebuild. Sets $work, a temporary directory.
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -33,5 +33,5 @@ prepare_builder() {
 # builder amd64|arm64|lock
 builder() {
     [ -d "$work/build" ] || prepare_builder
-    PYTHONPATH="$root/scripts/lib" "$work/build/bin/python" -m imagebuild "$(mktemp -d "$work/XXXXXX")" "$1"
+    PYTHONPATH="$root/deploy" "$work/build/bin/python" -m imagebuild "$(mktemp -d "$work/XXXXXX")" "$1"
 }

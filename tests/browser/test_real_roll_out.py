@@ -1,6 +1,6 @@
 """The status page of real containerds, against the registry's log and the nodes' network interfaces.
 
-`scripts/update-pictures` saves the manual's screenshot from this roll-out.
+`scripts/make pictures` saves the manual's screenshot from this roll-out.
 """
 
 import os

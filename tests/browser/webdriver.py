@@ -88,7 +88,7 @@ def chromium() -> Iterator[Browser]:
     """Run a Chromium in this thread's network namespace."""
     driver = shutil.which("chromedriver")
     if driver is None:
-        not_run("chromedriver is not here: scripts/test-browser installs it")
+        not_run("chromedriver is not here: scripts/test browser installs it")
     port = free_port()
     process = subprocess.Popen([driver, f"--port={port}"], stdout=subprocess.DEVNULL)
 

@@ -1,4 +1,4 @@
-"""Random faults on a cluster whose nodes keep pulling images. `scripts/chaos` runs it.
+"""Random faults on a cluster whose nodes keep pulling images. `scripts/test chaos` runs it.
 
 - `plan`: the node configurations, image releases and faults that a seed selects
 - `oracle`: the outcomes that each pull may have

@@ -1,4 +1,4 @@
-"""The command behind scripts/chaos."""
+"""The command behind scripts/test chaos."""
 
 import shutil
 import sys

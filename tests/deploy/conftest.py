@@ -1,4 +1,4 @@
-"""Fixtures that run promtool and the helm from scripts/build-helm, and render the chart."""
+"""Fixtures that run promtool and the helm from scripts/make helm, and render the chart."""
 
 import shutil
 import subprocess
@@ -24,7 +24,7 @@ def helm() -> Callable[..., subprocess.CompletedProcess[str]]:
     """Run helm with some arguments."""
     found = sorted(ROOT.glob(".tools/helm-*/helm"))
     if not found:
-        not_run("helm is not here: scripts/build-helm")
+        not_run("helm is not here: scripts/make helm")
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         argv = [str(found[-1]), *arguments]

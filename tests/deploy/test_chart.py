@@ -477,9 +477,9 @@ def test_the_schema_lists_exactly_the_chart_values() -> None:
 def test_the_manifests_match_the_rendered_chart(
     tmp_path: Path, helm: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
-    subprocess.run(["sh", "scripts/render-manifests", str(tmp_path)], cwd=ROOT, check=True, timeout=120)
+    subprocess.run(["sh", "scripts/make", "manifests", str(tmp_path)], cwd=ROOT, check=True, timeout=120)
     kept = ROOT / "deploy" / "manifests"
 
     assert {path.name for path in tmp_path.iterdir()} == {path.name for path in kept.iterdir()}
     for path in tmp_path.iterdir():
-        assert (kept / path.name).read_text() == path.read_text(), "run scripts/render-manifests"
+        assert (kept / path.name).read_text() == path.read_text(), "run scripts/make manifests"

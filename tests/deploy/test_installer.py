@@ -13,26 +13,24 @@ from click.testing import CliRunner
 
 from deploy.test_chart import named
 from deploy.variants import VARIANTS
+from installer.__main__ import install
+from installer.check import fails_only_on_unready_nodes
+from installer.cluster import Cluster
+from installer.image import merge_archives, parse_repository
+from installer.nodes import (
+    CONTROL_PLANE_LABEL,
+    PLATFORMS,
+    detect_platform,
+    selected_nodes,
+    supported_nodes,
+)
+from installer.pods import failures
+from installer.release import render_mirror
+from installer.trial import trial_node
+from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
 from kubelab.archives import program_image, write_archive
 
 ROOT = Path(__file__).resolve().parents[2]
-with pytest.MonkeyPatch.context() as patch:
-    patch.syspath_prepend(ROOT / "scripts" / "lib")
-    from install import install
-    from installer.check import fails_only_on_unready_nodes
-    from installer.cluster import Cluster
-    from installer.image import merge_archives, parse_repository
-    from installer.nodes import (
-        CONTROL_PLANE_LABEL,
-        PLATFORMS,
-        detect_platform,
-        selected_nodes,
-        supported_nodes,
-    )
-    from installer.pods import failures
-    from installer.release import render_mirror
-    from installer.trial import trial_node
-    from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
 
 
 def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", **info):
@@ -247,12 +245,12 @@ linux = "splice|pipe2|eventfd|memfd|posix_f|rwf_|o_path|o_tmpfile|sched_|f_.etpi
 for module in (fcntl, os, socket):
     for name in filter(re.compile(linux, re.IGNORECASE).match, dir(module)):
         delattr(module, name)
-import install, spegel_gossip.cli.main, spegel_gossip.cli.pull_push
+import installer.__main__, spegel_gossip.cli.main, spegel_gossip.cli.pull_push
 """
 
 
 def test_the_installer_loads_without_the_system_calls_of_linux():
-    subprocess.run([sys.executable, "-c", WITHOUT_LINUX], cwd=ROOT / "scripts" / "lib", check=True)
+    subprocess.run([sys.executable, "-c", WITHOUT_LINUX], cwd=ROOT / "deploy", check=True)
 
 
 @pytest.mark.parametrize(

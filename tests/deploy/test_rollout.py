@@ -1,12 +1,8 @@
 """When the installer ends a rollout. tests/kube/test_installing_again.py has a real dead node."""
 
-from pathlib import Path
-
 import pytest
 
-with pytest.MonkeyPatch.context() as patch:
-    patch.syspath_prepend(Path(__file__).resolve().parents[2] / "scripts" / "lib")
-    from installer.rollout import REVISION_LABEL, Progress
+from installer.rollout import REVISION_LABEL, Progress
 
 
 def progress(states, limit="10%", strategy="RollingUpdate", **status):

@@ -272,7 +272,7 @@ def test_an_empty_section_means_its_defaults(render: Render, depth: int) -> None
 def test_the_copy_of_the_defaults_is_up_to_date() -> None:
     printed = subprocess.check_output([sys.executable, CHART.parents[1] / "scripts/lib/render_sections.py"])
 
-    assert json.loads(printed) == SECTIONS, "run scripts/render-manifests"
+    assert json.loads(printed) == SECTIONS, "run scripts/make manifests"
 
 
 def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None:

@@ -56,7 +56,7 @@ def is_serving(node):
 @pytest.fixture
 def farm(lab):
     if not shutil.which("dockerd") or int(re.search(r"\d+", run("dockerd", "--version"))[0]) < 28:
-        not_run("dockerd 28 or later is not on PATH (scripts/fetch-docker)")
+        not_run("dockerd 28 or later is not on PATH (scripts/make docker)")
     with ExitStack() as stack:
         for node in lab.nodes:
             stack.callback(start_dockerd(node).stop)

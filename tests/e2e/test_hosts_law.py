@@ -155,7 +155,7 @@ def test_the_hosts_behind_a_working_paused_or_dead_mirror_are_unchanged(running_
     resolvers = {"ctr": [build.ctr, "--address", node.containerd.socket, "content", "fetch", "--hosts-dir"]}
     if build.version == NEWEST:
         if not K3S_RESOLVER.exists():
-            not_run(f"there is no {K3S_RESOLVER}: scripts/build-k3s-resolver builds it")
+            not_run(f"there is no {K3S_RESOLVER}: scripts/make k3s-resolver builds it")
         resolvers["k3s"] = [K3S_RESOLVER]
 
     for name, resolver in resolvers.items():

@@ -1,4 +1,4 @@
-"""The manual's `console` blocks show what the commands print. `scripts/update-examples` rewrites them.
+"""The manual's `console` blocks show what the commands print. `scripts/make examples` rewrites them.
 
 Each `$ spegel-gossip ...` line, which may begin with `kubectl exec ... --`, runs on node-3 of this cluster:
 
@@ -103,6 +103,6 @@ def test_the_examples_show_what_the_commands_print(lab: Lab) -> None:
     assert any(map(wording, shown.values()))
     for page in PAGES:
         if "UPDATE_EXAMPLES" not in os.environ:
-            assert wording(real[page]) == wording(shown[page]), f"{page.name}: run scripts/update-examples"
+            assert wording(real[page]) == wording(shown[page]), f"{page.name}: run scripts/make examples"
         elif wording(real[page]) != wording(shown[page]):
             page.write_text(real[page])

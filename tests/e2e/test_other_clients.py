@@ -120,7 +120,7 @@ def test_a_moved_tag_is_never_stale_and_does_not_roll_back_in_an_outage(scene):
 @pytest.mark.parametrize("scene", ["skopeo"], indirect=True)
 def test_a_signed_image_pulls_and_verifies(scene, tmp_path):
     if not (program := TOOLS / "skopeo/bin/skopeo").exists():
-        not_run("a skopeo that creates cosign signatures is not here: scripts/fetch-skopeo")
+        not_run("a skopeo that creates cosign signatures is not here: scripts/make skopeo")
     scene.registry.start()
     unsigned, image = scene.push()
     name, key, secret = unsigned.replace(":v1", ":signed"), tmp_path / "key", tmp_path / "passphrase"

@@ -24,7 +24,7 @@ def files():
     if reason := missing_for_lab():
         not_run(reason)
     if not (shutil.which(QEMU) and disk.DEBIAN.exists()):
-        not_run("QEMU or the guest's root is missing: scripts/test-guest installs them")
+        not_run("QEMU or the guest's root is missing: scripts/test guest installs them")
     try:
         tools = [program("k3s").parent, program("pause").parent]
         newest = containerd_build(NEWEST).daemon.parent

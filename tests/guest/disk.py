@@ -1,4 +1,4 @@
-"""Builds the guest's disk: the Debian of scripts/build-guest, the installed mirror, and the test programs."""
+"""Builds the guest's disk: the Debian of scripts/make guest, the installed mirror, and the test programs."""
 
 import shutil
 from collections.abc import Mapping

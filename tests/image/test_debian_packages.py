@@ -5,13 +5,10 @@ import lzma
 import threading
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
-from pathlib import Path
 
 import pytest
 
-with pytest.MonkeyPatch.context() as patch:
-    patch.syspath_prepend(Path(__file__).resolve().parents[2] / "scripts" / "lib")
-    from imagebuild import MACHINES, BuildError, archives, lock, system
+from imagebuild import MACHINES, BuildError, archives, lock, system
 
 
 def publish(root, suite, version):
@@ -68,7 +65,7 @@ def test_a_removed_package_gives_way_only_to_a_signed_successor(archive, locked,
     publish(tmp_path, "bookworm-security", "3.10-1").unlink()
     publish(tmp_path, "bookworm-security", "3.11-1")
 
-    with pytest.raises(BuildError, match="scripts/lock-image debian"):
+    with pytest.raises(BuildError, match="scripts/make locks debian"):
         lock.download(archive, locked)
     archive.checks_signatures = True
     assert lock.download(archive, locked) == {"libssl3": b"3.11-1"}

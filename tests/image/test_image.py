@@ -83,7 +83,7 @@ def test_the_image_names_its_debian_release_for_scanners(files):
 
 @pytest.fixture(scope="module")
 def document():
-    return json.loads(run("sh", str(ROOT / "scripts" / "sbom"), str(image_archive())))
+    return json.loads(run("sh", str(ROOT / "scripts" / "make"), "sbom", str(image_archive())))
 
 
 def locked(name):
@@ -108,8 +108,8 @@ def test_the_locked_versions_are_within_the_declared_ranges(lock, table, key):
     for wanted in map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())[table][key]):
         if wanted.marker is None or wanted.marker.evaluate({"python_version": "3.11"}):
             version = versions.get(canonicalize_name(wanted.name))
-            assert version, f"{wanted} is missing: run scripts/lock-image"
-            assert version in wanted.specifier, f"{wanted} is locked at {version}: run scripts/lock-image"
+            assert version, f"{wanted} is missing: run scripts/make locks"
+            assert version in wanted.specifier, f"{wanted} is locked at {version}: run scripts/make locks"
 
 
 def test_the_sbom_lists_the_installed_packages(document) -> None:

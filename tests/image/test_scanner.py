@@ -17,7 +17,7 @@ TRIVY = Path(__file__).resolve().parents[2] / ".tools" / "trivy" / "bin" / "triv
 
 def test_trivy_lists_the_packages_of_the_sbom(tmp_path):
     if not TRIVY.exists():
-        not_run("Trivy is not here: scripts/fetch-trivy")
+        not_run("Trivy is not here: scripts/make trivy")
     with tarfile.open(image_archive()) as archive:
         archive.extractall(tmp_path / "layout", filter="data")
     # Listing packages needs no vulnerability database, so the scanner gets no network.

@@ -68,4 +68,4 @@ def test_architecture_names_every_package_and_only_existing_files():
 def test_the_reference_is_current():
     script = ROOT / "scripts" / "lib" / "render_reference.py"
     done = subprocess.run([sys.executable, script, "--check"], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"run scripts/render-reference\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, f"run scripts/make reference\n{done.stdout}{done.stderr}"

@@ -11,7 +11,7 @@ API = Path(spegel_gossip.__file__).parent / "stores" / "containerd" / "api"
 
 def version_in(file: str, pattern: str) -> tuple[int, ...]:
     found = re.search(rf"{pattern}([0-9.]+)", (API / file).read_text())
-    assert found is not None, f"{file} does not say what it was made with: run scripts/lint"
+    assert found is not None, f"{file} does not say what it was made with: run scripts/test lint"
     return tuple(map(int, found[1].split(".")))
 
 

@@ -1,6 +1,6 @@
 {{/*
 Gives each empty section of the values its defaults, which Helm drops. Every template begins with this.
-A template cannot read values.yaml, so scripts/render-manifests copies the defaults to sections.json.
+A template cannot read values.yaml, so scripts/make manifests copies the defaults to sections.json.
 */}}
 {{- define "spegel-gossip.restoreSections" -}}
 {{- range $path, $defaults := .Files.Get "sections.json" | fromJson }}

@@ -2,7 +2,7 @@
 
 Each node runs k3s in its own network, mount, PID, UTS and cgroup namespaces. A hostPath is therefore a
 different file on each node, and the host is never modified. The registry and the bridge come from `lab`. This
-needs root, and the programs that scripts/build-k3s puts in .tools/.
+needs root, and the programs that scripts/make k3s puts in .tools/.
 
 - `programs`: locates the executables
 - `machine`: a simulated machine (`machine.sh` boots it, and `pause.go` is its init)

@@ -1,4 +1,4 @@
-"""Locates the cluster's executables, which scripts/build-k3s builds into .tools/ or Debian provides."""
+"""Locates the cluster's executables, which scripts/make k3s builds into .tools/ or Debian provides."""
 
 import shutil
 from pathlib import Path
@@ -37,8 +37,8 @@ def program(name: str) -> Path:
         path = TOOLS / _BUILT[name] / name
         if path.exists():
             return path
-        script = f"build-{name}" if name in {"helm", "spegel"} else "build-k3s"
-        raise ProgramMissingError(f"{name} is not in .tools/: scripts/{script} builds it")
+        target = name if name in {"helm", "spegel"} else "k3s"
+        raise ProgramMissingError(f"{name} is not in .tools/: scripts/make {target} builds it")
     found = shutil.which(name)
     if found is None:
         raise ProgramMissingError(f"{name} is not installed: apt-get install {_DEBIAN.get(name, name)}")

@@ -20,7 +20,7 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
 TOOLS = Path(__file__).resolve().parents[3] / ".tools"
-"""Where scripts/build-containerd leaves the versions it builds."""
+"""Where scripts/make containerd leaves the versions it builds."""
 
 OLDEST = "debian"
 """The system's containerd, which is 1.6 on Debian 12."""
@@ -111,7 +111,7 @@ def containerd_build(version: str) -> ContainerdBuild:
         version = next((one for one, build in found.items() if build.daemon == SYSTEM), version)
     if version not in found:
         system = version in {"debian", "1.6.20"}
-        remedy = "apt-get install containerd" if system else f"scripts/build-containerd {version}"
+        remedy = "apt-get install containerd" if system else f"scripts/make containerd {version}"
         raise ContainerdMissingError(f"containerd {version} is not here ({', '.join(found)} are): {remedy}")
     return found[version]
 

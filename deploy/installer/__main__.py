@@ -1,0 +1,124 @@
+"""The installer behind scripts/install. It inspects the cluster before it builds or changes anything."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from installer import CHART, RELEASE, step
+from installer.check import check_release
+from installer.cluster import Cluster
+from installer.image import build_image, parse_repository, push_image
+from installer.nodes import (
+    ARCHITECTURES,
+    PLATFORMS,
+    detect_platform,
+    ready_nodes,
+    selected_nodes,
+    supported_nodes,
+)
+from installer.pods import COMMAND_LABEL
+from installer.release import installed_values, render_mirror
+from installer.rollout import roll_out
+from installer.trial import confinement, is_trial, trial_node, try_on_one_node, without_trial
+from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
+from spegel_gossip.cli.output import Duration, print_line
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.argument("repository", type=parse_repository)
+@click.option("--dry-run", is_flag=True)
+@click.option("--context")
+@click.option("-n", "--namespace", default=RELEASE)
+@click.option("-f", "--values", type=click.Path(exists=True, dir_okay=False), multiple=True)
+@click.option("--set", "settings", multiple=True)
+@click.option("--platform", type=click.Choice(list(PLATFORMS)))
+@click.option("--arch", type=click.Choice(sorted(ARCHITECTURES)), multiple=True)
+@click.option("--plain-http", is_flag=True)
+@click.option("--timeout", type=Duration(min=1), default="10m")
+def install(
+    *,
+    repository: str,
+    dry_run: bool,
+    context: str | None,
+    namespace: str,
+    values: Sequence[str],
+    settings: Sequence[str],
+    platform: str | None,
+    arch: Sequence[str],
+    plain_http: bool,
+    timeout: float,
+) -> None:
+    """Install or upgrade spegel-gossip. scripts/install has the help for the options."""
+    if missing := [name for name in ("kubectl", "helm") if not shutil.which(name)]:
+        raise click.ClickException(f"not found in PATH: install {' and '.join(missing)}")
+    cluster = Cluster.from_kubeconfig(context, namespace)
+    step(str(cluster))
+    all_nodes = cluster.nodes()
+    kept_values = installed_values(cluster)
+
+    with tempfile.TemporaryDirectory() as directory:
+        installed, suggested = Path(directory, "installed.yaml"), Path(directory, "suggested.yaml")
+        installed.write_text(json.dumps(without_trial(kept_values or {}), ensure_ascii=False), "utf-8")
+        suggested.write_text(json.dumps(detect_values(all_nodes)))
+        given = [
+            without_empty_sections(Path(file), Path(directory, f"{number}.yaml"))
+            for number, file in enumerate(values)
+        ]
+
+        def chart_with(*base: str | Path) -> list[str]:
+            files = (f"--values={file}" for file in [suggested, *base, *given])
+            return [RELEASE, str(CHART), *files, *(f"--set={setting}" for setting in settings)]
+
+        selector = render_mirror(cluster, chart_with(installed))["spec"]["nodeSelector"]
+        selected = selected_nodes(all_nodes, selector)
+        if not selected:
+            print_line(f"warning: no node has the labels {json.dumps(selector)}: label some", err=True)
+        nodes = supported_nodes(selected or all_nodes)
+        detected = platform or detect_platform(nodes)
+        # Later files win: the release's values override a detected platform, but not a chosen one.
+        base = [installed, PLATFORMS[platform]] if platform else [PLATFORMS[detected], installed]
+        hints = Path(directory, "hints.yaml")
+        hints.write_text(json.dumps(seed_hint_values(nodes if selected else [], kept_values or {})))
+        chart = chart_with(*base, hints)
+        mirror = render_mirror(cluster, chart)
+        check_settings(mirror)
+        # The uninstall hook also runs on nodes that are not selected.
+        present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
+        architectures = sorted({*arch, *present} & ARCHITECTURES)
+        step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
+        if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
+            step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
+        if dry_run:
+            action = "install" if kept_values is None else "upgrade"
+            step(f"dry run: would push {repository}, and {action} the chart in namespace {namespace}")
+            return
+
+        archives = {name: build_image(name) for name in architectures}
+        tag = push_image(archives, repository, plain_http=plain_http)
+        step(f"installing the chart in namespace {namespace}")
+        cluster.prepare_namespace()
+        cluster.delete_pods(f"--selector={COMMAND_LABEL}")
+        chart.append(f"--set-string=image.repository={repository},image.tag={tag},image.digest=")
+        ready = ready_nodes(nodes) if selected else []
+        if (kept_values is None or is_trial(kept_values)) and (first := trial_node(ready, mirror)):
+            confined = [*chart, *confinement(first, mirror, is_only_node=len(selected) == 1)]
+            try_on_one_node(cluster, confined, first, timeout)
+            step("installing on all nodes")
+        roll_out(cluster, chart, timeout)
+
+    if not ready:
+        step("the chart is installed, but not checked, because no selected node is ready")
+        return
+    step("checking the cluster")
+    check_release(cluster)
+    step("spegel-gossip is installed")
+
+
+if __name__ == "__main__":
+    install(prog_name="scripts/install")

@@ -1,0 +1,24 @@
+# The release test: everything in CI, k3s, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case on every
+# supported containerd. Takes over two hours and needs root. A missing tool or a skipped test is a failure.
+export CI=true
+need_micromamba
+need_lab podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
+ensure_venv
+sh scripts/test lint
+say "unit, property, simulation and integration tests"
+"$venv/bin/pytest" -q -n 3 tests/unit tests/property tests/engines tests/simulation tests/integration
+sh scripts/test lowest
+sh scripts/test newest-python
+for version in 1.7.35 2.0.14 2.1.4 2.2.6; do
+    sh scripts/make containerd "$version"
+done
+sh scripts/make docker
+sh scripts/make skopeo
+PATH="$root/.tools/docker:$PATH" sh scripts/test e2e --containerd all
+"$venv/bin/pytest" -q tests/chaos
+sh scripts/test deploy
+sh scripts/test browser
+sh scripts/make trivy
+sh scripts/test kubernetes -m ""
+sh scripts/test guest
+say "all passed"

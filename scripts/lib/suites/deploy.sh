@@ -1,0 +1,6 @@
+# Tests deploy/ with the real tools: helm (built from its Go module), the Kubernetes JSON schemas, promtool.
+# Needs Go 1.26 for helm, and Debian's prometheus package for promtool.
+need_packages promtool=prometheus
+ensure_venv
+sh scripts/make helm
+exec "$venv/bin/pytest" -q tests/deploy "$@"

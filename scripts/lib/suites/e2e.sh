@@ -1,0 +1,24 @@
+# The end-to-end suite, each case on the containerds that can affect it: Debian's 1.6, the newest, or both. Needs root, and
+# Go 1.26 for the newest (scripts/make containerd, a minute).
+#   scripts/test e2e                        as CI runs it
+#   scripts/test e2e PYTEST-ARGUMENT...     --containerd all for every version (scripts/test all), or files
+need_lab
+ensure_venv
+sh scripts/make containerd 2.4.3 || {
+    [ "${CI:-}" = true ] && fail "containerd 2.4.3 could not be built, and CI must test it."
+    say "containerd 2.4.3: not run"
+}
+sh scripts/make k3s-resolver || say "the containerd of k3s: not run"
+sh scripts/make helm || say "the chart's mounts: not run"
+if [ $# -gt 0 ]; then
+    files=tests/e2e
+    for argument; do
+        [ ! -e "${argument%%::*}" ] || files=
+    done
+    exec "$venv/bin/pytest" -q $files "$@"
+fi
+say "end-to-end tests, two at a time"
+"$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore-glob="*/test_swarm_*" tests/e2e
+# Herd tests (many nodes pulling at once) saturate the CPUs, so they run alone.
+say "end-to-end tests with many simultaneous pulls"
+"$venv/bin/pytest" -q -m "not matrix" tests/e2e/test_swarm_*

@@ -1,0 +1,59 @@
+# Builds k3s with its containerd shim, CoreDNS and a pause program into .tools/ for tests/kube, unless they exist.
+# Takes 15 CPU minutes and 5 GB of build cache. Needs a C compiler, Go 1.26 and the Go module proxy.
+. scripts/lib/go.sh
+module=github.com/k3s-io/k3s
+wanted=v1.35.1-0.20260211145931-c5b158798933
+version=1.35.1
+coredns=1.12.3
+
+# build: compiles in a copy of the module's tree, whose go.mod pins the dependencies of its release.
+build() {
+    tree=$(cd / && GOFLAGS=-mod=mod go mod download -json "$module@$wanted" | sed -n 's/.*"Dir": "\(.*\)".*/\1/p')
+    [ -n "$tree" ] || return 1
+    rm -rf "$work/tree" && cp -r "$tree" "$work/tree" && chmod -R u+w "$work/tree" && cd "$work/tree" || return 1
+    # The manifests that k3s applies at startup, including its RBAC roles.
+    cp -r manifests/* pkg/deploy/embed/
+    release="v$version+k3s1"
+    flags="-s -w -X $module/pkg/version.Version=$release"
+    # k3s refuses to start unless this matches the Go version that compiled it.
+    flags="$flags -X $module/pkg/version.UpstreamGolang=$(go env GOVERSION)"
+    for package in k8s.io/component-base k8s.io/client-go/pkg; do
+        flags="$flags -X $package/version.gitVersion=$release"
+    done
+    containerd=$(go list -m -f '{{.Replace.Version}}' github.com/containerd/containerd/v2)
+    flags="$flags -X github.com/containerd/containerd/v2/version.Version=$containerd"
+    tags="ctrd netcgo osusergo providerless urfave_cli_no_docs sqlite_omit_load_extension"
+    CGO_ENABLED=1 go build -trimpath -buildvcs=false -tags "$tags" -ldflags "$flags" -o "$work/bin/k3s" ./cmd/server &&
+        CGO_ENABLED=0 go build -mod=mod -trimpath -buildvcs=false -ldflags "$flags" -o "$work/bin/" \
+            github.com/containerd/containerd/v2/cmd/containerd-shim-runc-v2
+}
+
+target="$root/.tools/k3s-$version"
+if missing "$target/k3s"; then
+    need_packages cc="gcc libc6-dev"
+    say "building k3s $version (a quarter of an hour)"
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    trap 'exit 130' INT TERM
+    export GOTOOLCHAIN=local
+    mkdir "$work/bin"
+    (retry build) >"$work/log" 2>&1 || {
+        tail -n 20 "$work/log" >&2
+        fail "the build of k3s $version failed; the lines above say why. Is the Go module proxy reachable?"
+    }
+    # k3s acts as kubectl when invoked under that name.
+    ln -s k3s "$work/bin/kubectl"
+    rm -rf "$target"
+    mv "$work/bin" "$target"
+fi
+dns="$root/.tools/lab-coredns-$coredns"
+if missing "$dns/coredns"; then
+    say "building CoreDNS $coredns (a minute)"
+    go_build "$dns" "" "github.com/coredns/coredns@v$coredns" tests/support/kubelab/coredns
+fi
+pause="$root/.tools/pause"
+if missing "$pause/pause"; then
+    mkdir -p "$pause"
+    (cd tests/support/kubelab && GOTOOLCHAIN=local CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags "-s -w" -o "$pause/pause" pause.go)
+fi
+say "k3s $version and its supporting programs are in .tools/"

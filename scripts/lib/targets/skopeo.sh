@@ -1,0 +1,2 @@
+# Installs conda-forge's skopeo into .tools/skopeo, because Debian 12's cannot create cosign keys. Needs micromamba.
+[ -x .tools/skopeo/bin/skopeo ] || conda_install "$root/.tools/skopeo" skopeo
