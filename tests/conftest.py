@@ -6,8 +6,8 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
-# Property tests use the same examples on every run, so that results are reproducible. `scripts/test search` tries
-# new examples.
+# Property tests use the same examples on every run, so that results are reproducible. To try new examples,
+# run `scripts/test search`.
 settings.register_profile(
     "fixed", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

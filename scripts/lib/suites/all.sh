@@ -1,4 +1,6 @@
-# The release test: everything in CI, k3s, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case on every
+# The release test: CI, k3s, a booted guest, and every supported containerd.
+#
+# Runs everything in CI, k3s, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case on every
 # supported containerd. Takes over two hours and needs root. A missing tool or a skipped test is a failure.
 export CI=true
 need_micromamba

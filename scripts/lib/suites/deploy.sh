@@ -1,3 +1,5 @@
+# The chart, the manifests, the alerts and the installer, without a cluster.
+#
 # Tests deploy/ with the real tools: helm (built from its Go module), the Kubernetes JSON schemas, promtool.
 # Needs Go 1.26 for helm, and Debian's prometheus package for promtool.
 need_packages promtool=prometheus

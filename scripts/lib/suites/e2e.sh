@@ -1,3 +1,5 @@
+# Real containerds and a registry in network namespaces.
+#
 # The end-to-end suite, each case on the containerds that can affect it: Debian's 1.6, the newest, or both. Needs root, and
 # Go 1.26 for the newest (scripts/make containerd, a minute).
 #   scripts/test e2e                        as CI runs it

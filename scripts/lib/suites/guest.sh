@@ -1,3 +1,5 @@
+# The systemd unit and the image on Debian in QEMU.
+#
 # Boots Debian in QEMU and tests the systemd unit, a reboot, the image under the chart's limits, and the labs on cgroup v2.
 # Needs root, amd64 and Go 1.26, but no KVM.
 #   scripts/test guest [PYTEST OPTIONS]

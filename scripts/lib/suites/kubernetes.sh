@@ -1,3 +1,5 @@
+# The chart on real k3s.
+#
 # Checks the container image, then tests the chart on real k3s: install, growth from one node to three, loss of the API
 # server and upgrade, on k3s's containerd and on Debian's. The first run spends 20 more minutes building programs.
 # The nodes are namespaces on this machine, which needs root and Go 1.26.

@@ -1,3 +1,5 @@
+# The fast tests with the lowest allowed version of each dependency.
+#
 # Runs the unit and shell tests with every runtime dependency at the lower bound that pyproject.toml declares.
 #   scripts/test lowest [PYTEST ARGUMENTS]
 lowest=$(mktemp -d)

@@ -1,3 +1,5 @@
+# The demo on the newest supported Python.
+#
 # Runs the demo on conda-forge's build of the newest supported Python, or of the given version.
 # That build lacks optional features that Debian's has. Needs micromamba.
 #   scripts/test newest-python [VERSION]

@@ -1,3 +1,5 @@
+# Property tests and the simulation on fresh random inputs.
+#
 # Runs the property tests on random examples and the simulation on fresh seeds, in turns, until one fails or the time is up.
 # Prints the counterexample and a patch that adds it as a fixed example, or the seeds for scripts/simulate.
 #   scripts/test search [MINUTES] [PYTEST ARGUMENTS]     default: 60 minutes; arguments select property tests, and skip the simulation

@@ -1,3 +1,5 @@
+# The root file system of the QEMU guest.
+#
 # Installs Debian 12 with its cloud kernel into .tools/guest, for tests/guest. Does nothing if those packages are there.
 # Takes two minutes and needs root. To get Debian's updates, delete that directory.
 is_root || fail "the guest's files must be owned by root. Run: sudo scripts/make guest"

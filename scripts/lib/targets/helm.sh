@@ -1,3 +1,5 @@
+# Helm, for the tests of the chart.
+#
 # Builds helm from its Go module into .tools/helm-VERSION, for the tests of deploy/ (a minute; needs Go 1.26 and the
 # Go module proxy), unless it exists. HELM_VERSION selects another version.
 . scripts/lib/go.sh

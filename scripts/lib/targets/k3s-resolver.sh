@@ -1,3 +1,5 @@
+# The hosts.toml resolver of k3s's containerd, for the end-to-end tests.
+#
 # Builds tests/support/lab/resolve against the fork of containerd in k3s into .tools/, unless it exists. That fork reads
 # hosts.toml differently. Used by the end-to-end tests. Needs Go 1.26 and the Go module proxy.
 . scripts/lib/go.sh

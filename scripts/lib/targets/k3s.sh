@@ -1,3 +1,5 @@
+# k3s and CoreDNS, for the Kubernetes tests.
+#
 # Builds k3s with its containerd shim, CoreDNS and a pause program into .tools/ for tests/kube, unless they exist.
 # Takes 15 CPU minutes and 5 GB of build cache. Needs a C compiler, Go 1.26 and the Go module proxy.
 . scripts/lib/go.sh

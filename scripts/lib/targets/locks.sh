@@ -1,3 +1,5 @@
+# The locked versions of the image's packages.
+#
 # Locks the image's packages at the newest versions that pyproject.toml and Debian 12 allow, with their hashes.
 # deploy/requirements.txt and debian-packages.txt go into the image. The other deploy/*-requirements.txt build it.
 #   scripts/make locks [debian]        with `debian`, the Python packages stay as they are

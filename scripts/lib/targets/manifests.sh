@@ -1,3 +1,5 @@
+# deploy/manifests, from the chart.
+#
 # Renders deploy/manifests from the chart, for use with kubectl apply, and the chart's sections.json.
 # scripts/test deploy checks that they are up to date.
 #   scripts/make manifests [DIRECTORY]

@@ -1,3 +1,5 @@
+# The tables of the reference page.
+#
 # Rewrites the generated tables of docs/reference.md from the code. A unit test checks that they are current.
 #   scripts/make reference [--check]
 ensure_venv

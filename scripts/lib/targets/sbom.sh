@@ -1,3 +1,5 @@
+# The SBOM of an image archive.
+#
 # Prints the SBOM (CycloneDX 1.5, JSON) of an image built by scripts/image, from the archive's actual content.
 #   scripts/make sbom dist/spegel-gossip-0.7.0-amd64.tar
 [ $# -eq 1 ] || fail "usage: scripts/make sbom ARCHIVE; scripts/image writes one into dist/."

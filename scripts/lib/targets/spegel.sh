@@ -1,3 +1,5 @@
+# Spegel, for the benchmarks.
+#
 # Builds Spegel into .tools/, for the benchmarks, unless it exists.
 # Takes a few minutes. Needs Go 1.26.6 and the Go module proxy.
 . scripts/lib/go.sh
