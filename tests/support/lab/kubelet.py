@@ -1,6 +1,7 @@
 """Image pulls through CRI, with the credentials that a kubelet takes from a pull secret."""
 
 import time
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import grpc
@@ -25,9 +26,13 @@ def _field(number, data):
     return bytes([number << 3 | 2]) + BytesValue(value=data).SerializeToString()[1:]
 
 
-def _call(containerd, method, request):
+def _connect(containerd):
     options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
-    with grpc.insecure_channel(f"unix:{containerd.socket}", options=options) as channel:
+    return grpc.insecure_channel(f"unix:{containerd.socket}", options=options)
+
+
+def _call(containerd, method, request):
+    with _connect(containerd) as channel:
         return channel.unary_unary(f"/runtime.v1.ImageService/{method}")(request, timeout=4 * WAIT_TIMEOUT)
 
 
@@ -49,15 +54,27 @@ def _is_serving(containerd):
     return True
 
 
-def pull(node, reference, login=None):
+@contextmanager
+def pulling(node, reference, login=None):
+    """Begin a pull, and yield its future. The end of the block cancels it."""
     request = _field(1, _field(1, reference.encode()))
     if login is not None:
         request += _field(2, _field(1, login[0].encode()) + _field(2, login[1].encode()))
+    with _connect(node.containerd) as channel:
+        method = channel.unary_unary("/runtime.v1.ImageService/PullImage")
+        yield method.future(request, timeout=4 * WAIT_TIMEOUT)
+
+
+def outcome_of(future):
     try:
-        response = _call(node.containerd, "PullImage", request)
+        return PullOutcome(cri_pb2.PullImageResponse.FromString(future.result()).image_ref)
     except grpc.RpcError as error:
         return PullOutcome(None, error.details())
-    return PullOutcome(cri_pb2.PullImageResponse.FromString(response).image_ref)
+
+
+def pull(node, reference, login=None):
+    with pulling(node, reference, login) as future:
+        return outcome_of(future)
 
 
 def back_off():

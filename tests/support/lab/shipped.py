@@ -38,8 +38,6 @@ _IMAGE = (
 )
 _CLEAN = ("env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
 _NO_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs")
-# Byte counts must not depend on the machine's load.
-_STEADY = "--no-bypass-slow-peers"
 
 
 def _after(commands, *argv):
@@ -87,6 +85,9 @@ class _PlatformContainerd(Containerd):
 class ShippedNode(Node):
     """Takes over the network namespace of `host`, a node of a stock lab."""
 
+    more_flags = ("--no-bypass-slow-peers",)
+    """Byte counts must not depend on the machine's load."""
+
     def __init__(self, lab, host, platform):
         directory = host.directory / "n"
         super().__init__(host.name, host.namespace, host.containerd, directory, directory, lab.key)
@@ -127,7 +128,7 @@ class ShippedNode(Node):
     def start(self, *, seeds):
         is_unit = (self.platform.shipped or "").startswith("systemd/")
         *before, main = (self._unit if is_unit else self._pod)(tuple(sorted([self.address, *seeds])))
-        self._process = Process(_after(before, *main, _STEADY), log=self.log)
+        self._process = Process(_after(before, *main, *self.more_flags), log=self.log)
 
     def delete(self):
         self.end()
