@@ -31,7 +31,7 @@ import spegel_gossip
 from spegel_gossip.cli.main import cli
 from spegel_gossip.cli.settings import format_default
 from spegel_gossip.config import SETTINGS, default_of
-from spegel_gossip.diagnostics.status.app import FindingsCollector
+from spegel_gossip.diagnostics.status.metrics import FindingsCollector
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.introspection import SwimCounters

@@ -1,7 +1,4 @@
-"""The HTTP server that containerd uses as its registry mirror.
-
-Registry requests are handled directly. Only the health probes use the Quart web framework.
-"""
+"""The HTTP server that containerd uses as its registry mirror."""
 
 from __future__ import annotations
 
@@ -12,7 +9,6 @@ from contextlib import ExitStack
 
 import structlog
 import trio
-from quart_trio import QuartTrio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.clients import Client, ContainerdRelease, identify, is_lazy_probe, split_location
@@ -38,7 +34,7 @@ from spegel_gossip.ledger.downloads import Relay
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
-from spegel_gossip.net.http.quart import QuartHandler, add_probes
+from spegel_gossip.net.http.probes import PROBE_PATHS, respond_to_probe
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
@@ -59,7 +55,6 @@ from spegel_gossip.util.health import HealthCheck
 log = structlog.get_logger(__name__)
 
 METHODS = frozenset({"GET", "HEAD"})
-QUART_PATHS = frozenset({"/readyz", "/livez"})
 
 _LAZY_SNAPSHOTTERS = (
     "lazy-loading snapshotters must read layers from the registry, so that running containers do not depend "
@@ -127,9 +122,7 @@ class RegistryServer:
         self.test_target: Callable[[Reference], str | None] = lambda _name: None
         """The same for test pulls whose error matters. It returns their next URL, or None for other pulls."""
 
-        probes = QuartTrio(__name__, static_folder=None)
-        add_probes(probes, health)
-        self._quart = QuartHandler(probes)
+        self._health = health
         self._pump = pump
         self._gate = PauseGate(is_paused)
         self._is_mirror = resolver is not None
@@ -139,7 +132,7 @@ class RegistryServer:
         self.http = HttpServer(listener, self._serve, sheds_load=self._is_mirror)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        await self._quart.serve_through(self.http, task_status=task_status)
+        await self.http.run(task_status=task_status)
 
     async def drain(self) -> None:
         """Stop accepting requests, and wait for the active ones. The caller sets the timeout."""
@@ -154,8 +147,8 @@ class RegistryServer:
         request, started_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(request.headers.get("user-agent", ""))
-        if method != "other" and request.path in QUART_PATHS:
-            await self._quart(exchange)
+        if method != "other" and request.path in PROBE_PATHS:
+            await respond_to_probe(exchange, self._health)
             return
         response = None
         with exchange.cancel_on_disconnect():

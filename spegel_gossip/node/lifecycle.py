@@ -23,7 +23,7 @@ from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.diagnostics.snapshots import Snapshots
-from spegel_gossip.diagnostics.status.app import create_status_app, export_findings
+from spegel_gossip.diagnostics.status.metrics import export_findings
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.taint_watcher import TaintWatcher, WatcherRanking
 from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
@@ -136,8 +136,7 @@ async def start(
     tasks.start_soon("resolver", parts.resolver.run)
     await _join_cluster(parts, tasks)
 
-    app = create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)
-    status = StatusServers(parts, app)
+    status = StatusServers(parts, snapshots, stopping)
     await tasks.start("status", status.run)
     parts.registry.before_pull = parts.gossip.joiner.before_pull
     await tasks.start("registry", parts.registry.run)

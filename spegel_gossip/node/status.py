@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import ExitStack
 
 import trio
-from hypercorn.typing import ASGIFramework
 
-from spegel_gossip.net.http.quart import QuartHandler
+from spegel_gossip.diagnostics.admin.server import Snapshot
+from spegel_gossip.diagnostics.status.server import open_status_handler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.assembly import Parts
 
 
 class StatusServers:
-    def __init__(self, parts: Parts, app: ASGIFramework) -> None:
+    def __init__(self, parts: Parts, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
         self._parts = parts
-        self._quart = QuartHandler(app)
+        self._snapshots = snapshots
+        self._stopping = stopping
         self._unused = parts.status_listeners
         self._servers: list[HttpServer] = []
 
@@ -23,12 +25,14 @@ class StatusServers:
         """Serve until cancelled or drained. That closes the listeners, so a later run binds new ones."""
         listeners = self._unused or self._parts.machine.listen_for_status(self._parts.config)
         self._unused = ()
+        opening = open_status_handler(
+            health=self._parts.readiness.check, snapshots=self._snapshots, stopping=self._stopping
+        )
         with ExitStack() as stack:
-            self._servers = [HttpServer(stack.enter_context(one), self._quart) for one in listeners]
             stack.callback(self._servers.clear)
-            async with trio.open_nursery() as nursery:
-                await nursery.start(self._quart.serve_through, self._servers[0])
-                for server in self._servers[1:]:
+            async with opening as handler, trio.open_nursery() as nursery:
+                self._servers += [HttpServer(stack.enter_context(one), handler) for one in listeners]
+                for server in self._servers:
                     await nursery.start(server.run)
                 task_status.started()
 

@@ -20,10 +20,9 @@ from spegel_gossip.diagnostics.cluster.reports import (
     SourceProgress,
     StatusReport,
 )
-from spegel_gossip.diagnostics.status.app import create_status_app
+from spegel_gossip.diagnostics.status.server import open_status_handler
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.ledger.downloads import REGISTRY
-from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.swim.address import Address
@@ -171,8 +170,8 @@ async def run(scene: str, port: int) -> None:
             view = cluster.view(min_copies=2 if scene == "thousand" else 1)
             routes = {name: partial(take, name) for name in snapshots(scene, began_at)}
             routes |= {"cluster": view.page_overview, "cluster-images": view.page_images}
-            quart = QuartHandler(create_status_app(health=lambda: Health(is_ready=True), snapshots=routes))
-            await quart.serve_through(HttpServer(listen("PORT", Address("127.0.0.1", port)), quart))
+            async with open_status_handler(health=lambda: Health(is_ready=True), snapshots=routes) as handler:
+                await HttpServer(listen("PORT", Address("127.0.0.1", port)), handler).run()
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import yaml
 from prometheus_client.registry import CollectorRegistry
 
 import spegel_gossip
-from spegel_gossip.diagnostics.status.app import FindingsCollector
+from spegel_gossip.diagnostics.status.metrics import FindingsCollector
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.swim.introspection import SwimCounters
 from spegel_gossip.util.findings import Check

@@ -1,4 +1,4 @@
-"""The read-only status server: metrics, readiness, the JSON API and the status page."""
+"""The Quart application that serves the status page and the JSON API. Both are read-only."""
 
 from __future__ import annotations
 
@@ -6,33 +6,18 @@ import base64
 import hashlib
 import json
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Mapping
 from functools import cache
 from importlib.resources import files
 from typing import Final
 
 import trio
-from prometheus_client import REGISTRY, Gauge, disable_created_metrics
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.metrics_core import GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
 from quart import Response, abort, jsonify, request
 from quart_trio import QuartTrio
 from werkzeug.exceptions import HTTPException
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.net.http.quart import add_probes
-from spegel_gossip.util.findings import Finding, Level
-from spegel_gossip.util.health import HealthCheck
-from spegel_gossip.version import __version__
-
-# Each counter's `_created` series would only repeat `process_start_time_seconds`.
-disable_created_metrics()  # type: ignore[no-untyped-call]
-
-BUILD_INFO = Gauge("spegel_gossip_build_info", "Always 1, labelled with the running version.", ["version"])
-BUILD_INFO.labels(__version__).set(1)
-
-_VALUES = {Level.OK: 0, Level.WARN: 1, Level.FAIL: 2}
+from spegel_gossip.net.http.probes import LIVE_HEADERS
 
 INTERVALS: Final = {"status": 1.0, "activity": 1.0, "members": 3.0, "images": 10.0}
 """Seconds between updates of each type of server-sent event.
@@ -111,19 +96,15 @@ def content_security_policy() -> str:
 SNAPSHOT_TIMEOUT = 10.0
 """Seconds that an API request may take, including its requests to other nodes."""
 
-_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 
-
-def create_status_app(
-    *, health: HealthCheck, snapshots: Mapping[str, Snapshot], stopping: trio.Event | None = None
-) -> QuartTrio:
-    """Create the status port's application, which serves each snapshot at `/api/<name>.json`."""
+def create_status_app(*, snapshots: Mapping[str, Snapshot], stopping: trio.Event | None = None) -> QuartTrio:
+    """Create the application, which serves each snapshot at `/api/<name>.json`."""
     streams = EventStreams(snapshots, trio.Event() if stopping is None else stopping)
     app = QuartTrio(__name__, static_folder=None)
 
     @app.after_request
     async def add_headers(response: Response) -> Response:
-        response.headers.update(_HEADERS)
+        response.headers.update(LIVE_HEADERS)
         return response
 
     @app.errorhandler(HTTPException)
@@ -136,13 +117,6 @@ def create_status_app(
     async def show_page() -> Response:
         headers = {"Content-Security-Policy": content_security_policy()}
         return Response(page(), headers=headers, content_type="text/html; charset=utf-8")
-
-    @app.get("/metrics")
-    async def metrics() -> Response:
-        encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-        return Response(encode(REGISTRY), content_type=content_type)
-
-    add_probes(app, health)
 
     @app.get("/api/live")
     async def stream_events() -> Response:
@@ -169,37 +143,3 @@ def create_status_app(
             return jsonify(error=str(exc)), 400 if isinstance(exc, ValueError) else 503
 
     return app
-
-
-class FindingsCollector(Collector):
-    """Exports the most severe result of each health check as a Prometheus gauge."""
-
-    def __init__(self, read: Callable[[], Sequence[Finding]]) -> None:
-        self._read = read
-
-    def describe(self) -> list[Metric]:
-        """Return nothing, so that registration does not call `collect` before the node runs."""
-        return []
-
-    def collect(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily(
-            "spegel_gossip_check",
-            "Result of each `spegel-gossip doctor` check: 0 ok, 1 warning, 2 failure.",
-            labels=["check"],
-        )
-        worst: dict[str, int] = {}
-        for finding in self._read():
-            worst[finding.check.value] = max(worst.get(finding.check.value, 0), _VALUES[finding.level])
-        for check, value in worst.items():
-            family.add_metric([check], value)
-        yield family
-
-
-async def export_findings(read: Callable[[], Sequence[Finding]]) -> None:
-    """Export the health check results as Prometheus metrics until cancelled."""
-    collector = FindingsCollector(read)
-    REGISTRY.register(collector)
-    try:
-        await trio.sleep_forever()
-    finally:
-        REGISTRY.unregister(collector)

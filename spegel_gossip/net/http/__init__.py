@@ -4,5 +4,6 @@ server      accepts connections
 limits      the connection limit, idle timeouts and disconnect detection
 connection  reads requests and writes responses
 head        parses and renders headers
-quart       forwards requests to a Quart application
+probes      responds to `/readyz` and `/livez`
+quart       forwards requests to a Quart application, which it loads on first use
 """

@@ -2,54 +2,49 @@
 
 The application runs in a Hypercorn server on an internal Unix socket. `HttpServer` enforces the connection
 limit and forwards only complete requests, so idle clients cannot tie up Hypercorn.
+
+Quart and Hypercorn take a sixth of an idle node's memory, so nothing imports them before the first request.
 """
 
 from __future__ import annotations
 
+import importlib
 import socket
+from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 import httptools
 import trio
-from hypercorn.config import Config
-from hypercorn.trio import serve
-from hypercorn.typing import ASGIFramework
-from quart import Response, jsonify
-from quart_trio import QuartTrio
 
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import render_request
-from spegel_gossip.net.http.server import HttpServer
-from spegel_gossip.util.health import HealthCheck
+from spegel_gossip.util.resources import run_in_thread
+
+if TYPE_CHECKING:
+    from hypercorn.typing import ASGIFramework
 
 
 class QuartHandler:
     """A request handler that proxies to an ASGI application."""
 
-    def __init__(self, app: ASGIFramework) -> None:
-        self._app = app
+    def __init__(self, load_app: Callable[[], ASGIFramework], nursery: trio.Nursery) -> None:
+        """The first request calls `load_app` in a thread, and starts Hypercorn in `nursery`."""
+        self._load_app = load_app
+        self._nursery = nursery
+        self._starting = trio.Lock()
         self._address = b""
 
-    async def serve_through(
-        self, server: HttpServer, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """Run `server` and this handler's Hypercorn backend. The backend stops when `server` does."""
-        async with trio.open_nursery() as nursery:
-            await nursery.start(self._run)
-            await server.run(task_status=task_status)
-            nursery.cancel_scope.cancel()
+    async def _connect(self) -> trio.SocketStream:
+        async with self._starting:
+            if not self._address:
+                # Under a CPU limit, the imports would block the event loop for seconds.
+                self._address = await self._nursery.start(_serve, await run_in_thread(self._load))
+        return await trio.open_unix_socket(self._address)
 
-    async def _run(self, *, task_status: trio.TaskStatus[None]) -> None:
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind("")  # the kernel finds an abstract name, so there is no file to leave behind
-            self._address = listener.getsockname()
-            config = Config()
-            config.bind = [f"fd://{listener.detach()}"]
-            config.accesslog = config.errorlog = None
-            config.include_server_header = False
-            async with trio.open_nursery() as nursery:
-                await nursery.start(partial(serve, self._app, config))
-                task_status.started()
+    def _load(self) -> ASGIFramework:
+        importlib.import_module("hypercorn.trio")
+        return self._load_app()
 
     async def __call__(self, exchange: Exchange) -> None:
         """Forward the request and stream the response, which may be endless.
@@ -63,7 +58,7 @@ class QuartHandler:
         response = _ResponseEnd(has_body=request.method != "HEAD")
         parser = httptools.HttpResponseParser(response)
         with exchange.cancel_on_disconnect() as waiting:
-            async with await trio.open_unix_socket(self._address) as stream:
+            async with await self._connect() as stream:
                 await stream.send_all(raw_request)
                 while not response.is_complete:
                     piece = await stream.receive_some()
@@ -73,6 +68,23 @@ class QuartHandler:
                     await exchange.forward(piece, is_end=response.is_complete)
         if waiting.cancelled_caught:
             raise trio.BrokenResourceError("the client disconnected")
+
+
+async def _serve(app: ASGIFramework, *, task_status: trio.TaskStatus[bytes]) -> None:
+    """Run Hypercorn, and report the address of its socket."""
+    from hypercorn.config import Config
+    from hypercorn.trio import serve
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("")  # the kernel finds an abstract name, so there is no file to leave behind
+        address = listener.getsockname()
+        config = Config()
+        config.bind = [f"fd://{listener.detach()}"]
+        config.accesslog = config.errorlog = None
+        config.include_server_header = False
+        async with trio.open_nursery() as nursery:
+            await nursery.start(partial(serve, app, config))
+            task_status.started(address)
 
 
 class _ResponseEnd:
@@ -87,18 +99,3 @@ class _ResponseEnd:
 
     def on_message_complete(self) -> None:
         self.is_complete = True
-
-
-def add_probes(app: QuartTrio, health: HealthCheck) -> None:
-    """Add the `/readyz` and `/livez` routes. `health` is called for each `/readyz` request."""
-
-    @app.get("/readyz")
-    async def readyz() -> tuple[Response, int]:
-        current = health()
-        return jsonify(
-            ready=current.is_ready, reasons=list(current.reasons)
-        ), 200 if current.is_ready else 503
-
-    @app.get("/livez")
-    async def livez() -> Response:
-        return jsonify(live=True)

@@ -4,7 +4,7 @@ import sys
 import pytest
 
 # An imported module uses memory for as long as the node runs, and the default settings need none of these.
-HEAVY = ("rich", "pygments", "tomlkit", "kubernetes", "httpx", "hypothesis")
+HEAVY = ("rich", "pygments", "tomlkit", "kubernetes", "httpx", "hypothesis", "quart", "hypercorn")
 
 
 @pytest.mark.parametrize("module", HEAVY)

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, aclosing
 import pytest
 import trio
 import trio.testing
-from quart_trio import QuartTrio
 
 from fakes.http_client import HttpClient
 from spegel_gossip.diagnostics.status.app import (
@@ -16,8 +15,8 @@ from spegel_gossip.diagnostics.status.app import (
     EventStreams,
     create_status_app,
 )
+from spegel_gossip.diagnostics.status.server import open_status_handler
 from spegel_gossip.interfaces.routing import OwnersUnreachableError
-from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -51,18 +50,23 @@ async def stuck(query: Mapping[str, str]) -> object:
     return None
 
 
-@pytest.fixture
-def app(health: Health) -> QuartTrio:
-    snapshots = {"members": members, "holders": holders, "broken": broken, "stuck": stuck}
-    return create_status_app(health=lambda: health, snapshots=snapshots)
+SNAPSHOTS = {"members": members, "holders": holders, "broken": broken, "stuck": stuck}
 
 
 @pytest.fixture
-async def client(nursery: trio.Nursery, app: QuartTrio) -> AsyncIterator[HttpClient]:
+async def port(nursery: trio.Nursery, health: Health) -> int:
     listener = listen("--status-listen", Address("127.0.0.1", 0))
-    port = listener.getsockname()[1]
-    quart = QuartHandler(app)
-    await nursery.start(quart.serve_through, HttpServer(listener, quart))
+
+    async def serve(task_status: trio.TaskStatus[None]) -> None:
+        async with open_status_handler(health=lambda: health, snapshots=SNAPSHOTS) as handler:
+            await HttpServer(listener, handler).run(task_status=task_status)
+
+    await nursery.start(serve)
+    return listener.getsockname()[1]
+
+
+@pytest.fixture
+async def client(port: int) -> AsyncIterator[HttpClient]:
     client = await HttpClient.connect(port)
     yield client
     await client.aclose()
@@ -81,6 +85,20 @@ async def test_open_metrics_is_served_on_request(client: HttpClient) -> None:
 
     assert reply.headers["content-type"].startswith("application/openmetrics-text")
     assert reply.body.endswith(b"# EOF\n")
+
+
+async def test_requests_that_arrive_while_the_application_loads_are_all_served(port: int) -> None:
+    statuses = []
+
+    async def ask() -> None:
+        async with aclosing(await HttpClient.connect(port)) as client:
+            statuses.append((await client.ask("/api/members.json")).status)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(5):
+            nursery.start_soon(ask)
+
+    assert statuses == [200] * 5
 
 
 async def test_a_snapshot_receives_the_query(client: HttpClient) -> None:
@@ -206,9 +224,9 @@ async def test_event_streams_are_limited() -> None:
             assert await anext(page)
 
 
-async def test_a_stuck_snapshot_times_out(app: QuartTrio, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stuck_snapshot_times_out(autojump_clock: trio.testing.MockClock) -> None:
     # Without sockets: the virtual clock would not wait for them.
-    reply = await app.test_client().get("/api/stuck.json")
+    reply = await create_status_app(snapshots=SNAPSHOTS).test_client().get("/api/stuck.json")
 
     assert reply.status_code == 504
     assert trio.current_time() == pytest.approx(SNAPSHOT_TIMEOUT, abs=1)

@@ -1,0 +1,62 @@
+"""The metrics that describe the node as a whole, and the response to a scrape."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+import trio
+from prometheus_client import REGISTRY, Gauge, disable_created_metrics
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.metrics_core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from spegel_gossip.util.findings import Finding, Level
+from spegel_gossip.version import __version__
+
+# Each counter's `_created` series would only repeat `process_start_time_seconds`.
+disable_created_metrics()  # type: ignore[no-untyped-call]
+
+BUILD_INFO = Gauge("spegel_gossip_build_info", "Always 1, labelled with the running version.", ["version"])
+BUILD_INFO.labels(__version__).set(1)
+
+_VALUES = {Level.OK: 0, Level.WARN: 1, Level.FAIL: 2}
+
+
+def render_metrics(accept: str) -> tuple[bytes, str]:
+    """Return all metrics in the format that the Accept header asks for, and that format's media type."""
+    encode, content_type = choose_encoder(accept)
+    return encode(REGISTRY), content_type
+
+
+class FindingsCollector(Collector):
+    """Exports the most severe result of each health check as a Prometheus gauge."""
+
+    def __init__(self, read: Callable[[], Sequence[Finding]]) -> None:
+        self._read = read
+
+    def describe(self) -> list[Metric]:
+        """Return nothing, so that registration does not call `collect` before the node runs."""
+        return []
+
+    def collect(self) -> Iterator[Metric]:
+        family = GaugeMetricFamily(
+            "spegel_gossip_check",
+            "Result of each `spegel-gossip doctor` check: 0 ok, 1 warning, 2 failure.",
+            labels=["check"],
+        )
+        worst: dict[str, int] = {}
+        for finding in self._read():
+            worst[finding.check.value] = max(worst.get(finding.check.value, 0), _VALUES[finding.level])
+        for check, value in worst.items():
+            family.add_metric([check], value)
+        yield family
+
+
+async def export_findings(read: Callable[[], Sequence[Finding]]) -> None:
+    """Export the health check results as Prometheus metrics until cancelled."""
+    collector = FindingsCollector(read)
+    REGISTRY.register(collector)
+    try:
+        await trio.sleep_forever()
+    finally:
+        REGISTRY.unregister(collector)
