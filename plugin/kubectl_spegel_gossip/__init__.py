@@ -1,0 +1,19 @@
+"""`kubectl spegel-gossip`: finds a mirror's pod, and runs `spegel-gossip` there through `kubectl exec`.
+
+It imports nothing from `spegel_gossip`, and relies only on that program's public commands and JSON keys.
+
+main        the command group, exit codes and tab completion
+options     the flags that choose a cluster, a release and a node
+forwarded   the commands that run in the pod unchanged
+doctor      `doctor`, with the state of the mirror's pods added
+pod_checks  why a node has no working mirror pod
+why         `why POD`
+kubelet     reads the kubelet's account of a pod's pulls from its events
+diagnosis   combines that account with the mirror's
+dashboard   `dashboard`
+releases    finds the releases and their pods
+kubectl     runs kubectl, and explains its failures
+session     one `kubectl exec`: the laptop's end
+in_pod      one `kubectl exec`: the pod's end
+output      prints text, sizes and times
+"""

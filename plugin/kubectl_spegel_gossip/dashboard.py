@@ -1,0 +1,102 @@
+"""`dashboard`: forwards the status page to the laptop.
+
+The connections travel through a session, like every command. Unlike `kubectl port-forward`, that needs no
+further right, and it continues on another pod when an upgrade replaces the first.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import socket
+import sys
+import time
+from contextlib import suppress
+from typing import Final
+
+import click
+
+from kubectl_spegel_gossip.in_pod import FIRST_CONNECTION, Connections, in_background
+from kubectl_spegel_gossip.options import Command, Target
+from kubectl_spegel_gossip.output import print_line
+from kubectl_spegel_gossip.session import Session, open_session
+
+DEFAULT_PORT: Final = 29502
+POLL_INTERVAL: Final = 0.02
+"""Seconds between checks for a new connection."""
+
+RETRY_INTERVAL: Final = 2.0
+
+
+@click.command("dashboard", cls=Command, examples=["dashboard", "dashboard --node node-3 --no-open"])
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help=f"The port on this machine.  [default: {DEFAULT_PORT}, or a free one]",
+)
+@click.option(
+    "--open/--no-open", "opens", default=True, help="Open a browser, if run at a desktop's terminal."
+)
+@click.pass_context
+def dashboard(ctx: click.Context, port: int | None, opens: bool) -> None:
+    """Open the status page.
+
+    The page is served on 127.0.0.1 until Ctrl-C. If the mirror's pod goes away, another one takes over.
+    """
+    target, has_started, reported = Target.of(ctx), False, ""
+    with _listen(port) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        while True:
+            try:
+                with open_session(target.kubectl, target.mirrors, [], {"forward": True}) as session:
+                    print_line(f"the status page of node {session.mirror.node} is at {url} until Ctrl-C")
+                    if opens and not has_started:
+                        _open_browser(url)
+                    has_started, reported = True, ""
+                    _forward(listener, session)
+            except click.ClickException as exc:
+                if not has_started:
+                    raise
+                if reported != (reported := exc.message.rpartition(": ")[0]):
+                    print_line(f"warning: {reported}; reconnecting", err=True)
+            time.sleep(RETRY_INTERVAL)
+            target = target.again()
+
+
+def _listen(port: int | None) -> socket.socket:
+    try:
+        return socket.create_server(("127.0.0.1", DEFAULT_PORT if port is None else port))
+    except OSError as exc:
+        if port is None and exc.errno == errno.EADDRINUSE:
+            return _listen(0)
+        reason = os.strerror(exc.errno or 0)
+        raise click.ClickException(f"cannot listen on port {port} ({reason}): give another --port") from exc
+
+
+def _open_browser(url: str) -> None:
+    # Imported late, to keep the other commands fast.
+    import webbrowser
+
+    # Without a desktop, a text browser would take over the terminal.
+    has_desktop = sys.platform != "linux" or {"DISPLAY", "WAYLAND_DISPLAY", "BROWSER"} & os.environ.keys()
+    if has_desktop and sys.stdout.isatty():
+        in_background(lambda: webbrowser.open(url))
+
+
+def _forward(listener: socket.socket, session: Session) -> None:
+    """Forward connections until the session ends, which raises an error."""
+    connections, channels = Connections(session.writer), itertools.count(FIRST_CONNECTION)
+    listener.setblocking(False)
+    try:
+        while True:
+            with suppress(BlockingIOError, ConnectionAbortedError):
+                connection, channel = listener.accept()[0], next(channels)
+                connection.setblocking(True)
+                session.writer.send_message(open=channel, address=session.mirror.status_address)
+                connections.add(channel, connection)
+            if frame := session.receive(POLL_INTERVAL):
+                connections.deliver(*frame)
+    finally:
+        connections.close()

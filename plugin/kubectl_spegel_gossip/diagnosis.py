@@ -1,0 +1,227 @@
+"""Combines the kubelet's and the mirror's accounts of a pull into a source and one reason, without I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from kubectl_spegel_gossip.kubectl import Json
+from kubectl_spegel_gossip.kubelet import KubeletPull, PullState
+from kubectl_spegel_gossip.output import PROGRAM, format_bytes, format_count, format_names, format_seconds
+
+SLOW_SECONDS: Final = 10.0
+"""A wait of this length gets a reason. `doctor IMAGE` uses the same limit."""
+
+TIME_TOLERANCE: Final = 2.0
+"""Seconds by which the two accounts may differ. Kubernetes rounds its times down to whole seconds."""
+
+_DENIED = re.compile(r"(?i)\b(401|403|unauthorized|denied|authorization failed)\b")
+
+
+@dataclass(frozen=True, kw_only=True)
+class MirrorAccount:
+    """What the mirror on the pod's node knows about one image."""
+
+    started_at: float | None = None
+    absence: str = ""
+    """Why the mirror cannot be asked, if that is so."""
+
+    explained: Json | None = None
+    """The output of `explain --json`."""
+
+    now: float
+    findings: Callable[[], Sequence[Json]] = tuple
+    """Returns the problems that `doctor IMAGE` finds. That may probe the registry, so it runs on demand."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Diagnosis:
+    """One image in the output of `why`. The fields are JSON keys: they are added, never renamed."""
+
+    image: str
+    containers: Sequence[str]
+    state: PullState
+    level: str
+    waited_s: float | None
+    source: str
+    upstream: int | None
+    peers: int | None
+    senders: Sequence[str]
+    reason: str
+    remedy: str
+    error: str
+
+
+def diagnose(pull: KubeletPull, mirror: MirrorAccount, *, node: str) -> Diagnosis:
+    record, waited = record_of(pull, mirror), pull.waited(mirror.now)
+    level, reason, remedy = "ok", "", ""
+    if pull.state is PullState.FAILED:
+        level, (reason, remedy) = "fail", _why_failed(pull, mirror)
+    elif (bypass := _bypass(pull, mirror, record)) is not None:
+        level, reason, remedy = "warn", bypass["why"], bypass["remedy"]
+    if level == "ok" and (waited or _duration(record)) >= SLOW_SECONDS:
+        level, (reason, remedy) = "warn", _why_slow(pull, mirror, record, node)
+    return Diagnosis(
+        image=pull.image,
+        containers=pull.containers,
+        state=pull.state,
+        level=level,
+        waited_s=None if waited is None else round(waited, 3),
+        source=_source(pull, mirror, record),
+        upstream=record["upstream"] if record else None,
+        peers=record["peers"] if record else None,
+        senders=record["senders"] if record else [],
+        reason=reason,
+        remedy=remedy,
+        error=pull.error,
+    )
+
+
+def record_of(pull: KubeletPull, mirror: MirrorAccount) -> Json | None:
+    """Return the mirror's record of the image's download, unless it belongs to an earlier or a later pod."""
+    record: Json | None = (mirror.explained or {}).get("pull")
+    if record is None or pull.began_at is None:
+        return None
+    ended_at = mirror.now - record["age"]
+    is_earlier = ended_at < pull.began_at - TIME_TOLERANCE
+    is_later = ended_at - record["seconds"] > (pull.ended_at or mirror.now) + TIME_TOLERANCE
+    return None if is_earlier or is_later else record
+
+
+def _duration(record: Json | None) -> float:
+    return record["seconds"] + record["unpacking"] if record else 0.0
+
+
+def _head_start(pull: KubeletPull, mirror: MirrorAccount) -> float:
+    """Return by how many seconds the pull began before the mirror's container, or else 0."""
+    if pull.began_at is None or mirror.started_at is None:
+        return 0.0
+    return max(0.0, mirror.started_at - pull.began_at - pull.retrying)
+
+
+def _bypass(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> Json | None:
+    """Return the mirror's decision to leave the image to the registry, if the operator could change it."""
+    has_begun = pull.state in {PullState.PULLING, PullState.PULLED}
+    if not has_begun or (record and record["peers"]) or _head_start(pull, mirror):
+        return None
+    explained = mirror.explained or {}
+    parts = [explained.get("tag", {}), *explained.get("parts", [])]
+    decisions = [explained.get("resolution", {}), *(part.get("decision", {}) for part in parts)]
+    return next((one for one in decisions if one.get("remedy")), None)
+
+
+def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> str:
+    if pull.state is PullState.PRESENT:
+        return "the image was already on the node"
+    if pull.state is PullState.WAITING:
+        return ""
+    if record:
+        return _received(record) + (
+            "; the pull began before the mirror started" if _head_start(pull, mirror) else ""
+        )
+    if pull.state is PullState.FAILED:
+        return ""
+    if mirror.absence:
+        return f"unknown, because {mirror.absence}"
+    if head_start := _head_start(pull, mirror):
+        subject = "the pod started" if pull.state is PullState.UNKNOWN else "the pull began"
+        when = f"{subject} {format_seconds(head_start)} before this node's mirror ran"
+        guess = (
+            "unknown"
+            if pull.state is PullState.UNKNOWN
+            else "the registry, unless an earlier mirror served it"
+        )
+        return f"{guess}: {when}"
+    if _bypass(pull, mirror, record):
+        return "the registry, without the mirror"
+    if pull.state is PullState.PULLING:
+        return "nothing has arrived through the mirror yet"
+    if (mirror.explained or {}).get("warm") == "used":
+        return "the image was already on the node, unpacked in advance"
+    return "the mirror saw no download, so the layers were already on the node, or containerd bypassed it"
+
+
+def _received(record: Json) -> str:
+    sources = {
+        format_names(record["senders"]) or "peers": record["peers"],
+        "the registry": record["upstream"],
+    }
+    largest_first = sorted(sources.items(), key=lambda source: -source[1])
+    received = ", ".join(f"{format_bytes(size)} from {name}" for name, size in largest_first if size)
+    return (received or "nothing") + ("" if record["state"] in {"whole", "unpacking"} else " so far")
+
+
+def _why_failed(pull: KubeletPull, mirror: MirrorAccount) -> tuple[str, str]:
+    """Prefer the mirror's probe of the registry, because containerd reports only the first host's error."""
+    found = _mirror_reasons(mirror)
+    suggestion = next((remedy for reason, remedy in found if reason.startswith("no node has")), None)
+    causes = [cause for cause in found if not cause[0].startswith(("no node has", "the registry serves"))]
+    login = "the image name and the pod's imagePullSecrets"
+    fallback = f"check {login}" if _DENIED.search(pull.error) else "check the image name and the registry"
+    reason, remedy = causes[0] if causes else (pull.error, fallback)
+    return reason, suggestion or remedy
+
+
+def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, node: str) -> tuple[str, str]:
+    """Return the reason for the longest phase of the wait, and a remedy."""
+    download, unpacking = (record["seconds"], record["unpacking"]) if record else (0.0, 0.0)
+    unexplained = (pull.waited(mirror.now) or 0.0) - pull.retrying - pull.queued - download - unpacking
+    longest = max(pull.retrying, pull.queued, download, unpacking, unexplained)
+    took = format_seconds(longest)
+    if longest == pull.retrying or (
+        longest == unexplained and pull.state is PullState.PULLING and pull.failures
+    ):
+        failed = format_count(pull.failures, "failed attempt")
+        return (
+            f"{failed} and the kubelet's back-off took {took}",
+            "check the registry and the network path to it",
+        )
+    if longest == pull.queued:
+        remedy = (
+            "set serializeImagePulls: false in the kubelet's configuration, or raise maxParallelImagePulls"
+        )
+        return f"it waited {took} behind other pulls on the node", remedy
+    if _head_start(pull, mirror) and not record:
+        return (
+            "the mirror was not running yet",
+            "hold pods back on new nodes with the chart's startupTaint.enabled",
+        )
+    if mirror.absence:
+        return mirror.absence, f"see `{PROGRAM} doctor`"
+    if found := _mirror_reasons(mirror):
+        return found[0]
+    if record and longest == download:
+        size = record["upstream"] + record["peers"]
+        source = (
+            "the registry"
+            if record.get("registry_bound") or record["upstream"] > record["peers"]
+            else "peers"
+        )
+        rate = format_bytes(size / download)
+        reason = f"downloading {format_bytes(size)} from {source} took {took}, at {rate}/s"
+        return reason, f"pull it before pods need it, with `{PROGRAM} prefetch` or the chart's warmUpdates"
+    if record and longest == unpacking:
+        return f"unpacking took {took}", "check the load on the node's disk and CPU"
+    if pull.state is PullState.PULLING:
+        return (
+            "it waits behind other pulls on the node, or for the registry",
+            f"see `{PROGRAM} top --node {node}`",
+        )
+    return (
+        f"containerd spent {took} without a download through the mirror",
+        f"see `{PROGRAM} doctor --node {node}`",
+    )
+
+
+def _mirror_reasons(mirror: MirrorAccount) -> list[tuple[str, str]]:
+    """Return the causes and remedies of `doctor IMAGE`, without its description of the pull."""
+    image = re.escape((mirror.explained or {}).get("image", ""))
+    description = re.compile(rf"^the pull of {image} is unfinished after \d+ s: |[:;] {image}[ :].*")
+    return [
+        (description.sub("", finding["summary"]), finding["remedy"])
+        for finding in mirror.findings()
+        # A bypass explains the source of a pull, but neither a failure nor a slow peer.
+        if " comes from the registry: " not in finding["summary"]
+    ]

@@ -1,0 +1,274 @@
+"""`doctor`: the mirrors' own checks, and the state of their pods."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import click
+
+from kubectl_spegel_gossip import session
+from kubectl_spegel_gossip.forwarded import announce_node
+from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
+from kubectl_spegel_gossip.kubectl import Json
+from kubectl_spegel_gossip.options import Command, Target
+from kubectl_spegel_gossip.output import (
+    INDENT,
+    check_new_file,
+    format_count,
+    format_names,
+    print_json,
+    print_level,
+    print_line,
+    write_new_file,
+)
+from kubectl_spegel_gossip.pod_checks import PodProblem, check_nodes_without_pod, check_pod
+from kubectl_spegel_gossip.releases import Mirror, daemonset_of
+
+CHECK: Final = "pods"
+LINK: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/kubectl-plugin.md#doctor"
+
+MAX_LISTED: Final = 10
+"""Maximum number of pod problems that are printed, so that the output fits on a screen."""
+
+_LEVELS: Final = ("ok", "warn", "fail")
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+
+
+@click.command(
+    "doctor",
+    cls=Command,
+    examples=[
+        "doctor",
+        "doctor --node node-3",
+        "doctor nginx:1.27 --node node-3",
+        "doctor --bundle report.tar.gz",
+    ],
+)
+@click.argument("image", required=False)
+@click.option(
+    "--cluster", is_flag=True, help="Check the whole cluster even with --node, as that node sees it."
+)
+@click.option(
+    "--pull", is_flag=True, help="Also prove with test pulls on one node that containerd uses the mirror."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option(
+    "--bundle",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, allow_dash=True),
+    help="Write one node's support bundle, without secrets, to a new .tar.gz file on this machine.",
+)
+@click.pass_context
+def doctor(
+    ctx: click.Context, *, image: str | None, cluster: bool, pull: bool, as_json: bool, bundle: str | None
+) -> None:
+    """Check the cluster, and suggest remedies.
+
+    This includes nodes whose mirror pod is missing, pending or crashing. With --node, check only that node.
+    With IMAGE, report where a node got the image or would get it.
+
+    The exit code is 1 if a check fails.
+    """
+    target = Target.of(ctx)
+    is_about_one_node = image is not None or bundle is not None
+    if cluster and is_about_one_node:
+        raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
+    flags = ["--pull"] * pull
+    if cluster or not (is_about_one_node or target.node):
+        ctx.exit(_check_cluster(target, flags, as_json=as_json))
+    arguments = [*flags, *["--json"] * as_json, *([] if image is None else ["--", image])]
+    if bundle is not None:
+        ctx.exit(_write_bundle(target, bundle, arguments))
+    if target.node and not any(mirror.node == target.node for mirror in target.release.running):
+        ctx.exit(_check_stopped_node(target, as_json=as_json))
+    announce_node(target)
+    ctx.exit(session.run(target.kubectl, target.mirrors[:1], ["doctor", *arguments]).code)
+
+
+@dataclass(frozen=True)
+class _PodReport:
+    problems: list[PodProblem]
+    nodes: int
+    """The number of nodes that have a pod, or lack one."""
+
+    @property
+    def level(self) -> str:
+        return _worst(problem.level for problem in self.problems)
+
+
+def _check_pods(target: Target) -> _PodReport:
+    kubectl, release = target.kubectl, target.release
+    nodes = kubectl.items_if_allowed("nodes")
+    if nodes is None:
+        print_line("note: you may not list nodes, so those without a mirror pod are not shown", err=True)
+    served = {mirror.node for other in target.releases for mirror in other.mirrors}
+    bare = [node for node in nodes or [] if node["metadata"]["name"] not in served]
+    down = {node["metadata"]["name"] for node in nodes or [] if not _is_ready(node)}
+    warnings: list[Json] = []
+    if bare or not all(mirror.is_ready for mirror in release.mirrors):
+        only_warnings = "--field-selector=type=Warning"
+        warnings = kubectl.items_if_allowed("events", only_warnings, namespace=release.namespace) or []
+    # During a rollout a node can have two pods, and the better one counts.
+    best = {mirror.node: mirror for mirror in reversed(release.mirrors)}
+    found = (check_pod(one, warnings=warnings, down_nodes=down, now=time.time()) for one in best.values())
+    problems = [problem for problem in found if problem]
+    if bare:
+        daemonset = daemonset_of(kubectl, release)
+        # A pod has the template's selector and tolerations, but an affinity for its own node.
+        spec = (
+            daemonset["spec"]["template"]["spec"]
+            if daemonset
+            else release.mirrors[0].pod["spec"] | {"affinity": {}}
+        )
+        problems += check_nodes_without_pod(bare, pod_spec=spec, daemonset=daemonset, warnings=warnings)
+    return _PodReport(problems, len({*best, *(problem.node for problem in problems)}))
+
+
+def _is_ready(node: Json) -> bool:
+    return any(
+        one["type"] == "Ready" and one["status"] == "True" for one in node["status"].get("conditions", [])
+    )
+
+
+def _worst(levels: Iterable[str]) -> str:
+    return max(levels, key=_LEVELS.index, default="ok")
+
+
+def _findings(problems: Sequence[PodProblem]) -> list[Json]:
+    """Group equal problems, in the format of the mirror's cluster-wide findings."""
+    groups: defaultdict[tuple[str, str, str], list[PodProblem]] = defaultdict(list)
+    for problem in sorted(problems, key=lambda problem: (-_LEVELS.index(problem.level), problem.node)):
+        groups[problem.level, problem.state, problem.reason].append(problem)
+    return [
+        {
+            "check": CHECK,
+            "level": level,
+            "title": f"the mirror's pod is {state} on {format_names([one.node for one in group])}",
+            "nodes": [one.node for one in group],
+            "about": [],
+            "summary": reason,
+            "remedy": group[0].remedy,
+            "link": LINK,
+        }
+        for (level, state, reason), group in groups.items()
+    ]
+
+
+def _print_problems(problems: Sequence[PodProblem]) -> None:
+    findings = _findings(problems)
+    for finding in findings[:MAX_LISTED]:
+        print_level(finding["level"], f"{CHECK}: {finding['title']}")
+        print_line(INDENT + finding["summary"])
+        print_line(INDENT + finding["remedy"])
+    if len(findings) > MAX_LISTED:
+        print_line(f"{INDENT}use --json to see all {len(findings):,} problems with pods")
+
+
+def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
+    pods = _check_pods(target)
+    if as_json:
+        health = _cluster_json(target, flags, pods)
+        print_json(health)
+        return int(health["level"] == "fail")
+    arguments = ["doctor", "--cluster", *flags]
+    if not pods.problems:
+        return session.run(target.kubectl, target.mirrors, arguments).code
+    has_failed = pods.level == "fail"
+    try:
+        terminals = [STDOUT] if sys.stdout.isatty() else []
+        outcome = session.run(
+            target.kubectl, _askable(target), arguments, capture=[STDOUT], terminals=terminals
+        )
+    except session.SessionError as exc:
+        print_level("fail", exc.message)
+        has_failed = True
+    else:
+        # The report's last line is a verdict that knows nothing of the pods.
+        report = outcome.stdout.rstrip().rpartition(b"\n")[0]
+        session.write(sys.stdout.buffer, session.local_hints(report) + b"\n\n" * bool(report))
+        has_failed |= outcome.code != 0
+    _print_problems(pods.problems)
+    print_line()
+    count = f"{len(pods.problems):,} of {format_count(pods.nodes, 'node')}"
+    verdict, colour = ("unhealthy", "red") if has_failed else ("working, with warnings", "yellow")
+    print_line(f"{verdict}: the mirror's pod needs attention on {count}", colour=colour)
+    return int(has_failed)
+
+
+def _askable(target: Target) -> list[Mirror]:
+    if not target.release.running:
+        raise session.SessionError(f"no mirror of release {target.release} is running")
+    return target.mirrors
+
+
+def _cluster_json(target: Target, flags: Sequence[str], pods: _PodReport) -> Json:
+    try:
+        health, _ = session.query(target.kubectl, _askable(target), "doctor", "--cluster", *flags)
+    except session.SessionError as exc:
+        if not pods.problems:
+            raise
+        print_line(f"warning: {exc.message}", err=True)
+        health = {"level": "fail", "nodes": 0, "failing": 0, "checks": [], "findings": []}
+    levels = Counter(problem.level for problem in pods.problems)
+    passed = pods.nodes - levels.total()
+    health["checks"].append({"check": CHECK, "ok": passed, "warn": levels["warn"], "fail": levels["fail"]})
+    findings = [*_findings(pods.problems), *health["findings"]]
+    health["findings"] = sorted(findings, key=lambda finding: -_LEVELS.index(finding["level"]))
+    health["level"] = _worst([health["level"], pods.level])
+    return health
+
+
+def _check_stopped_node(target: Target, *, as_json: bool) -> int:
+    problems = [problem for problem in _check_pods(target).problems if problem.node == target.node]
+    if not problems:
+        _ = target.mirrors  # raises the error for an unknown node
+    if as_json:
+        findings = [
+            {
+                "check": CHECK,
+                "level": one.level,
+                "summary": f"the mirror's pod is {one.state}: {one.reason}",
+                "remedy": one.remedy,
+                "age_s": None,
+            }
+            for one in problems
+        ]
+        print_json({"node": target.node, "findings": findings})
+    else:
+        _print_problems(problems)
+    return 1
+
+
+def _write_bundle(target: Target, name: str, arguments: Sequence[str]) -> int:
+    is_piped = name == "-"
+    if is_piped and sys.stdout.isatty():
+        raise click.UsageError("--bundle - writes an archive: redirect it to a file")
+    if not is_piped:
+        check_new_file(Path(name))
+    report_stream = sys.stderr if is_piped else sys.stdout
+    outcome = session.run(
+        target.kubectl,
+        target.mirrors,
+        ["doctor", "--bundle=-", *arguments],
+        capture=[STDOUT, STDERR],
+        terminals=[STDERR] if report_stream.isatty() else [],
+    )
+    if not outcome.stdout.startswith(_GZIP_MAGIC):
+        session.write(sys.stderr.buffer, outcome.stderr)
+        return outcome.code or 1
+    if is_piped:
+        session.write(sys.stdout.buffer, outcome.stdout)
+    else:
+        write_new_file(Path(name), outcome.stdout)
+    # The pod's last line says that it wrote the bundle, but not where.
+    report = outcome.stderr.rstrip().rpartition(b"\n")[0] + b"\n"
+    session.write(report_stream.buffer, report if "--json" in arguments else session.local_hints(report))
+    written = "the bundle" if is_piped else name
+    print_line(f"wrote {written} for node {outcome.node}; review its contents before you share it", err=True)
+    return outcome.code

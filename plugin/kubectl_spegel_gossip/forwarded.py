@@ -1,0 +1,246 @@
+"""The commands that run in a mirror's pod unchanged.
+
+They are declared here so that help, completion and usage errors need no cluster. The pod checks the values.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import IO, Any, Final
+
+import click
+
+from kubectl_spegel_gossip import session
+from kubectl_spegel_gossip.in_pod import STDOUT
+from kubectl_spegel_gossip.options import Command, Target, target_options
+from kubectl_spegel_gossip.output import print_line, write_new_file
+
+MAX_KEY_BYTES: Final = 4096
+
+
+def announce_node(target: Target) -> None:
+    """Tell a person at a terminal which node a command is about, unless they chose it."""
+    if target.node is None and sys.stderr.isatty():
+        print_line(f"on node {target.mirrors[0].node}; --node chooses another", err=True)
+
+
+class Forwarded(Command):
+    def __init__(
+        self,
+        path: str,
+        description: str,
+        *params: click.Parameter,
+        examples: Sequence[str] = (),
+        prints_context: bool = False,
+        prints_node: bool = False,
+    ) -> None:
+        """`path` is the command's full name, such as `outage start`.
+
+        `prints_context` is for commands that change every node's pulls. `prints_node` is for those whose
+        output is about one node, but does not name it.
+        """
+        self._path = path.split()
+        self._forwarded = params
+        self._prints_context, self._prints_node = prints_context, prints_node
+        super().__init__(self._path[-1], params=list(params), help=description, examples=examples)
+
+    def invoke(self, ctx: click.Context) -> None:
+        target = Target.of(ctx)
+        mirrors = target.mirrors
+        if self._prints_context:
+            print_line(f"context {target.kubectl.context}, release {target.release}", err=True)
+        if self._prints_node:
+            announce_node(target)
+            mirrors = mirrors[:1]
+        ctx.exit(session.run(target.kubectl, mirrors, self._arguments(ctx.params)).code)
+
+    def _arguments(self, values: dict[str, Any]) -> list[str]:
+        flags, positional = [], []
+        for param in self._forwarded:
+            value = values[param.name or ""]
+            if value is None or value is False:
+                continue
+            if isinstance(param, click.Argument):
+                positional.append(value)
+            else:
+                flags.append(param.opts[0] if value is True else f"{param.opts[0]}={value}")
+        return [*self._path, *flags, *(["--", *positional] if positional else [])]
+
+
+def _argument(metavar: str) -> click.Argument:
+    return click.Argument(["argument"], metavar=metavar, required=not metavar.startswith("["))
+
+
+def _option(name: str, metavar: str, description: str) -> click.Option:
+    return click.Option(name.split(), metavar=metavar, help=description)
+
+
+def _switch(name: str, description: str) -> click.Option:
+    return click.Option([name], is_flag=True, help=description)
+
+
+def _group(name: str, description: str, *commands: click.Command) -> click.Group:
+    return click.Group(name, commands=commands, help=description, params=target_options())
+
+
+_JSON: Final = _switch("--json", "Print JSON.")
+_LENIENT: Final = _switch("--lenient", "Exit with 0 even if a file cannot be written.")
+
+
+@click.command("new", cls=Command)
+@click.option(
+    "--output", type=click.Path(path_type=Path), metavar="FILE", help="Write it to a new file here."
+)
+@click.pass_context
+def _new_key(ctx: click.Context, output: Path | None) -> None:
+    """Generate a key and print it."""
+    target = Target.of(ctx)
+    outcome = session.run(
+        target.kubectl, target.mirrors, ["keyring", "new"], capture=[STDOUT] if output else []
+    )
+    if output and outcome.code == 0:
+        write_new_file(output, outcome.stdout)
+    ctx.exit(outcome.code)
+
+
+@click.command("add", cls=Command, params=[_JSON])
+@click.argument("file", type=click.File("rb"))
+@click.pass_context
+def _add_key(ctx: click.Context, file: IO[bytes], json: bool) -> None:
+    """Add the key in FILE to one node, for decryption. Use `-` for standard input."""
+    target, key = Target.of(ctx), file.read(MAX_KEY_BYTES)
+    announce_node(target)
+    arguments = ["keyring", "add", *["--json"] * json, "-"]
+    ctx.exit(session.run(target.kubectl, target.mirrors[:1], arguments, stdin=key).code)
+
+
+COMMANDS: Final = (
+    Forwarded(
+        "status",
+        "Show a node's state and problems.\n\nThe exit code is 1 while its mirror is not ready.",
+        _JSON,
+        examples=["status --node node-3"],
+    ),
+    Forwarded(
+        "images",
+        "List the images in the cluster, and how many nodes hold each.\n\nPATTERN matches any part of the "
+        "name, ignoring case. It may contain the wildcards * and ?, or a digest.",
+        _argument("[PATTERN]"),
+        _switch("--at-risk", "List only images on a single node, or on fewer nodes than minCopies."),
+        _JSON,
+        examples=["images", "images 'team/*:v2' --at-risk"],
+    ),
+    Forwarded(
+        "explain",
+        "Show what a pull of an image would do on a node, and why.",
+        _argument("IMAGE|DIGEST"),
+        _JSON,
+        examples=["explain nginx:1.27 --node node-3"],
+    ),
+    Forwarded(
+        "pause",
+        "Take the mirror out of every node's pulls.\n\nNew pulls go to the registry until `resume`, so "
+        "images that exist only on nodes cannot be pulled. The pause also holds for nodes that join or "
+        "restart.",
+        _JSON,
+        prints_context=True,
+    ),
+    Forwarded("resume", "Put the mirror back after `pause`.", _JSON, prints_context=True),
+    _group(
+        "outage",
+        "Declare that a registry is down.\n\nDuring an outage the cluster resolves the names of the images "
+        "that it holds. The registry checks neither tags nor logins for them.",
+        Forwarded(
+            "outage start",
+            "Declare an outage of REGISTRY on every node, or change when it expires.",
+            _argument("REGISTRY"),
+            _option("--for", "DURATION", "Time until it expires.  [default: 1h]"),
+            _JSON,
+            examples=["outage start ghcr.io --for 30m"],
+            prints_context=True,
+        ),
+        Forwarded(
+            "outage stop",
+            "End the declared outage of REGISTRY on every node.",
+            _argument("REGISTRY"),
+            _JSON,
+            prints_context=True,
+        ),
+        Forwarded("outage list", "List the declared outages.", _JSON, prints_context=True),
+    ),
+    Forwarded(
+        "purge",
+        "Make the cluster forget which digest a tag points to.\n\nImages are not deleted.",
+        _argument("TAG"),
+        _JSON,
+        examples=["purge ghcr.io/team/app:latest"],
+        prints_context=True,
+    ),
+    Forwarded(
+        "prefetch",
+        "Pull an image onto nodes in advance.\n\nAn image that needs a pod's imagePullSecrets cannot be "
+        "prefetched. Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.",
+        _argument("IMAGE"),
+        _option("--nodes", "all|zone|N", "All nodes, those in the zone of --node, or N.  [default: all]"),
+        _option("--at-once", "N", "Maximum number of nodes that pull at the same time.  [default: 64]"),
+        _JSON,
+        examples=["prefetch ghcr.io/team/app:v2", "prefetch nginx:1.27 --nodes zone --node node-3"],
+    ),
+    Forwarded("top", "Show a node's active transfers, live.", examples=["top --node node-3"]),
+    Forwarded("members", "Show the members of the cluster as a node sees them.", _JSON),
+    Forwarded(
+        "holders",
+        "Show which nodes hold an image or a digest.",
+        _argument("IMAGE|DIGEST"),
+        _JSON,
+        examples=["holders nginx:1.27"],
+    ),
+    Forwarded("leases", "Show the fetch leases that a node has granted or holds.", _JSON, prints_node=True),
+    Forwarded(
+        "ring",
+        "Show each member's share of the hash ring.",
+        _option("--digest --key", "DIGEST|IMAGE", "Show the ring owners of this digest or tag instead."),
+        _JSON,
+    ),
+    _group(
+        "hosts",
+        "Show or change a node's hosts.toml files.\n\nA running mirror keeps these files up to date, so use "
+        "`pause` to take it out of pulls.",
+        Forwarded("hosts show", "Show whether each hosts.toml lists the mirror.", _JSON, prints_node=True),
+        Forwarded(
+            "hosts write",
+            "Add the mirror to the hosts.toml files.",
+            _LENIENT,
+            _switch("--link", "Also create the symlink that makes containerd 2.2 and later read them."),
+            prints_node=True,
+        ),
+        Forwarded(
+            "hosts remove",
+            "Remove the mirror from the hosts.toml files.",
+            _LENIENT,
+            _switch("--marked-only", "Keep entries that lack spegel-gossip's marker comments."),
+            prints_node=True,
+        ),
+    ),
+    _group(
+        "keyring",
+        "Generate cluster keys, and list those in use.\n\nThe chart reads the keys from a Secret, so rotate "
+        "them by editing it.",
+        _new_key,
+        _add_key,
+        Forwarded("keyring list", "List the fingerprints of a node's keys.", _JSON, prints_node=True),
+        Forwarded(
+            "keyring use",
+            "Make one node encrypt with a key.",
+            _argument("FINGERPRINT"),
+            _JSON,
+            prints_node=True,
+        ),
+        Forwarded(
+            "keyring remove", "Remove a key from one node.", _argument("FINGERPRINT"), _JSON, prints_node=True
+        ),
+    ),
+    Forwarded("version", "Print a mirror's version. --version prints the plugin's."),
+)

@@ -1,0 +1,187 @@
+"""The pod's end of a session. The plugin sends this file to the Python interpreter of the mirror's image.
+
+`kubectl exec` alone is not enough. Without a terminal it passes on no signal, so a command outlives Ctrl-C.
+With a terminal it mixes standard error into standard output, and takes over the keyboard. Therefore:
+
+- The end of standard input means Ctrl-C. That also stops the command if the laptop goes away.
+- The command gets a pseudo-terminal for exactly those streams that are terminals on the laptop.
+- Output and exit status travel in frames, so the plugin can tell them from kubectl's own.
+
+The file uses only the standard library, and so works with the image of every release.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import IO, Any, Final
+
+CONTROL: Final = 0
+"""The channel for JSON messages: the request, the greeting, terminal sizes and the exit status."""
+
+STDOUT: Final = 1
+STDERR: Final = 2
+FIRST_CONNECTION: Final = 3
+"""Each forwarded TCP connection has a channel of its own, from this one up. An empty frame closes it."""
+
+MAX_FRAME_BYTES: Final = 64 * 1024
+
+STOP_TIMEOUT: Final = 10.0
+"""Seconds that an interrupted command gets to clean up before it is killed."""
+
+CONNECT_TIMEOUT: Final = 5.0
+
+_HEADER: Final = struct.Struct("!II")
+
+
+def read_frames(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yield each frame's channel and content, until the stream ends or holds something else."""
+    while len(header := stream.read(_HEADER.size)) == _HEADER.size:
+        channel, length = _HEADER.unpack(header)
+        if length > MAX_FRAME_BYTES or len(content := stream.read(length)) < length:
+            return
+        yield channel, content
+
+
+class FrameWriter:
+    """Writes frames from any thread. It ignores a closed stream, which the reading side notices."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self._stream = stream
+        self._lock = threading.Lock()
+
+    def send(self, channel: int, content: bytes) -> None:
+        with self._lock, suppress(OSError, ValueError):
+            self._stream.write(_HEADER.pack(channel, len(content)) + content)
+            self._stream.flush()
+
+    def send_message(self, **fields: object) -> None:
+        self.send(CONTROL, json.dumps(fields).encode())
+
+    def copy(self, channel: int, read: Callable[[int], bytes]) -> None:
+        """Send what `read` returns, until it returns nothing or fails, as a closed terminal does."""
+        with suppress(OSError):
+            while content := read(MAX_FRAME_BYTES):
+                self.send(channel, content)
+
+
+class Connections:
+    """The forwarded TCP connections at either end of a session."""
+
+    def __init__(self, writer: FrameWriter) -> None:
+        self._writer = writer
+        self._sockets: dict[int, socket.socket] = {}
+
+    def add(self, channel: int, connection: socket.socket) -> None:
+        self._sockets[channel] = connection
+        in_background(lambda: self._serve(channel, connection))
+
+    def _serve(self, channel: int, connection: socket.socket) -> None:
+        with connection:
+            self._writer.copy(channel, connection.recv)
+            del self._sockets[channel]
+        self._writer.send(channel, b"")
+
+    def deliver(self, channel: int, content: bytes) -> None:
+        with suppress(KeyError, OSError):
+            if content:
+                self._sockets[channel].sendall(content)
+            else:
+                self._sockets[channel].shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        for channel in list(self._sockets):
+            self.deliver(channel, b"")
+
+
+def in_background(work: Callable[[], object]) -> threading.Thread:
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    return thread
+
+
+def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
+    connections = Connections(writer)
+    for channel, content in frames:
+        if channel != CONTROL:
+            connections.deliver(channel, content)
+            continue
+        message = json.loads(content)
+        opened, address = message["open"], tuple(message["address"])
+        try:
+            connection = socket.create_connection(address, CONNECT_TIMEOUT)
+        except OSError:
+            writer.send(opened, b"")
+        else:
+            connection.settimeout(None)
+            connections.add(opened, connection)
+
+
+def _run(
+    argv: list[str], request: dict[str, Any], frames: Iterator[tuple[int, bytes]], writer: FrameWriter
+) -> int:
+    # Imported late, because the laptop also imports this module, and may not have them.
+    import termios
+    import tty
+
+    terminals: list[int] = request["terminals"]
+    # Streams that share the laptop's terminal share one here too, which keeps their lines in order.
+    controller, terminal = os.openpty()
+    tty.setraw(terminal)
+    termios.tcsetwinsize(controller, request["size"])
+    pipes = {channel: os.pipe() for channel in (STDOUT, STDERR) if channel not in terminals}
+    ends = dict.fromkeys(terminals, terminal) | {channel: pipe[1] for channel, pipe in pipes.items()}
+    sources = dict.fromkeys(terminals[:1], controller) | {channel: pipe[0] for channel, pipe in pipes.items()}
+    # The command would inherit an ignored SIGINT from the container runtime.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    command = subprocess.Popen(  # noqa: S603
+        argv,
+        stdin=subprocess.PIPE,
+        stdout=ends[STDOUT],
+        stderr=ends[STDERR],
+        env=os.environ | request["environment"],
+    )
+    for descriptor in {terminal, *ends.values()}:
+        os.close(descriptor)
+
+    def copy(channel: int) -> threading.Thread:
+        return in_background(lambda: writer.copy(channel, lambda size: os.read(sources[channel], size)))
+
+    def follow_laptop() -> None:
+        for _, message in frames:
+            termios.tcsetwinsize(controller, json.loads(message)["size"])
+        command.send_signal(signal.SIGINT)
+        time.sleep(STOP_TIMEOUT)
+        command.kill()
+
+    copiers = [copy(channel) for channel in sources]
+    in_background(follow_laptop)
+    command.communicate(bytes.fromhex(request["input"]))
+    for copier in copiers:
+        copier.join()
+    return command.returncode if command.returncode >= 0 else 128 - command.returncode
+
+
+def _main() -> None:
+    frames, writer = read_frames(sys.stdin.buffer), FrameWriter(sys.stdout.buffer)
+    request = json.loads(next(frames)[1])
+    writer.send_message(now=time.time())
+    if "forward" in request:
+        _forward(frames, writer)
+    else:
+        writer.send_message(exit=_run(sys.argv[1:], request, frames, writer))
+    # A normal exit would wait for the thread that reads standard input.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,142 @@
+"""Runs kubectl, and turns its failures into one sentence with the next step."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+import click
+
+Json = dict[str, Any]
+
+REQUEST_TIMEOUT: Final = 10
+"""Seconds that one request to the API server may take. kubectl reads long lists in several requests."""
+
+_FORBIDDEN = re.compile(r'cannot (\w+) resource "([^"]+)"(?:.* in the namespace "([^"]+)")?')
+_UNREACHABLE = re.compile(r"Unable to connect to the server|The connection to the server|Client\.Timeout")
+_LOG_LINE = re.compile(r"[EWI]\d{4} ")
+
+
+class ClusterError(click.ClickException):
+    """No request can succeed: the cluster is unreachable, or does not accept the credentials."""
+
+
+class ForbiddenError(click.ClickException):
+    """The user lacks the right to make this request."""
+
+
+@dataclass(frozen=True)
+class Kubectl:
+    """kubectl with a fixed context, so that switching contexts cannot redirect a running command."""
+
+    argv: tuple[str, ...]
+    context: str
+    server: str
+    default_namespace: str
+
+    @classmethod
+    def from_kubeconfig(cls, *, kubeconfig: str | None, context: str | None) -> Kubectl:
+        argv = _argv(kubeconfig)
+        done = _run(*argv, "config", "view", "--minify", "--output=json", f"--context={context or ''}")
+        if done.returncode == 0:
+            config = json.loads(done.stdout)
+            chosen, server = config["contexts"][0], config["clusters"][0]["cluster"]["server"]
+            namespace = chosen["context"].get("namespace") or "default"
+            return cls((*argv, f"--context={chosen['name']}"), chosen["name"], server, namespace)
+        if not (kubeconfig or context) and "KUBERNETES_SERVICE_HOST" in os.environ:
+            return cls(argv, "in-cluster", "", "default")
+        raise ClusterError(
+            f"cannot choose a cluster ({error_line(done.stderr)}): set KUBECONFIG, or give --context with a "
+            "name from `kubectl config get-contexts`"
+        )
+
+    def items(self, kind: str, *flags: str, namespace: str | None = None) -> list[Json]:
+        """List objects in one namespace, or in all."""
+        where = "--all-namespaces" if namespace is None else f"--namespace={namespace}"
+        return list(json.loads(self._get(kind, "--output=json", where, *flags))["items"])
+
+    def items_if_allowed(self, kind: str, *flags: str, namespace: str | None = None) -> list[Json] | None:
+        try:
+            return self.items(kind, *flags, namespace=namespace)
+        except ForbiddenError:
+            return None
+
+    def names(self, kind: str, *, namespace: str) -> list[str]:
+        lines = self._get(kind, "--output=name", f"--namespace={namespace}").split()
+        return [line.partition("/")[2] for line in lines]
+
+    def pod(self, name: str, *, namespace: str) -> Json | None:
+        found = self._get(
+            "pod", "--output=json", f"--namespace={namespace}", "--ignore-not-found", "--", name
+        )
+        return dict(json.loads(found)) if found.strip() else None
+
+    def _get(self, *arguments: str) -> str:
+        # With this flag, kubectl would ignore the service account of the pod that it runs in.
+        timeout = [f"--request-timeout={REQUEST_TIMEOUT}s"] if self.server else []
+        done = _run(*self.argv, "get", *timeout, *arguments)
+        if done.returncode:
+            raise self.explain(done.stderr) or click.ClickException(
+                f"kubectl failed ({error_line(done.stderr)}): check `kubectl get pods` in context "
+                f"{self.context}"
+            )
+        return done.stdout
+
+    def explain(self, stderr: str) -> ClusterError | ForbiddenError | None:
+        """Return the error that kubectl's output describes, if it is about access to the cluster."""
+        message = error_line(stderr)
+        if denied := _FORBIDDEN.search(stderr):
+            verb, resource, namespace = denied.groups()
+            where = f"in namespace {namespace}" if namespace else "in all namespaces"
+            return ForbiddenError(
+                f"you may not {verb} {resource} {where} of context {self.context}: ask an administrator for "
+                "that right, or choose another --context"
+            )
+        if "You must be logged in" in message or "getting credentials" in message:
+            return ClusterError(
+                f"context {self.context} has no valid credentials ({message}): log in to the cluster again"
+            )
+        if _UNREACHABLE.search(message):
+            cause = "connection refused" if "was refused" in message else message.partition(": ")[2]
+            return ClusterError(
+                f"cannot reach {self.server} of context {self.context} ({cause or message}): check your "
+                "network or VPN, or choose another --context"
+            )
+        return None
+
+
+def context_names(kubeconfig: str | None) -> list[str]:
+    return _run(*_argv(kubeconfig), "config", "get-contexts", "--output=name").stdout.splitlines()
+
+
+def _argv(kubeconfig: str | None) -> tuple[str, ...]:
+    if (program := shutil.which("kubectl")) is None:
+        raise ClusterError("kubectl is not in PATH: install it")
+    # A shell does not expand the tilde in --kubeconfig=~/file, nor while it completes a word.
+    return program, *([f"--kubeconfig={os.path.expanduser(kubeconfig)}"] if kubeconfig else [])  # noqa: PTH111
+
+
+def _run(*argv: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(argv, capture_output=True, encoding="utf-8", errors="replace", check=False)  # noqa: S603
+
+
+def error_line(stderr: str) -> str:
+    """Return kubectl's error, without the log lines around it."""
+    lines = [line for line in stderr.splitlines() if line.strip() and not _LOG_LINE.match(line)]
+    return lines[-1].removeprefix("error: ").rstrip(". ") if lines else "no message"
+
+
+def field_selector(field: str, value: str) -> str:
+    """Return the flag that selects objects by one field, whatever characters `value` has."""
+    escaped = re.sub(r"([\\,=])", r"\\\1", value)
+    return f"--field-selector={field}={escaped}"
+
+
+def unix_time(timestamp: str) -> float:
+    return datetime.fromisoformat(timestamp).timestamp()

@@ -1,0 +1,179 @@
+"""Reads the kubelet's account of a pod's pulls from the pod's status and events, without I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Final
+
+from kubectl_spegel_gossip.kubectl import Json, unix_time
+
+EVENT_TTL: Final = 3600.0
+"""Seconds for which an API server keeps events by default."""
+
+_PULL_ERRORS: Final = frozenset(
+    {"ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "ImageInspectError"}
+)
+_ERROR_EVENTS: Final = frozenset({"Failed", "InspectFailed", "ErrImageNeverPull"})
+_PULLED_IN = re.compile(r'" in (\S+) \((\S+) including waiting\)(?:\. Image size: (\d+))?')
+_GO_DURATION = re.compile(r"([\d.]+)(h|ms|m|s)")
+_SECONDS: Final = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+_WRAPPING = re.compile(
+    r'(?:\(combined from similar events\)|Back-off pulling image "[^"]*"|ErrImagePull'
+    r'|[Ff]ailed to (?:pull image|pull and unpack image|resolve reference) "[^"]*"): '
+    r"|rpc error: code = \w+ desc = "
+)
+"""What the kubelet and containerd put in front of the cause of a failed pull."""
+
+
+class PullState(StrEnum):
+    WAITING = "waiting"
+    """The kubelet has not come to this image yet."""
+
+    PULLING = "pulling"
+    PULLED = "pulled"
+    PRESENT = "present"
+    """The image was on the node, so the kubelet pulled nothing."""
+
+    FAILED = "failed"
+    UNKNOWN = "unknown"
+    """The container has its image, but the events have expired."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class KubeletPull:
+    """The first pull of one image for a pod. Later ones, when a container restarts, download nothing."""
+
+    image: str
+    containers: Sequence[str]
+    image_id: str = ""
+    """The image's name with its digest, once a container has been created from it."""
+
+    state: PullState = PullState.WAITING
+    began_at: float | None = None
+    ended_at: float | None = None
+    """Without events, these two enclose the pull: they are the start of the pod and of the container."""
+
+    seconds: float = 0.0
+    """The duration of the attempt that succeeded."""
+
+    queued: float = 0.0
+    """Seconds that this attempt waited for other pulls."""
+
+    retrying: float = 0.0
+    """Seconds that failed attempts and the back-off after them took."""
+
+    failures: int = 0
+    error: str = ""
+    size: int | None = None
+
+    def waited(self, now: float) -> float | None:
+        """Return for how many seconds the kubelet has waited for the image, if that is known."""
+        if self.state in {PullState.PULLED, PullState.PRESENT}:
+            return self.retrying + self.queued + self.seconds
+        is_unfinished = self.state in {PullState.PULLING, PullState.FAILED}
+        return max(0.0, now - self.began_at) if is_unfinished and self.began_at is not None else None
+
+
+def pulls_of(pod: Json, events: Sequence[Json]) -> list[KubeletPull]:
+    """Return one pull for each image of the pod, in the order in which the kubelet needs them."""
+    spec, metadata = pod["spec"], pod["metadata"]
+    # Events outlive their pod, and the next pod may have the same name. A static pod has a second UID.
+    uids = {metadata["uid"], metadata.get("annotations", {}).get("kubernetes.io/config.mirror")}
+    own = sorted((one for one in events if one["involvedObject"].get("uid", "") in uids), key=_first_at)
+    users: dict[str, list[str]] = {}
+    for volume in spec.get("volumes", []):
+        if "image" in volume:
+            users.setdefault(volume["image"]["reference"], [])
+    for kind in ("initContainers", "containers", "ephemeralContainers"):
+        for container in spec.get(kind, []):
+            users.setdefault(container["image"], []).append(container["name"])
+    return [_pull(pod, KubeletPull(image=image, containers=names), own) for image, names in users.items()]
+
+
+def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPull:
+    kinds = ("initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses")
+    statuses = [
+        one for kind in kinds for one in pod["status"].get(kind, []) if one["name"] in pull.containers
+    ]
+    events = [one for one in pod_events if f'"{pull.image}"' in one.get("message", "")]
+    errors = [one for one in events if one.get("reason") in _ERROR_EVENTS]
+    pull = replace(
+        pull,
+        image_id=next((one["imageID"] for one in statuses if one.get("imageID")), ""),
+        began_at=next((_first_at(one) for one in events if one.get("reason") == "Pulling"), None),
+        failures=sum(one.get("count") or 1 for one in errors),
+        error=_cause(max(errors, key=_last_at)["message"]) if errors else "",
+    )
+    waiting = [one["state"].get("waiting", {}) for one in statuses]
+    if stuck := next((one for one in waiting if one.get("reason") in _PULL_ERRORS), None):
+        error = pull.error or _cause(stuck.get("message") or stuck["reason"])
+        return replace(pull, state=PullState.FAILED, error=error)
+    if pulled := [one for one in events if one.get("reason") == "Pulled"]:
+        # Another container of the pod may have found the image present within the same second.
+        event = next((one for one in pulled if "already present" not in one["message"]), pulled[0])
+        if "already present" not in event["message"]:
+            return _succeeded(
+                pull, event, has_retried=any(_first_at(one) <= _first_at(event) for one in errors)
+            )
+        # After a restart, the image is present because of a pull whose events may have expired.
+        if not _may_have_expired(pod, pod_events, statuses):
+            return replace(pull, state=PullState.PRESENT)
+    elif pull.began_at is not None:
+        return replace(pull, state=PullState.PULLING)
+    states = [
+        state for one in statuses for state in (*one["state"].values(), *one.get("lastState", {}).values())
+    ]
+    starts = [unix_time(state["startedAt"]) for state in states if state.get("startedAt")]
+    if not (pull.image_id or starts or pod["status"].get("phase") == "Running"):
+        return pull
+    began_at = unix_time(pod["status"].get("startTime") or pod["metadata"]["creationTimestamp"])
+    return replace(pull, state=PullState.UNKNOWN, began_at=began_at, ended_at=min(starts, default=None))
+
+
+def _may_have_expired(pod: Json, events: Sequence[Json], statuses: Sequence[Json]) -> bool:
+    has_restarted = any(status.get("restartCount") for status in statuses)
+    return (
+        has_restarted and _last_at(events[-1]) - unix_time(pod["metadata"]["creationTimestamp"]) > EVENT_TTL
+    )
+
+
+def _succeeded(pull: KubeletPull, event: Json, *, has_retried: bool) -> KubeletPull:
+    ended_at = _first_at(event)
+    if timed := _PULLED_IN.search(event["message"]):
+        seconds, total, size = _go_duration(timed[1]), _go_duration(timed[2]), timed[3]
+    else:
+        seconds = total = ended_at - (pull.began_at or ended_at)
+        size = None
+    began_at = pull.began_at if has_retried and pull.began_at is not None else ended_at - total
+    return replace(
+        pull,
+        state=PullState.PULLED,
+        began_at=began_at,
+        ended_at=ended_at,
+        seconds=seconds,
+        queued=max(0.0, total - seconds),
+        retrying=max(0.0, ended_at - total - began_at) if has_retried else 0.0,
+        size=int(size) if size else None,
+    )
+
+
+def _go_duration(text: str) -> float:
+    """Parse a duration such as 1m2.5s. Units below a millisecond count as nothing."""
+    return sum(float(number) * _SECONDS[unit] for number, unit in _GO_DURATION.findall(text))
+
+
+def _cause(message: str) -> str:
+    return _WRAPPING.sub("", message)
+
+
+def _first_at(event: Json) -> float:
+    return unix_time(
+        event.get("firstTimestamp") or event.get("eventTime") or event["metadata"]["creationTimestamp"]
+    )
+
+
+def _last_at(event: Json) -> float:
+    return unix_time(event["lastTimestamp"]) if event.get("lastTimestamp") else _first_at(event)

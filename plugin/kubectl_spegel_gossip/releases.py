@@ -1,0 +1,204 @@
+"""Finds the releases of the chart in a cluster, and their pods."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import click
+
+from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector, unix_time
+from kubectl_spegel_gossip.output import PROGRAM, format_names
+
+CONTAINER: Final = "mirror"
+
+SELECTORS: Final = ("app.kubernetes.io/component=mirror", "app.kubernetes.io/name=spegel-gossip")
+"""Chart values can change either label, so the second is tried if the first finds nothing."""
+
+USUAL_NAMESPACES: Final = ("spegel-gossip", "kube-system")
+"""Where to look, besides the context's namespace, for a user who may not list pods in all namespaces."""
+
+
+@dataclass(frozen=True)
+class Mirror:
+    """One pod of the DaemonSet."""
+
+    pod: Json
+
+    @property
+    def name(self) -> str:
+        return str(self.pod["metadata"]["name"])
+
+    @property
+    def namespace(self) -> str:
+        return str(self.pod["metadata"]["namespace"])
+
+    @property
+    def node(self) -> str:
+        """The pod's node. Until the pod is scheduled, only its affinity names the node."""
+        spec = self.pod["spec"]
+        fields = [field for term in node_selector_terms(spec) for field in term.get("matchFields", [])]
+        return str(spec.get("nodeName") or (fields[0]["values"][0] if fields else ""))
+
+    @property
+    def is_ready(self) -> bool:
+        conditions = self.pod["status"].get("conditions", [])
+        is_ready = any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
+        return is_ready and "deletionTimestamp" not in self.pod["metadata"]
+
+    @property
+    def started_at(self) -> float | None:
+        """The Unix time at which the mirror's container started, or None if it does not run."""
+        for status in self.pod["status"].get("containerStatuses", []):
+            if status["name"] == CONTAINER and "running" in status["state"]:
+                return unix_time(status["state"]["running"]["startedAt"])
+        return None
+
+    @property
+    def status_address(self) -> tuple[str, int]:
+        container = next(one for one in self.pod["spec"]["containers"] if one["name"] == CONTAINER)
+        port = next(one["containerPort"] for one in container["ports"] if one["name"] == "status")
+        return self.pod["status"]["podIP"], port
+
+
+def node_selector_terms(pod_spec: Json) -> list[Json]:
+    affinity = pod_spec.get("affinity", {}).get("nodeAffinity", {})
+    return list(
+        affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [])
+    )
+
+
+@dataclass(frozen=True)
+class Release:
+    namespace: str
+    name: str
+    mirrors: Sequence[Mirror]
+    """Those that are most likely to respond come first."""
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+    @property
+    def running(self) -> list[Mirror]:
+        return [mirror for mirror in self.mirrors if mirror.started_at is not None]
+
+    def mirror_on(self, node: str) -> Mirror | None:
+        return next((mirror for mirror in self.mirrors if mirror.node == node), None)
+
+
+def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
+    """Return the releases in one namespace, or in all that the user can see. There is at least one."""
+    if found := _search(kubectl, namespace):
+        return found
+    try:
+        elsewhere = [] if namespace is None else _search(kubectl, None)
+    except ForbiddenError:
+        elsewhere = []
+    if elsewhere:
+        namespaces = format_names(sorted({release.namespace for release in elsewhere}))
+        raise click.ClickException(
+            f"spegel-gossip is not in namespace {namespace}, but in {namespaces}: omit -n, or give that name"
+        )
+    where = "" if namespace is None else f"namespace {namespace} of "
+    raise click.ClickException(
+        f"spegel-gossip is not installed in {where}context {kubectl.context}: install it with "
+        "scripts/install, or choose another --context"
+    )
+
+
+def _search(kubectl: Kubectl, namespace: str | None) -> list[Release]:
+    try:
+        return _releases_in(kubectl, namespace)
+    except ForbiddenError:
+        if namespace is not None:
+            raise
+    found: list[Release] = []
+    for likely in dict.fromkeys([kubectl.default_namespace, *USUAL_NAMESPACES]):
+        try:
+            found += _releases_in(kubectl, likely)
+        except ForbiddenError:
+            continue
+    if not found:
+        raise ForbiddenError(
+            f"you may not list pods in all namespaces of context {kubectl.context}: give the mirror's "
+            "namespace with -n, or ask an administrator for the right to list and exec into pods there"
+        )
+    return found
+
+
+def _releases_in(kubectl: Kubectl, namespace: str | None) -> list[Release]:
+    for selector in SELECTORS:
+        pods = kubectl.items("pods", f"--selector={selector}", namespace=namespace)
+        if mirrors := [Mirror(pod) for pod in pods if _runs_mirror(pod["spec"])]:
+            mirrors.sort(key=lambda mirror: (not mirror.is_ready, mirror.started_at is None, mirror.node))
+            return [
+                Release(*key, [mirror for mirror in mirrors if _release_key(mirror.pod) == key])
+                for key in sorted({_release_key(mirror.pod) for mirror in mirrors})
+            ]
+    # A release has no pods if it selects no node, or if admission rejects them.
+    return [Release(*_release_key(one), []) for one in _daemonsets(kubectl, namespace)]
+
+
+def _daemonsets(kubectl: Kubectl, namespace: str | None) -> list[Json]:
+    found = kubectl.items_if_allowed("daemonsets", namespace=namespace) or []
+    return [one for one in found if _runs_mirror(one["spec"]["template"]["spec"])]
+
+
+def daemonset_of(kubectl: Kubectl, release: Release) -> Json | None:
+    """Return the release's DaemonSet, if the user may list it."""
+    key = release.namespace, release.name
+    return next((one for one in _daemonsets(kubectl, release.namespace) if _release_key(one) == key), None)
+
+
+def _runs_mirror(pod_spec: Json) -> bool:
+    """Tell our pods from those of other programs, because the labels are not ours alone."""
+    return any(
+        container["name"] == CONTAINER
+        and any(variable["name"].startswith("SPEGEL_GOSSIP_") for variable in container.get("env", []))
+        for container in pod_spec["containers"]
+    )
+
+
+def _release_key(kube_object: Json) -> tuple[str, str]:
+    metadata = kube_object["metadata"]
+    return metadata["namespace"], metadata.get("labels", {}).get("app.kubernetes.io/instance", "")
+
+
+def choose_release(releases: Sequence[Release], *, name: str | None, node: str | None) -> Release:
+    """Return the release called `name`, or else the only one, or else the only one with a pod on `node`."""
+    if name is not None:
+        matching = [release for release in releases if name in {release.name, str(release)}]
+    else:
+        matching = [release for release in releases if node and release.mirror_on(node)] or list(releases)
+    if len(matching) == 1:
+        return matching[0]
+    choices = " or ".join(f"--release {release}" for release in matching or releases)
+    if matching:
+        raise click.ClickException(f"there are {len(matching)} releases, so say which one: add {choices}")
+    raise click.ClickException(f"there is no release {name}: use {choices}")
+
+
+def choose_mirrors(kubectl: Kubectl, release: Release, node: str | None) -> list[Mirror]:
+    """Return the running mirrors that may take a command, best first. There is at least one."""
+    see_doctor = f"`{PROGRAM} doctor` says why"
+    if node is None:
+        if not release.running:
+            raise click.ClickException(f"no mirror of release {release} is running: {see_doctor}")
+        return release.running
+    if mirror := release.mirror_on(node):
+        if mirror.started_at is None:
+            raise click.ClickException(f"the mirror on node {node} is not running: {see_doctor}")
+        return [mirror]
+    exists = kubectl.items_if_allowed("nodes", field_selector("metadata.name", node))
+    if exists:
+        raise click.ClickException(f"node {node} has no mirror pod: {see_doctor}")
+    known = sorted({mirror.node for mirror in release.mirrors})
+    # `members` and the status page shorten names such as ip-10-0-1-2.ec2.internal.
+    near = [one for one in known if one.startswith(f"{node}.")] or difflib.get_close_matches(
+        node.lower(), known
+    )
+    problem = f"no mirror runs on a node called {node}" if exists is None else f"there is no node {node}"
+    remedy = f"did you mean {near[0]}?" if near else f"`{PROGRAM} members` lists the nodes"
+    raise click.ClickException(f"{problem}: {remedy}")

@@ -1,0 +1,244 @@
+"""The laptop's end of one `kubectl exec`. `in_pod` is the other end, and explains the protocol."""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final
+
+import click
+
+from kubectl_spegel_gossip import in_pod
+from kubectl_spegel_gossip.in_pod import CONTROL, STDERR, STDOUT, FrameWriter, in_background, read_frames
+from kubectl_spegel_gossip.kubectl import Json, Kubectl, error_line
+from kubectl_spegel_gossip.output import PROGRAM
+from kubectl_spegel_gossip.releases import CONTAINER, Mirror
+
+PYTHON: Final = "python3.11"
+"""The interpreter of the mirror's image, which has no shell and no `python3`."""
+
+START_TIMEOUT: Final = 20.0
+"""Seconds for a pod to answer. A node that has just died still looks ready."""
+
+MAX_ATTEMPTS: Final = 3
+"""How many mirrors are tried, if any mirror will do."""
+
+CLOSE_TIMEOUT: Final = 1.0
+
+POLL_INTERVAL: Final = 0.2
+"""Seconds between checks of the terminal's size."""
+
+MAX_QUEUED_FRAMES: Final = 64
+
+TERMINAL_VARIABLES: Final = ("TERM", "COLORTERM", "NO_COLOR", "FORCE_COLOR", "COLUMNS", "LINES")
+
+Sink = Callable[[bytes], object]
+
+
+class SessionError(click.ClickException):
+    """The mirror's pod did not answer, or the connection to it broke."""
+
+
+class Session:
+    """A connection to `in_pod` in a mirror's pod."""
+
+    def __init__(self, kubectl: Kubectl, mirror: Mirror, argv: Sequence[str], errors: IO[bytes]) -> None:
+        """Start kubectl, which writes its own messages to `errors`."""
+        self.mirror = mirror
+        self.began_at = 0.0
+        """The Unix time at which the pod answered, by the clock of its node."""
+
+        self._kubectl = kubectl
+        self._errors = errors
+        self._source = Path(in_pod.__file__).read_bytes()
+        # The command stays in the arguments, where the cluster's audit log records it.
+        remote = [PYTHON, "-ISc", f"import sys; exec(sys.stdin.buffer.read({len(self._source)}))", *argv]
+        where = [f"--namespace={mirror.namespace}", f"--container={CONTAINER}", mirror.name]
+        # In a process group of its own, kubectl survives Ctrl-C and can pass on the command's last output.
+        self._process = subprocess.Popen(  # noqa: S603
+            [*kubectl.argv, "exec", "--stdin", *where, "--", *remote],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            start_new_session=True,
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
+        )
+        assert self._process.stdin and self._process.stdout  # noqa: S101, PT018 - narrows the types
+        self._stdin, self._stdout = self._process.stdin, self._process.stdout
+        self.writer = FrameWriter(self._stdin)
+        self._frames: queue.Queue[tuple[int, bytes] | None] = queue.Queue(MAX_QUEUED_FRAMES)
+
+    def begin(self, request: Json) -> None:
+        """Send the request, and wait until the pod answers."""
+
+        def exchange() -> None:
+            with suppress(OSError, ValueError):
+                self._stdin.write(self._source)
+            self.writer.send_message(**request)
+            with self._stdout:
+                for frame in read_frames(self._stdout):
+                    self._frames.put(frame)
+            self._frames.put(None)
+
+        in_background(exchange)
+        if (greeting := self.receive(START_TIMEOUT)) is None:
+            raise self._failure(f"no response in {START_TIMEOUT:.0f} s")
+        self.began_at = json.loads(greeting[1])["now"]
+
+    def receive(self, timeout: float) -> tuple[int, bytes] | None:
+        """Return the next frame's channel and content, or None if none arrives in time."""
+        try:
+            frame = self._frames.get(timeout=timeout)
+        except queue.Empty:
+            return None
+        if frame is not None:
+            return frame
+        self.close()
+        self._errors.seek(0)
+        stderr = self._errors.read().decode(errors="replace")
+        raise self._kubectl.explain(stderr) or self._failure(error_line(stderr))
+
+    def _failure(self, cause: str) -> SessionError:
+        problem = "lost the connection to" if self.began_at else "cannot reach"
+        return SessionError(
+            f"{problem} the mirror on node {self.mirror.node} ({cause}): try again, or check it with "
+            f"`{PROGRAM} doctor`"
+        )
+
+    def interrupt(self) -> None:
+        with suppress(OSError):
+            self._stdin.close()
+
+    def close(self) -> None:
+        self.interrupt()
+        try:
+            self._process.wait(CLOSE_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+
+@contextmanager
+def open_session(
+    kubectl: Kubectl, mirrors: Sequence[Mirror], argv: Sequence[str], request: Json
+) -> Iterator[Session]:
+    """Yield a session with the first of `mirrors` that answers."""
+    failures: list[SessionError] = []
+    for mirror in mirrors[:MAX_ATTEMPTS]:
+        with ExitStack() as stack:
+            session = Session(kubectl, mirror, argv, stack.enter_context(tempfile.TemporaryFile()))
+            stack.callback(session.close)
+            try:
+                session.begin(request)
+            except SessionError as exc:
+                failures.append(exc)
+                continue
+            yield session
+            return
+    raise failures[0]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How a command ended. `stdout` and `stderr` have only the output that was captured."""
+
+    code: int
+    stdout: bytes
+    stderr: bytes
+    node: str
+    began_at: float
+
+
+def run(
+    kubectl: Kubectl,
+    mirrors: Sequence[Mirror],
+    arguments: Sequence[str],
+    *,
+    capture: Sequence[int] = (),
+    terminals: Sequence[int] | None = None,
+    stdin: bytes = b"",
+) -> Outcome:
+    """Run `spegel-gossip ARGUMENTS` on a mirror, and pass its output on unless `capture` lists the channel.
+
+    `terminals` lists the channels that the command takes for a terminal. By default, these are the ones that
+    are passed on to a terminal.
+    """
+    streams = {STDOUT: sys.stdout, STDERR: sys.stderr}
+    if terminals is None:
+        terminals = [channel for channel in streams if channel not in capture and streams[channel].isatty()]
+    captured = {channel: bytearray() for channel in streams}
+    is_json = "--json" in arguments
+
+    def sink(channel: int) -> Sink:
+        if channel in capture:
+            return captured[channel].extend
+        return lambda content: write(streams[channel].buffer, content if is_json else local_hints(content))
+
+    sinks = {channel: sink(channel) for channel in streams}
+    request = {
+        "terminals": terminals,
+        "size": _terminal_size(),
+        "environment": {name: os.environ[name] for name in TERMINAL_VARIABLES if name in os.environ},
+        "input": stdin.hex(),
+    }
+    with open_session(kubectl, mirrors, ["spegel-gossip", *arguments], request) as session:
+        try:
+            code = _relay(session, sinks)
+        except KeyboardInterrupt:
+            # Wait until the command has cleaned up. A second Ctrl-C ends the wait.
+            session.interrupt()
+            with suppress(click.ClickException, OSError):
+                _relay(session, sinks)
+            raise
+    return Outcome(
+        code, bytes(captured[STDOUT]), bytes(captured[STDERR]), session.mirror.node, session.began_at
+    )
+
+
+def query(kubectl: Kubectl, mirrors: Sequence[Mirror], command: str, *arguments: str) -> tuple[Json, float]:
+    """Return the output of a command with --json, and the time on its node when it began."""
+    outcome = run(kubectl, mirrors, [command, "--json", *arguments], capture=(STDOUT, STDERR))
+    try:
+        return json.loads(outcome.stdout), outcome.began_at
+    except ValueError:
+        message = error_line(outcome.stderr.decode(errors="replace")).removeprefix("spegel-gossip: ")
+        raise SessionError(f"`{command}` failed on node {outcome.node}: {message}") from None
+
+
+def _relay(session: Session, sinks: Mapping[int, Sink]) -> int:
+    size = _terminal_size()
+    while True:
+        if frame := session.receive(POLL_INTERVAL):
+            channel, content = frame
+            if channel == CONTROL:
+                return int(json.loads(content)["exit"])
+            sinks[channel](content)
+        if size != (size := _terminal_size()):
+            session.writer.send_message(size=size)
+
+
+def _terminal_size() -> tuple[int, int]:
+    """Return the lines and columns of the terminal, or zeros without one."""
+    for descriptor in (STDOUT, STDERR):
+        with suppress(OSError):
+            size = os.get_terminal_size(descriptor)
+            return size.lines, size.columns
+    return 0, 0
+
+
+def local_hints(output: bytes) -> bytes:
+    """Make the commands that the output suggests work on the laptop."""
+    return output.replace(b"`spegel-gossip ", f"`{PROGRAM} ".encode())
+
+
+def write(stream: IO[bytes], content: bytes) -> None:
+    stream.write(content)
+    stream.flush()

@@ -1,0 +1,156 @@
+"""`why POD`: how each image of a pod arrived."""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import click
+
+from kubectl_spegel_gossip import session
+from kubectl_spegel_gossip.diagnosis import Diagnosis, MirrorAccount, diagnose, record_of
+from kubectl_spegel_gossip.kubectl import Json, Kubectl, field_selector
+from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, pulls_of
+from kubectl_spegel_gossip.options import Command, Target, completer
+from kubectl_spegel_gossip.output import (
+    INDENT,
+    PROGRAM,
+    format_names,
+    format_seconds,
+    print_json,
+    print_level,
+    print_line,
+)
+from kubectl_spegel_gossip.releases import Mirror
+
+
+def _pod_names(target: Target) -> list[str]:
+    return target.kubectl.names("pods", namespace=target.namespace or target.kubectl.default_namespace)
+
+
+@click.command("why", cls=Command, examples=["why api-7d9f8b6c5-x2kqp -n shop"])
+@click.argument("pod", shell_complete=completer(_pod_names))
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.pass_context
+def why(ctx: click.Context, pod: str, as_json: bool) -> None:
+    """Show how a pod's images arrived, and why a pull was slow or failed.
+
+    For each image: how long the kubelet waited, where the bytes came from, and the main reason if the wait
+    was long. The exit code is 1 if a pull has failed.
+    """
+    target = Target.of(ctx)
+    kubectl = target.kubectl
+    if target.node:
+        raise click.UsageError("omit --node, because `why` asks the pod's own node")
+    found = _find_pod(kubectl, pod, target.namespace or kubectl.default_namespace)
+    name, namespace = found["metadata"]["name"], found["metadata"]["namespace"]
+    if not (node := found["spec"].get("nodeName")):
+        conditions = found["status"].get("conditions", [])
+        cause = next((f" ({one['message'].rstrip('. ')})" for one in conditions if one.get("message")), "")
+        raise click.ClickException(
+            f"pod {name} has no node yet{cause}, so nothing was pulled: see `kubectl -n {namespace} describe "
+            f"pod {name}`"
+        )
+    events = kubectl.items("events", field_selector("involvedObject.name", name), namespace=namespace)
+    mirror = _mirror_on(dataclasses.replace(target, namespace=None, node=node), node)
+    diagnoses = [diagnose(pull, _ask(kubectl, mirror, pull), node=node) for pull in pulls_of(found, events)]
+    if as_json:
+        images = [dataclasses.asdict(diagnosis) for diagnosis in diagnoses]
+        print_json({"pod": name, "namespace": namespace, "node": node, "images": images})
+    else:
+        print_line(f"pod {namespace}/{name} on node {node}")
+        for diagnosis in diagnoses:
+            _print(diagnosis)
+    ctx.exit(int(any(diagnosis.level == "fail" for diagnosis in diagnoses)))
+
+
+def _find_pod(kubectl: Kubectl, text: str, namespace: str) -> Json:
+    kind, _, name = text.rpartition("/")
+    if kind not in {"", "po", "pod", "pods"} or not name:
+        raise click.UsageError(
+            f"{text!r} is not the name of a pod: give one from `kubectl get pods`, and its namespace with -n"
+        )
+    if pod := kubectl.pod(name, namespace=namespace):
+        return pod
+    elsewhere = kubectl.items_if_allowed("pods", field_selector("metadata.name", name))
+    if elsewhere:
+        remedy = f"add -n {elsewhere[0]['metadata']['namespace']}"
+    elif near := _similar_pods(kubectl, name, namespace):
+        remedy = f"did you mean {near[0]}?"
+    else:
+        remedy = "find it with `kubectl get pods -A`, and give its namespace with -n"
+    raise click.ClickException(f"there is no pod {name} in namespace {namespace}: {remedy}")
+
+
+def _similar_pods(kubectl: Kubectl, name: str, namespace: str) -> list[str]:
+    try:
+        names = kubectl.names("pods", namespace=namespace)
+    except click.ClickException:
+        return []
+    return [one for one in names if one.startswith(f"{name}-")] or difflib.get_close_matches(name, names)
+
+
+def _mirror_on(target: Target, node: str) -> Mirror | None:
+    # If no release serves the node, it does not matter which one is meant.
+    is_served = any(release.mirror_on(node) for release in target.releases)
+    return target.release.mirror_on(node) if is_served else None
+
+
+def _ask(kubectl: Kubectl, mirror: Mirror | None, pull: KubeletPull) -> MirrorAccount:
+    if mirror is None or mirror.started_at is None:
+        absence = "the node has no mirror pod" if mirror is None else "the node's mirror is not running"
+        return MirrorAccount(absence=absence, now=time.time())
+    if pull.state in {PullState.PRESENT, PullState.WAITING}:
+        return MirrorAccount(now=time.time())
+    account = _explain(kubectl, mirror, pull.image)
+    digest = (account.explained or {}).get("tag", {}).get("digest")
+    has_tag_moved = digest is not None and "@" in pull.image_id and not pull.image_id.endswith(f"@{digest}")
+    if has_tag_moved and record_of(pull, account) is None:
+        by_digest = _explain(kubectl, mirror, pull.image_id)
+        return by_digest if record_of(pull, by_digest) else account
+    return account
+
+
+def _explain(kubectl: Kubectl, mirror: Mirror, image: str) -> MirrorAccount:
+    try:
+        explained, now = session.query(kubectl, [mirror], "explain", "--", image)
+    except session.SessionError as exc:
+        # The kubelet's account is worth showing alone.
+        return MirrorAccount(absence=f"the mirror did not answer ({exc.message})", now=time.time())
+    findings = partial(_findings, kubectl, mirror, image)
+    return MirrorAccount(started_at=mirror.started_at, explained=explained, now=now, findings=findings)
+
+
+def _findings(kubectl: Kubectl, mirror: Mirror, image: str) -> Sequence[Json]:
+    try:
+        report, _ = session.query(kubectl, [mirror], "doctor", "--", image)
+    except session.SessionError:
+        return []
+    return [one for one in report["findings"] if one["check"] == "image" and one["level"] != "ok"]
+
+
+def _print(diagnosis: Diagnosis) -> None:
+    waited = "" if diagnosis.waited_s is None else format_seconds(diagnosis.waited_s)
+    waits = {
+        PullState.WAITING: "the kubelet has not begun to pull it",
+        PullState.PULLING: f"{waited} so far",
+        PullState.PULLED: waited,
+        PullState.PRESENT: "not at all",
+        PullState.FAILED: f"{waited} so far, and the pull has failed" if waited else "the pull has failed",
+        PullState.UNKNOWN: "unknown, because the pod's events have expired",
+    }
+    fields = {
+        "waited": waits[diagnosis.state],
+        "source": diagnosis.source,
+        "reason": diagnosis.reason,
+        "error": diagnosis.error if diagnosis.error != diagnosis.reason else "",
+        "next": diagnosis.remedy.replace("`spegel-gossip ", f"`{PROGRAM} "),
+    }
+    print_line()
+    print_level(diagnosis.level, f"{diagnosis.image} ({format_names(diagnosis.containers) or 'a volume'})")
+    for name, text in fields.items():
+        if text:
+            print_line(f"{INDENT}{name + ':':<8}{text}")

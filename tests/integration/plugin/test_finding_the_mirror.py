@@ -1,0 +1,109 @@
+import pytest
+
+from fakes.kube_objects import mirror_pod, node, workload
+
+PENDING = {"waiting": {"reason": "ContainerCreating"}}
+ONE_NAMESPACE = [["pods", "spegel-gossip"], ["pods/exec", "spegel-gossip"]]
+
+
+@pytest.fixture(autouse=True)
+def commands_print_their_pod(cluster):
+    cluster.replace_command("import os; print(os.environ['POD'], end='')")
+
+
+def test_a_ready_mirror_is_found_in_any_namespace_among_other_programs_pods(cluster, laptop):
+    foreign = mirror_pod("n0", release="other")
+    foreign["spec"]["containers"][0]["env"] = []
+    cluster.set(
+        pods=[
+            foreign,
+            mirror_pod("n1", namespace="infra", state=PENDING),
+            mirror_pod("n2", namespace="infra"),
+        ]
+    )
+
+    assert laptop.run("status").stdout == "mirror-n2"
+
+
+def test_rights_in_the_mirrors_namespace_are_enough(cluster, laptop):
+    cluster.set(rights=ONE_NAMESPACE)
+
+    assert laptop.run("--node", "n2", "status").stdout == "mirror-n2"
+
+
+def test_with_two_releases_it_asks_which_unless_a_flag_decides(cluster, laptop):
+    cluster.set(
+        pods=[mirror_pod("n1", namespace="a", release="old"), mirror_pod("n2", namespace="b", release="new")]
+    )
+
+    assert laptop.run("pause").sentence.endswith("add --release a/old or --release b/new")
+    for flag in ("-nb", "--release=new", "--release=b/new", "--node=n2"):
+        assert laptop.run("status", flag).stdout == "new-n2"
+
+
+@pytest.mark.parametrize("command", ["pause", "resume", "purge app:v1", "outage start ghcr.io"])
+def test_a_command_that_changes_the_cluster_prints_its_context(laptop, command):
+    assert laptop.run(*command.split(), "--json").stderr == "context prod, release spegel-gossip/mirror\n"
+
+
+@pytest.mark.parametrize(
+    ("facts", "command", "start"),
+    [
+        ({}, "status --context prd", "cannot choose a cluster (cannot locate context prd): set KUBECONFIG"),
+        ({}, "status --context staging", "cannot reach https://staging.test:6443 of context staging (conn"),
+        ({"pods": []}, "doctor", "spegel-gossip is not installed in context prod: install it"),
+        ({}, "status -n shop", "spegel-gossip is not in namespace shop, but in spegel-gossip: omit -n"),
+        ({}, "status --release x", "there is no release x: use --release spegel-gossip/mirror"),
+        ({"rights": []}, "status", "you may not list pods in all namespaces of context prod: give"),
+        ({"rights": ONE_NAMESPACE[:1]}, "status", "you may not create pods/exec in namespace spegel-gossip"),
+        ({}, "status --node N2", "there is no node N2: did you mean n2?"),
+        ({}, "doctor --node zeta", "there is no node zeta: `kubectl spegel-gossip members` lists"),
+        ({}, "status --node=", "invalid value for '--node': it is empty"),
+        (
+            {"nodes": [node("n3")]},
+            "status --node n3",
+            "node n3 has no mirror pod: `kubectl spegel-gossip doc",
+        ),
+        (
+            {"pods": [mirror_pod("n1", state=PENDING)]},
+            "status",
+            "no mirror of release spegel-gossip/mirror is",
+        ),
+        ({"pods": [workload("app")]}, "why api", "there is no pod api in namespace default: add -n shop"),
+        (
+            {"pods": [workload("app")]},
+            "why apii -n shop",
+            "there is no pod apii in namespace shop: did you m",
+        ),
+        ({"pods": [workload("app", node="")]}, "why api -n shop", "pod api has no node yet"),
+        ({}, "why deploy/api", "'deploy/api' is not the name of a pod"),
+    ],
+)
+def test_a_failure_is_one_sentence_with_the_next_step(cluster, laptop, facts, command, start):
+    cluster.set(**facts)
+
+    assert laptop.run(*command.split()).sentence.startswith(start)
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("d", ["dashboard", "doctor", ":4"]),
+        ("outage st", ["start", "stop", ":4"]),
+        ("images --at", ["--at-risk", ":4"]),
+        ("status --node ", ["n1", "n2", ":4"]),
+        ("--node=n2", ["n2", ":4"]),
+        ("-n shop why ", ["api", ":4"]),
+        ("why -n shop a", ["api", ":4"]),
+        ("--context s", ["staging", ":4"]),
+        ("--context staging status --node ", [":4"]),
+        ("doctor --bundle ", [":0"]),
+    ],
+)
+def test_completion_offers_commands_flags_nodes_and_pods(cluster, typed, offered):
+    cluster.set(pods=[mirror_pod("n1"), mirror_pod("n2"), workload("app")])
+
+    result = cluster.laptop("complete").run(*typed.split(" "))
+
+    assert [line.partition("\t")[0] for line in result.stdout.splitlines()] == offered
+    assert result.stderr == ""

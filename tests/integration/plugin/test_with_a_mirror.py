@@ -1,0 +1,107 @@
+"""The commands that read what a real mirror prints or serves."""
+
+import json
+import os
+import re
+import signal
+import socket
+import tarfile
+from urllib.request import ProxyHandler, build_opener
+
+from fakes.kube_objects import at, event, mirror_pod, node, workload
+from lab.process import WAIT_TIMEOUT
+
+CRASHING = {
+    "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+    "last": {"terminated": {"exitCode": 1, "message": "starting\nport 29501 is in use\n"}},
+}
+
+
+def test_doctor_adds_the_pods_to_the_report_and_gives_one_verdict(cluster, laptop):
+    cluster.set(pods=[mirror_pod("n1"), mirror_pod("n2", **CRASHING)])
+
+    result = laptop.run("doctor")
+
+    assert result.code == 1
+    assert "1 of 1 member checked" in result.stdout
+    assert "FAIL  pods: the mirror's pod is crashing on n2\n" in result.stdout
+    assert "container mirror exited with 1: port 29501 is in use" in result.stdout
+    assert re.findall(r"(?m)^(?:healthy|working|unhealthy).*", result.stdout) == [
+        "unhealthy: the mirror's pod needs attention on 1 of 2 nodes"
+    ]
+
+
+def test_doctors_json_has_the_pods_in_the_format_of_the_other_checks(cluster, laptop):
+    cluster.set(
+        pods=[mirror_pod("n1"), mirror_pod("n2", **CRASHING)], nodes=[node("n1"), node("n2"), node("n3")]
+    )
+
+    health = json.loads(laptop.run("doctor", "--json").stdout)
+
+    assert health["level"] == "fail"
+    assert {"check": "pods", "ok": 1, "warn": 1, "fail": 1} in health["checks"]
+    assert [one["nodes"] for one in health["findings"] if one["check"] == "pods"] == [["n2"], ["n3"]]
+    assert len({frozenset(one) for one in health["findings"]}) == 1
+
+
+def test_doctor_reports_pods_when_no_mirror_can_be_asked(cluster, laptop):
+    cluster.set(pods=[mirror_pod(name, **CRASHING) for name in ("n1", "n2")])
+
+    assert "crashing on n1 and n2" in laptop.run("doctor").stdout
+    assert "crashing on n2\n" in laptop.run("doctor", "--node", "n2").stdout
+    assert json.loads(laptop.run("doctor", "--json").stdout)["level"] == "fail"
+
+
+def test_the_bundle_is_a_new_private_file_on_the_laptop(laptop, tmp_path):
+    path = tmp_path / "my report.tar.gz"
+
+    result = laptop.run("doctor", "--json", "--bundle", str(path), terminals=["stderr"])
+
+    assert json.loads(result.stdout)["node"] == "n1"
+    assert result.screen.startswith(f"wrote {path} for node n1")
+    assert path.stat().st_mode & 0o777 == 0o600
+    with tarfile.open(path) as bundle:
+        assert json.load(bundle.extractfile("spegel-gossip/status.json"))["node"] == "n1"
+    assert "exists: give the name of a new file" in laptop.run("doctor", "--bundle", str(path)).sentence
+
+
+def test_why_says_that_a_pull_came_before_the_mirror(cluster, laptop):
+    image = "localhost:1/app@sha256:" + "ab" * 32
+    mirror = mirror_pod("n1", state={"running": {"startedAt": at(30)}})
+    pulled = event(3, "Pulled", f'Successfully pulled image "{image}" in 3s (3s including waiting)')
+    cluster.set(pods=[mirror, workload(image)], events=[pulled])
+
+    result = laptop.run("why", "pod/api", "-n", "shop")
+
+    assert result.code == 0
+    assert result.stdout.startswith(f"pod shop/api on node n1\n\nok    {image} (app)\n      waited: 3.0 s\n")
+    assert "the pull began 30.0 s before this node's mirror ran" in result.stdout
+
+
+def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster, laptop):
+    browser = build_opener(ProxyHandler({}))
+    cluster.set(rights=[["pods", "spegel-gossip"], ["pods/exec", "spegel-gossip"]])
+
+    with laptop.start("dashboard", "--port=0") as job:
+        job.wait_for("Ctrl-C")
+        [url] = re.findall(r"http://127\.0\.0\.1:\d+", job.text("stdout"))
+        with browser.open(f"{url}/api/live?event=status", timeout=WAIT_TIMEOUT) as events:
+            assert events.readline() == b"event: status\n"
+            with browser.open(url, timeout=WAIT_TIMEOUT) as page:
+                assert page.read().endswith(b"</html>\n")
+
+        cluster.set(pods=[mirror_pod("n2", port=cluster.port)])
+        os.kill(int((cluster.directory / "session.pid").read_text()), signal.SIGKILL)
+        job.wait_for("the status page of node n2")
+        with browser.open(f"{url}/livez", timeout=WAIT_TIMEOUT) as probe:
+            assert probe.status == 200
+        job.press_ctrl_c()
+
+        assert job.wait().code == 130
+
+
+def test_a_busy_port_is_reported(laptop):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        result = laptop.run("dashboard", "--port", str(taken.getsockname()[1]))
+
+    assert result.sentence.endswith("(Address already in use): give another --port")

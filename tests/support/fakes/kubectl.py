@@ -1,0 +1,83 @@
+"""A kubectl program for a cluster that the JSON file in $FAKE_CLUSTER describes. `exec` runs on this machine.
+
+Its messages are those of kubectl 1.35. tests/kube/test_plugin.py meets the same cases on a real cluster.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+
+def forbid(cluster, verb, resource, namespace):
+    allowed = cluster.get("rights")
+    if allowed is not None and [resource, namespace] not in allowed:
+        where = f'in the namespace "{namespace}"' if namespace else "at the cluster scope"
+        sys.exit(
+            f'Error from server (Forbidden): {resource} is forbidden: User "ada" cannot {verb} resource '
+            f'"{resource}" in API group "" {where}'
+        )
+
+
+def field(one, path):
+    for key in path.split("."):
+        one = one.get(key, {})
+    return one
+
+
+def get(cluster, flags, kind, names):
+    namespace, resource = flags.get("namespace", ""), kind.removesuffix("s") + "s"
+    forbid(cluster, "get" if names else "list", resource, namespace)
+    found = [one for one in cluster.get(resource, []) if namespace in {"", one["metadata"].get("namespace")}]
+    if "selector" in flags:
+        key, _, value = flags["selector"].partition("=")
+        found = [one for one in found if one["metadata"].get("labels", {}).get(key) == value]
+    if "field-selector" in flags:
+        path, _, value = flags["field-selector"].partition("=")
+        found = [one for one in found if field(one, path) == value]
+    if names:
+        return "".join(json.dumps(one) for one in found if one["metadata"]["name"] in names)
+    if flags["output"] == "name":
+        return "\n".join(f"{kind}/{one['metadata']['name']}" for one in found)
+    return json.dumps({"items": found})
+
+
+def execute(cluster, flags, pod, argv):
+    forbid(cluster, "create", "pods/exec", flags["namespace"])
+    if pod in cluster.get("unreachable", []):
+        sys.exit(
+            "Error from server: error dialing backend: dial tcp 10.0.0.1:10250: connect: no route to host"
+        )
+    # Like a container, the command gets neither the laptop's signals nor its environment.
+    environment = cluster["environment"] | {"POD": pod}
+    session = subprocess.Popen([sys.executable, *argv[1:]], env=environment, start_new_session=True)
+    Path(os.environ["FAKE_CLUSTER"]).with_name("session.pid").write_text(str(session.pid))
+    code = session.wait()
+    sys.exit(f"command terminated with exit code {code}" if code else 0)
+
+
+def main(arguments):
+    cluster = json.loads(Path(os.environ["FAKE_CLUSTER"]).read_text())
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    own, rest = arguments[:end], arguments[end + 1 :]
+    flags = dict(one[2:].partition("=")[::2] for one in own if one.startswith("--"))
+    verb, subject = (one for one in own if not one.startswith("--"))
+    if subject == "get-contexts":
+        return "prod\nstaging"
+    context = flags["context"] or "prod"
+    if context not in {"prod", "staging"}:
+        sys.exit(f"error: cannot locate context {context}")
+    if verb == "config":
+        contexts, server = [{"name": context, "context": {}}], {"server": f"https://{context}.test:6443"}
+        return json.dumps({"contexts": contexts, "clusters": [{"cluster": server}]})
+    if context == "staging":
+        sys.exit(
+            'E1229 02:00:00.000000 1 memcache.go:265] "Unhandled Error"\nThe connection to the server '
+            "staging.test:6443 was refused - did you specify the right host or port?"
+        )
+    return get(cluster, flags, subject, rest) if verb == "get" else execute(cluster, flags, subject, rest)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(main(sys.argv[1:]))

@@ -1,0 +1,176 @@
+"""From a pod's events and the mirror's record to the source and the reason that `why` prints."""
+
+import pytest
+
+from fakes.kube_objects import EPOCH, at, event, workload
+from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
+from kubectl_spegel_gossip.kubelet import pulls_of
+from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
+
+IMAGE = "registry.test/app:v1"
+MB = 1_000_000
+NOW = 100
+PULLING = event(0, "Pulling", f'Pulling image "{IMAGE}"')
+CREATING = {"waiting": {"reason": "ContainerCreating"}}
+BACKING_OFF = {"waiting": {"reason": "ImagePullBackOff", "message": f'Back-off pulling image "{IMAGE}"'}}
+HEALTHY_REGISTRY = RegistryReport(summary="the registry serves the image now (200)")
+
+
+def pulled(when, took, with_waiting=None):
+    message = f'Successfully pulled image "{IMAGE}" in {took} ({with_waiting or took} including waiting).'
+    return event(when, "Pulled", f"{message} Image size: 1234 bytes.")
+
+
+def present(when):
+    return event(when, "Pulled", f'Container image "{IMAGE}" already present on machine')
+
+
+def failed(when, cause, count=1):
+    wrapping = f'failed to pull and unpack image "{IMAGE}": failed to resolve reference "{IMAGE}"'
+    message = f'Failed to pull image "{IMAGE}": rpc error: code = Unknown desc = {wrapping}: {cause}'
+    return event(when, "Failed", message, count=count)
+
+
+def record(ended, seconds, *, upstream=0, peers=0, unpacking=0.0, state="whole"):
+    senders = ["n2", "n3"] if peers else []
+    timing = {"state": state, "seconds": seconds, "unpacking": unpacking, "age": NOW - ended}
+    return {"pull": timing | {"upstream": upstream, "peers": peers, "senders": senders}}
+
+
+def why(events, explained=None, *, mirror_at=-60, registry=HEALTHY_REGISTRY, **pod):
+    """The findings are those that the mirror's own code derives from `explained`."""
+    explained = {"image": IMAGE, "node": "n1", "parts": []} | (explained or {})
+
+    def findings():
+        found = image_findings(explained, check_registry=lambda _: registry)
+        return [{"summary": one.summary, "remedy": one.remedy} for one in found if one.level != "ok"]
+
+    [pull] = pulls_of(workload(IMAGE, **pod), events)
+    mirror = MirrorAccount(
+        started_at=EPOCH + mirror_at, explained=explained, now=EPOCH + NOW, findings=findings
+    )
+    return diagnose(pull, mirror, node="n1")
+
+
+def test_a_quick_pull_has_its_sources_and_no_reason():
+    found = why([PULLING, pulled(1, "850ms")], record(1, 0.7, upstream=2000, peers=12 * MB))
+
+    assert (found.level, found.waited_s, found.reason) == ("ok", 0.85, "")
+    assert found.source == "12.0 MB from n2 and n3, 2.0 kB from the registry"
+
+
+def test_the_first_pull_counts_after_the_container_has_restarted():
+    assert why([PULLING, pulled(2, "2s"), present(50), pulled(60, "5ms")], restarts=2).waited_s == 2
+
+
+def test_an_image_that_was_there_is_not_credited_with_another_pods_download():
+    earlier = record(-20, 1, peers=MB)
+
+    assert why([present(0)], earlier).source == "the image was already on the node"
+    assert why([PULLING, pulled(0, "90ms")], earlier).source.startswith("the mirror saw no download")
+
+
+def test_the_events_of_an_earlier_pod_with_the_same_name_are_ignored():
+    old = failed(-50, "not found") | {"involvedObject": {"uid": "earlier"}}
+
+    assert why([old, present(0)]).error == ""
+
+
+def test_a_pull_before_the_mirror_is_named_as_the_reason():
+    found = why([PULLING, pulled(30, "30s")], mirror_at=40)
+
+    assert found.source.endswith("the pull began 40.0 s before this node's mirror ran")
+    assert found.reason == "the mirror was not running yet"
+
+
+def test_a_bypass_is_a_warning_only_if_peers_did_not_send_the_image():
+    paused = {"resolution": {"source": "upstream", "why": "the mirror is paused", "remedy": "resume it"}}
+
+    assert why([PULLING, pulled(1, "1s")], paused).reason == "the mirror is paused"
+    assert why([PULLING, pulled(1, "1s")], paused | record(1, 1, peers=MB)).level == "ok"
+
+
+@pytest.mark.parametrize(
+    ("events", "explained", "waited", "reason"),
+    [
+        ([pulled(20, "20s")], record(20, 19, upstream=9 * MB), 20, "the registry is slow"),
+        ([pulled(20, "20s")], record(20, 19, peers=9 * MB), 20, "n2 and n3 are slow"),
+        ([pulled(40, "40s")], record(15, 15, peers=MB, unpacking=25), 40, "unpacking is slow"),
+        (
+            [pulled(20, "20s")],
+            record(20, 20, upstream=900 * MB),
+            20,
+            "downloading 900.0 MB from the registry took 20.0 s, at 45.0 MB/s",
+        ),
+        (
+            [pulled(75, "12s", "1m15s")],
+            record(75, 12, peers=MB),
+            75,
+            "it waited 1m3s behind other pulls on the node",
+        ),
+        (
+            [failed(1, "503", 2), pulled(42, "2s")],
+            record(42, 2, peers=MB),
+            42,
+            "2 failed attempts and the kubelet's back-off took 40.0 s",
+        ),
+    ],
+)
+def test_a_slow_pull_gets_the_reason_for_its_longest_phase(events, explained, waited, reason):
+    found = why([PULLING, *events], explained)
+
+    assert (found.level, found.waited_s, found.reason) == ("warn", waited, reason)
+    assert found.remedy
+
+
+def test_a_running_pull_shows_what_has_arrived():
+    found = why([PULLING], record(NOW, NOW, upstream=5 * MB, state="arriving"), state=CREATING)
+
+    assert (found.state, found.waited_s, found.source) == ("pulling", NOW, "5.0 MB from the registry so far")
+    assert found.reason == "the registry is slow"
+
+
+@pytest.mark.parametrize(
+    "explained", [{"unfinished": 30.0}, {"resolution": {"source": "upstream", "why": "no holder"}}]
+)
+def test_a_failed_pull_has_the_registrys_error_as_the_mirror_found_it(explained):
+    down = RegistryReport(RegistryStatus.FAILING, "cannot connect to registry.test", "check it")
+
+    found = why([PULLING, failed(1, "404 Not Found")], explained, registry=down, state=BACKING_OFF)
+
+    assert (found.level, found.reason, found.remedy) == (
+        "fail",
+        "cannot connect to registry.test",
+        "check it",
+    )
+    assert found.error == "404 Not Found"
+
+
+def test_a_failure_that_the_mirror_cannot_repeat_has_the_kubelets_error():
+    found = why([PULLING, failed(1, "401 Unauthorized")], {"unfinished": 30.0}, state=BACKING_OFF)
+
+    assert found.reason == "401 Unauthorized"
+    assert "imagePullSecrets" in found.remedy
+
+
+def test_without_events_the_mirrors_record_still_names_the_source():
+    found = why([], record(3, 2, peers=MB))
+
+    assert (found.state, found.waited_s, found.source) == ("unknown", None, "1.0 MB from n2 and n3")
+
+
+def test_a_restart_after_the_events_expired_does_not_hide_the_pull():
+    assert why([present(7200)], state={"running": {"startedAt": at(7200)}}, restarts=1).state == "unknown"
+
+
+def test_each_image_is_listed_once_in_the_kubelets_order():
+    pod = workload(IMAGE, state=CREATING)
+    pod["spec"]["initContainers"] = [
+        {"name": "setup", "image": "setup:v1"},
+        {"name": "migrate", "image": IMAGE},
+    ]
+
+    assert [(one.image, one.containers, one.state) for one in pulls_of(pod, [])] == [
+        ("setup:v1", ["setup"], "waiting"),
+        (IMAGE, ["migrate", "app"], "waiting"),
+    ]

@@ -1,0 +1,64 @@
+"""The plugin cannot import the mirror, so these tests keep what both of them define in step."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+
+import imagebuild
+from kubectl_spegel_gossip import diagnosis, main, session
+from spegel_gossip.cli.main import cli
+from spegel_gossip.config import SETTINGS
+from spegel_gossip.diagnostics.doctor import image
+
+NOT_FOR_A_LAPTOP = {"run", "demo", "pull", "push", "serve", "gc", "cleanup", "untaint"}
+SET_BY_THE_CHART = {"config", *SETTINGS}
+CHOOSE_THE_MIRROR = {"node", "namespace", "release_name", "context", "kubeconfig"}
+
+
+def surface(group, *, skip, ignore):
+    """Return the flags of each command, and for each argument whether it is required."""
+    ctx, found = click.Context(group), {}
+    for name in set(group.list_commands(ctx)) - skip:
+        command = group.get_command(ctx, name)
+        if isinstance(command, click.Group):
+            found[name] = surface(command, skip=set(), ignore=ignore)
+        else:
+            found[name] = {
+                (*param.opts, param.is_flag) if isinstance(param, click.Option) else param.required
+                for param in command.params
+                if param.name not in ignore
+            }
+    return found
+
+
+def test_the_plugin_has_the_mirrors_commands_and_flags():
+    assert surface(main.cli, skip={"why", "dashboard"}, ignore=CHOOSE_THE_MIRROR) == surface(
+        cli, skip=NOT_FOR_A_LAPTOP, ignore=SET_BY_THE_CHART
+    )
+
+
+def test_the_help_lists_every_command():
+    assert sorted(name for names in main.SECTIONS.values() for name in names) == sorted(main.cli.commands)
+
+
+def test_shared_constants_agree():
+    assert session.PYTHON == imagebuild.PYTHON
+    assert diagnosis.SLOW_SECONDS == image.SLOW_SECONDS
+
+
+def test_the_help_needs_only_click_and_no_unix_module():
+    source = """
+import sys
+before = set(sys.modules)
+sys.modules |= dict.fromkeys(["termios", "tty", "fcntl", "pwd", "grp", "resource"])
+from kubectl_spegel_gossip.main import run_cli
+assert run_cli(["--help"]) == 0
+print(sorted({name.partition(".")[0] for name in sys.modules.keys() - before} - sys.stdlib_module_names))
+"""
+    plugin = Path(main.__file__).parents[1]
+
+    output = subprocess.check_output([sys.executable, "-c", source], cwd=plugin, text=True)
+
+    assert output.splitlines()[-1] == "['click', 'kubectl_spegel_gossip']"
