@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
@@ -34,12 +34,19 @@ _HASH: Final = re.compile(r"[0-9a-f]{7,}")
 _VERSION: Final = re.compile(r"[0-9]+(?:\.[0-9]+)*")
 _DATE: Final = re.compile(r"(?<![0-9])20[0-9]{2}([-._]?)(?:0[1-9]|1[0-2])\1[0-3][0-9]")
 
-_VARIANT: Final = re.compile(r"(?<=[0-9#])[-._]*([a-z][-._a-z]+)([0-9]+(?:\.[0-9]+)*)")
-"""A later number that follows a word, as in `2.3.0-cuda11.8`. It is the version of something else."""
+_SUFFIX: Final = re.compile(r"(?<=[0-9#])[-._]*([a-z][-._a-z]+)([0-9]+(?:\.[0-9]+)*)")
+"""A later number that follows a word.
+
+It either counts the rebuilds of one version, as in `1.19.0-eksbuild.3`, or selects a *variant* by the version
+of something else, as in `2.3.0-cuda11.8`.
+"""
 
 _PREVIEWS: Final = frozenset({"alpha", "beta", "dev", "pre", "rc"})
 _COUNTERS: Final = _PREVIEWS | {"build", "post", "rev"}
 """Words whose number counts the builds of one version. Previews come before that version."""
+
+_REBUILDS: Final = ("build", "fix", "patch", "update")
+"""Endings of other words whose number counts builds."""
 
 _INTERIM: Final = re.compile(
     rf"(?<=[0-9])(?:[-._]?({'|'.join(sorted(_COUNTERS))})[-._]?[0-9]+|[-_](?:[0-9]+[-._])?g{_HASH.pattern})+"
@@ -58,6 +65,13 @@ def _shape(text: str) -> str:
 def series_of(name: Reference) -> str:
     shape = _shape(_V_PREFIX.sub("", _INTERIM.sub("", name.tag or "")))
     return f"{name.registry}/{name.repository}:{shape}"
+
+
+def _counts_rebuilds(word: str, number: str) -> bool:
+    """Return whether a suffix is a counter, by its word, by SemVer's form `word.3`, or by its first value."""
+    name = word.strip("-._")
+    is_named = name in _COUNTERS or name.endswith(_REBUILDS)
+    return is_named or (number.isdigit() and (word.endswith(".") or int(number) <= 1))
 
 
 def _numbers(text: str) -> tuple[tuple[int, ...], ...]:
@@ -114,22 +128,26 @@ class Release:
         return self.built_at, self.version, self.arrived_at
 
     @cached_property
-    def lines(self) -> list[Hashable]:
-        """The groups of images that this one belongs to, from the nearest to the whole series.
+    def suffixes(self) -> list[tuple[str, str]]:
+        return _SUFFIX.findall(self._tag.lower())
+
+    @cached_property
+    def _prefixes(self) -> list[Hashable]:
+        numbers = tuple(number for group in _numbers(_DATE.sub("#", self._tag)) for number in group)
+        path = numbers if _numbers(self._tag) else (self.base,)
+        return [path[:length] for length in range(len(path), -1, -1)]
+
+    def lines(self, counters: Container[str]) -> list[Hashable]:
+        """Return the groups of images that this one belongs to, from the nearest to the whole series.
 
         For `2.3.0-cuda11.8` those are the tag itself, `2.3.*-cuda11.8`, `2.*-cuda11.8` and `*-cuda11.8`, and
         then the same for any `cuda`. Dates form no groups. Without a version, the base layer does.
+
+        `counters` has the words of the suffixes that select no variant.
         """
-        variant = tuple(
-            number
-            for word, number in _VARIANT.findall(self._tag.lower())
-            if word.strip("-._") not in _COUNTERS
-        )
-        numbers = tuple(number for group in _numbers(_DATE.sub("#", self._tag)) for number in group)
-        path = numbers if _numbers(self._tag) else (self.base,)
-        prefixes = [path[:length] for length in range(len(path), -1, -1)]
+        variant = tuple(number for word, number in self.suffixes if word not in counters)
         variants = dict.fromkeys([variant, ()])
-        return [self.image.name, *((one, prefix) for one in variants for prefix in prefixes)]
+        return [self.image.name, *((one, prefix) for one in variants for prefix in self._prefixes)]
 
     def merged(self, other: Release) -> Release:
         """Combine two reports of one image."""
@@ -179,21 +197,19 @@ def _newest_first(releases: Iterable[Release]) -> list[Release]:
 
 def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterable[Release]:
     """Choose within one series. A node that has none of its images gets the newest of each kind."""
+    suffixes = {suffix for one in [*own, *candidates] for suffix in one.suffixes}
+    counters = {word for word, number in suffixes if _counts_rebuilds(word, number)}
     by_line = defaultdict(list)
     for one in candidates:
-        for line in one.lines:
+        for line in one.lines(counters):
             by_line[line].append(one)
     chosen: dict[Descriptor, Release] = {}
     for running in own:
-        nearest = _nearest(running, by_line)
+        near_first = (one for line in running.lines(counters) for one in by_line.get(line, ()))
+        nearest = next((one for one in near_first if _succeeds(one, running)), None)
         if nearest and nearest.image.manifest not in chosen and not _was_skipped(nearest, running, own):
             chosen[nearest.image.manifest] = nearest
     return chosen.values() if own else {one.kind: one for one in reversed(candidates)}.values()
-
-
-def _nearest(running: Release, by_line: Mapping[Hashable, Sequence[Release]]) -> Release | None:
-    candidates = (one for line in running.lines for one in by_line.get(line, ()))
-    return next((one for one in candidates if _succeeds(one, running)), None)
 
 
 def _was_skipped(candidate: Release, running: Release, own: Sequence[Release]) -> bool:
