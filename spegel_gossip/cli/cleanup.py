@@ -30,6 +30,7 @@ from spegel_gossip.config import admin_socket_path
 from spegel_gossip.config.values import named, parse_listen_address
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.membership.declarations.saved import end_saved_declarations
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.util.backoff import backoff
 
@@ -71,6 +72,12 @@ def cleanup_content(**flags: object) -> None:
     envvar="SPEGEL_GOSSIP_REMOVE_CONTENT",
     help="Also let containerd delete the layers and images that it keeps only for the mirror.",
 )
+@click.option(
+    "--keep-declarations",
+    is_flag=True,
+    envvar="SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS",
+    help="Do not end a pause or a declared outage, because the other nodes keep their mirrors.",
+)
 @click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
 @click.option(
     "--answer",
@@ -85,7 +92,14 @@ def cleanup_content(**flags: object) -> None:
     help="Change nothing while this DaemonSet exists. Needs a ServiceAccount that may get it.",
 )
 def cleanup_node(
-    *, remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, after: str, **flags: object
+    *,
+    remove_hosts: bool,
+    remove_content: bool,
+    keep_declarations: bool,
+    remove_state: bool,
+    answer: str,
+    after: str,
+    **flags: object,
 ) -> None:
     """Clean up this node once its mirror has stopped, then listen on a port to signal completion."""
     address = named("--answer", parse_listen_address, answer)
@@ -101,6 +115,9 @@ def cleanup_node(
     # A mirror that is still running would write its entries, labels and state again.
     while has_listener(admin_socket_path(values["admin_socket"], state_dir)):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
+    if not keep_declarations:
+        for ended in end_saved_declarations(state_dir):
+            print_line(f"ended: {' '.join(ended.topic).strip()}")
     if remove_hosts:
         remove_and_report(hosts_config(values))
     if remove_content:

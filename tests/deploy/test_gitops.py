@@ -91,3 +91,11 @@ def test_the_examples_render_this_version(render, tmp_path):
 
         assert config_of(objects, NODES[0]).write_hosts
         assert f"registry.example.com/spegel-gossip:{__version__}" in str(objects)
+
+
+def test_only_a_cleanup_while_installed_keeps_a_pause(render):
+    def keeps(*options):
+        variables = cleanup_pod(render(*options, plain=True))["containers"][0]["env"]
+        return {"name": "SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS", "value": "true"} in variables
+
+    assert (keeps(), keeps("--set=cleanup.whileInstalled=true")) == (False, True)

@@ -133,7 +133,10 @@ spec:
             # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_REMOVE_CONTENT
               value: "true"
-            {{- if $awaitsDeletion }}
+            {{- if .Values.cleanup.whileInstalled }}
+            - name: SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS
+              value: "true"
+            {{- else }}
             - name: SPEGEL_GOSSIP_CLEANUP_AFTER
               {{- if $isPlain }}
               value: {{ printf "%s/%s" $namespace (include "spegel-gossip.fullname" .) | quote }}

@@ -22,6 +22,7 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.routing import MAX_CLOCK_LEAD_MS, Peer, Purge
 from spegel_gossip.membership.clock import ClusterClock
+from spegel_gossip.membership.declarations.saved import SavedDeclarations, parse_saved, state_file
 from spegel_gossip.membership.declarations.table import (
     PAUSE,
     PURGE,
@@ -40,14 +41,11 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.swim.events import MemberJoined, MembershipEvent
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberState
-from spegel_gossip.util.durable import StateFile
 from spegel_gossip.util.saved_table import StateWriter
 
 log = structlog.get_logger(__name__)
 
 EXCHANGE_PATH: Final = "/declarations"
-FILE_NAME: Final = "declarations.json"
-MAX_FILE_BYTES: Final = 8 << 20
 
 EXCHANGE_TIMEOUT: Final = 3.0
 
@@ -75,15 +73,6 @@ class Receipt:
     declaration: Declaration
     told: list[str]
     unreachable: list[str]
-
-
-class _Saved(msgspec.Struct):
-    cluster: str
-    saved_at: float
-    declarations: Snapshot
-
-    keys: list[str] = []
-    """The fingerprints of the cluster keys. They tell one installation from the next."""
 
 
 class Declarations:
@@ -121,23 +110,18 @@ class Declarations:
         self._has_exchanged = False
         self._peer_count = 0
         self._saved: object = None
-        file = StateFile(
-            state_dir / FILE_NAME,
-            max_bytes=MAX_FILE_BYTES,
-            loss="after a restart, this node learns of a pause, an outage or a purge only from its peers",
-        )
+        file = state_file(state_dir)
         self._writer = StateWriter(file)
-        saved = file.read(_parse_saved)
-        if saved is not None and saved.cluster == cluster:
+        if (saved := file.read(parse_saved)) is not None:
             self._restore(saved)
         server.route(EXCHANGE_PATH, self._serve)
 
-    def _restore(self, saved: _Saved) -> None:
+    def _restore(self, saved: SavedDeclarations) -> None:
         declarations, keys = saved.declarations, self._fingerprints()
         # A key rotation passes through keyrings that overlap.
-        if keys and saved.keys and set(keys).isdisjoint(saved.keys):
+        if saved.cluster != self._cluster or (keys and saved.keys and set(keys).isdisjoint(saved.keys)):
             if any(one.is_in_effect and one.topic.kind != PURGE for one in declarations):
-                log.info("ignoring a pause or an outage that was declared under another cluster key")
+                log.info("ignoring a pause or an outage that was declared under another cluster name or key")
             declarations = [one for one in declarations if one.topic.kind == PURGE]
         downtime = self._clock.local() - saved.saved_at
         self._table.restore(declarations, downtime=downtime, node=self._node, now=trio.current_time())
@@ -296,7 +280,7 @@ class Declarations:
 
     def _put_state(self) -> None:
         self._saved, snapshot = self._state(), self._table.snapshot(trio.current_time())
-        saved = _Saved(self._cluster, self._clock.local(), snapshot, self._fingerprints())
+        saved = SavedDeclarations(self._cluster, self._clock.local(), snapshot, self._fingerprints())
         self._writer.put(lambda: msgspec.json.encode(saved))
 
     def _state(self) -> object:
@@ -306,10 +290,3 @@ class Declarations:
     def _fingerprints(self) -> list[str]:
         keyring = self._keyring()
         return [] if keyring is None else [fingerprint(key) for key in keyring.keys]
-
-
-def _parse_saved(data: bytes) -> _Saved:
-    try:
-        return msgspec.json.decode(data, type=_Saved)
-    except (msgspec.DecodeError, RecursionError) as exc:
-        raise ValueError(f"malformed {FILE_NAME}: {exc}") from exc

@@ -35,6 +35,14 @@ class Node:
     def cli(self, *arguments: str) -> int:
         return run_cli([*arguments, "--state-dir", str(self.state)])
 
+    def clean_up(self, *options: str) -> None:
+        """Stop the mirror, and run the uninstall hook's command."""
+        self.stop()
+        argv = [str(PROGRAM), "cleanup", "node", "--keep-hosts", f"--state-dir={self.state}", *options]
+        self.process = Process([*argv, f"--answer=127.0.0.1:{free_ports(1)[0]}"], log=self.log)
+        wait_until(lambda: "cleanup is done" in self.log.read_text(), what="the cleanup", logs=[self.log])
+        self.stop()
+
     def wait_for(self, *checks: str, members: int) -> None:
         def agrees() -> bool:
             try:
@@ -97,6 +105,24 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     a.start(a)
     b.wait_for(members=2)
     assert "paused" not in b.refusal()
+
+
+def test_an_uninstall_ends_a_pause_even_for_a_node_that_keeps_it(nodes):
+    a, b = nodes
+    for node in nodes:
+        node.start(a)
+    a.wait_for(members=2)
+    a.cli("pause")
+    b.wait_for("pause", members=2)
+
+    b.clean_up("--keep-declarations")
+    a.clean_up()
+
+    b.start(a)
+    b.wait_for("pause", members=1)
+    a.start(a)
+    for node in nodes:
+        node.wait_for(members=2)
 
 
 def test_an_outage_of_a_misspelt_registry_suggests_the_near_name(tmp_path, capsys):

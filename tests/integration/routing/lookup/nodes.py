@@ -131,10 +131,11 @@ class Nodes:
         hears_declarations: bool = True,
         clock: Callable[[], float] = time.time,
         keyring: Keyring | None = None,
+        cluster: str = "test",
     ) -> Node:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
-        credentials = Credentials(name=name, boot=boot, cluster="test", keyring=keyring or self._keyring)
+        credentials = Credentials(name=name, boot=boot, cluster=cluster, keyring=keyring or self._keyring)
         record = MemberRecord(name, boot, (Address("127.0.0.1", sockets.port),), zone)
         datagrams = CountingDatagrams(sockets.udp, credentials)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
@@ -146,7 +147,7 @@ class Nodes:
 
         declarations = Declarations(
             node=name,
-            cluster="test",
+            cluster=cluster,
             state_dir=state_dir or Path(self._stack.enter_context(TemporaryDirectory())),
             client=client,
             server=server if hears_declarations else PeerServer(sockets.tcp, credentials, clock=time.time),
