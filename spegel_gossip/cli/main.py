@@ -29,7 +29,7 @@ INTERRUPTED: Final = 130
 """The exit code after Ctrl-C: 128 + SIGINT, by shell convention."""
 
 
-class Command:
+class ListedCommand:
     """A command's module, summary and examples, so that `--help` can list it without importing it."""
 
     def __init__(self, module: str, summary: str, *examples: str) -> None:
@@ -41,13 +41,13 @@ class Command:
 
 
 COMMANDS: Final = {
-    "run": Command(
+    "run": ListedCommand(
         "run",
         "Run the mirror on this node and join the cluster.",
         "run --cluster-key-file /etc/spegel-gossip/key --seed node-1 --write-hosts",
         "run --config /etc/spegel-gossip.toml",
     ),
-    "doctor": Command(
+    "doctor": ListedCommand(
         "doctor",
         "Diagnose this node or the cluster, and suggest remedies.",
         "doctor",
@@ -55,110 +55,110 @@ COMMANDS: Final = {
         "doctor nginx:1.27",
         "doctor --bundle report.tar.gz",
     ),
-    "status": Command("inspect", "Show this node's state and problems.", "status", "status --json"),
-    "pause": Command("declarations", "Take the mirror out of every node's pulls.", "pause"),
-    "resume": Command("declarations", "Put the mirror back after `pause`.", "resume"),
-    "outage": Command(
+    "status": ListedCommand("inspect", "Show this node's state and problems.", "status", "status --json"),
+    "pause": ListedCommand("declarations", "Take the mirror out of every node's pulls.", "pause"),
+    "resume": ListedCommand("declarations", "Put the mirror back after `pause`.", "resume"),
+    "outage": ListedCommand(
         "declarations",
         "Declare that a registry is down, so that the cluster resolves its images.",
         "outage start ghcr.io --for 1h",
         "outage list",
         "outage stop ghcr.io",
     ),
-    "top": Command("top", "Show this node's active transfers, live.", "top"),
-    "members": Command(
+    "top": ListedCommand("top", "Show this node's active transfers, live.", "top"),
+    "members": ListedCommand(
         "inspect", "Show the members of the cluster as this node sees them.", "members", "members --json"
     ),
-    "ring": Command(
+    "ring": ListedCommand(
         "inspect",
         "Show each member's share of the hash ring, or the ring owners of a digest or tag.",
         "ring",
         "ring --digest nginx:1.27",
     ),
-    "images": Command(
+    "images": ListedCommand(
         "cluster",
         "List the images in the cluster, and how many nodes hold each.",
         "images",
         "images 'team/*:v2' --at-risk",
     ),
-    "holders": Command(
+    "holders": ListedCommand(
         "inspect",
         "Show which nodes hold an image or a digest.",
         "holders nginx:1.27",
         "holders ghcr.io/team/app:v1 --json",
     ),
-    "leases": Command(
+    "leases": ListedCommand(
         "inspect",
         "Show the leases that let one node fetch a blob from the registry for the cluster.",
         "leases",
     ),
-    "explain": Command(
+    "explain": ListedCommand(
         "explain",
         "Show what a pull of an image would do on this node, and why.",
         "explain nginx:1.27",
         "explain ghcr.io/team/app:v1 --json",
     ),
-    "prefetch": Command(
+    "prefetch": ListedCommand(
         "prefetch",
         "Pull an image onto nodes in advance.",
         "prefetch ghcr.io/team/app:v2",
         "prefetch nginx:1.27 --nodes zone",
     ),
-    "purge": Command(
+    "purge": ListedCommand(
         "inspect", "Make the cluster forget which digest a tag points to.", "purge ghcr.io/team/app:latest"
     ),
-    "pull": Command(
+    "pull": ListedCommand(
         "pull_push",
         "Pull an image from a registry into an image layout.",
         "pull nginx:1.27",
         "pull ghcr.io/team/app:v1 --layout /srv/images --all-platforms",
     ),
-    "push": Command(
+    "push": ListedCommand(
         "pull_push",
         "Push an image from an image layout to a registry.",
         "push images registry.example.com/team/app:v1",
     ),
-    "serve": Command(
+    "serve": ListedCommand(
         "serve",
         "Serve an image layout as a read-only registry.",
         "serve images",
         "serve /srv/images --listen 127.0.0.1:5001",
     ),
-    "gc": Command(
+    "gc": ListedCommand(
         "layouts",
         "Remove unreferenced blobs from an image layout.",
         "gc images",
         "gc /srv/images --grace 0",
     ),
-    "hosts": Command(
+    "hosts": ListedCommand(
         "hosts",
         "Write, remove or show containerd's hosts.toml.",
         "hosts write",
         "hosts show --json",
         "hosts remove",
     ),
-    "cleanup": Command(
+    "cleanup": ListedCommand(
         "cleanup",
         "Undo the mirror's changes to nodes, at an uninstall.",
         "cleanup content",
         "cleanup node --answer 127.0.0.1:29503",
         "cleanup wait --nodes cleanup.mirror.svc:29503",
     ),
-    "untaint": Command(
+    "untaint": ListedCommand(
         "untaint",
         "Remove a node's startup taint once its mirror is ready.",
         "untaint --node-name node-1 --timeout 60s",
     ),
-    "demo": Command(
+    "demo": ListedCommand(
         "demo.command",
         "Run a demo cluster on this machine.",
         "demo",
         "demo --nodes 8 --keep",
     ),
-    "keyring": Command(
+    "keyring": ListedCommand(
         "keyring", "Generate and rotate cluster keys.", "keyring new --output key", "keyring list"
     ),
-    "version": Command("main", "Print the version.", "version"),
+    "version": ListedCommand("main", "Print the version.", "version"),
 }
 
 COMMAND_GROUPS: Final = {

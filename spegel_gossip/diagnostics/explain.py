@@ -34,7 +34,7 @@ from spegel_gossip.endpoint.rules import ExcludedError, check_name
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
 from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
-from spegel_gossip.ledger.pulls import Pull
+from spegel_gossip.ledger.pulls import PullRecord
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
@@ -120,11 +120,11 @@ class Explainer:
         bypass_cause = await self._use.bypass_cause(name.registry)
         return None if bypass_cause is None else from_registry(bypass_cause.summary, bypass_cause.remedy)
 
-    def _unfinished(self, name: Reference | None, root: Digest | None) -> Pull | None:
+    def _unfinished(self, name: Reference | None, root: Digest | None) -> PullRecord | None:
         pulls = self._ledger.unfinished(trio.current_time())
         return next((pull for pull in pulls if (pull.name == name if name else pull.root == root)), None)
 
-    def _describe(self, pull: Pull) -> PullShape:
+    def _describe(self, pull: PullRecord) -> PullShape:
         now = trio.current_time()
         if pull.pending:
             state = "arriving" if pull.is_active(now) and self._ledger.is_writing(pull) else "stopped"

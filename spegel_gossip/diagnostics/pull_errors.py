@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
-from spegel_gossip.endpoint.resolve.probe import Outcome, Probe, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 
@@ -38,17 +38,17 @@ def _is_ambiguous(error: PullFailedError) -> bool:
 
 def _refine(error: PullFailedError, result: ProbeResult) -> PullFailedError:
     match result.outcome, _is_ambiguous(error):
-        case Outcome.FAILED | Outcome.UNREACHABLE, _:
+        case ProbeOutcome.FAILED | ProbeOutcome.UNREACHABLE, _:
             problem, cause = PullProblem.REGISTRY_DOWN, "the registry is down"
-        case Outcome.THROTTLED, _:
+        case ProbeOutcome.THROTTLED, _:
             problem, cause = PullProblem.RATE_LIMITED, "the registry is rate limiting requests"
-        case Outcome.DENIED, True:
+        case ProbeOutcome.DENIED, True:
             problem = PullProblem.UNAUTHORISED
             cause = "the registry denied access; either it requires a login, or the image name is wrong"
-        case Outcome.FOUND, True:
+        case ProbeOutcome.FOUND, True:
             problem = PullProblem.FAILED
             cause = "the registry has the image; run `doctor IMAGE` on the node where the pull failed"
-        case Outcome.INCONCLUSIVE, True:
+        case ProbeOutcome.INCONCLUSIVE, True:
             problem, cause = PullProblem.FAILED, "the registry gave no usable response"
         case _:
             return error

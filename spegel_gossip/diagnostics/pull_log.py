@@ -20,7 +20,7 @@ from spegel_gossip.interfaces.content import (
     walk_local,
 )
 from spegel_gossip.ledger.downloads import Downloads, SourceKind
-from spegel_gossip.ledger.pulls import Ledger, Manifests, Pull
+from spegel_gossip.ledger.pulls import ImageManifests, Ledger, PullRecord
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.oci.reference import Reference
@@ -43,7 +43,7 @@ def make_ledger(store: ContentStore) -> Ledger:
     return ledger
 
 
-def _log_pull(name: Reference, pull: Pull, layers: int) -> None:
+def _log_pull(name: Reference, pull: PullRecord, layers: int) -> None:
     if not (layers or pull.copied):
         return
     kinds = sum((download.kinds for download in pull.downloads.values()), Counter[SourceKind]())
@@ -102,7 +102,7 @@ class PullLog:
             case _:
                 pass
 
-    async def _manifests(self, name: Reference, root: Digest) -> Manifests:
+    async def _manifests(self, name: Reference, root: Digest) -> ImageManifests:
         visits = await walk_local(self.store, root) if self.ledger.is_news(name, root) else []
         return {visit.digest: visit.manifest for visit in visits if visit.manifest is not None}
 

@@ -19,7 +19,7 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.mirror_use import check_port
-from spegel_gossip.endpoint.resolve.probe import Outcome, Probe
+from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.reference import Reference
@@ -31,7 +31,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.resources import run_in_thread
 
-PULL_TIMEOUT: Final = 15.0
+TEST_PULL_TIMEOUT: Final = 15.0
 PROBE_TIMEOUT: Final = 8.0
 """Seconds for a test pull, and for the probe after a failed one. Together they fit in one admin request."""
 
@@ -166,19 +166,19 @@ class PullProof:
         """Return why a pull would also fail without the mirror, or "" if the registry serves the image."""
         with trio.move_on_after(PROBE_TIMEOUT):
             result = await self._probe(image)
-            if result.outcome is Outcome.DENIED or error.problem is PullProblem.UNAUTHORISED:
+            if result.outcome is ProbeOutcome.DENIED or error.problem is PullProblem.UNAUTHORISED:
                 return "it requires a pull secret, which only the kubelet has"
-            return "" if result.outcome is Outcome.FOUND else result.detail or error.detail
+            return "" if result.outcome is ProbeOutcome.FOUND else result.detail or error.detail
         return "it does not respond"
 
     async def _pull(self, name: Reference) -> tuple[bool, PullFailedError | None]:
         """Have containerd pull a name. Return whether it asked the mirror, and the pull's error."""
         self._was_requested[name], error = False, None
         try:
-            with trio.fail_after(PULL_TIMEOUT):
+            with trio.fail_after(TEST_PULL_TIMEOUT):
                 await self._containerd.puller.pull(name)
         except trio.TooSlowError:
-            error = PullFailedError(PullProblem.TIMED_OUT, f"no result within {PULL_TIMEOUT:g} s")
+            error = PullFailedError(PullProblem.TIMED_OUT, f"no result within {TEST_PULL_TIMEOUT:g} s")
         except PullFailedError as exc:
             error = exc
         finally:

@@ -20,7 +20,7 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
 from spegel_gossip.util.bounded import BoundedTable
 
-MAX_PULLS: Final = 1_024
+MAX_RUNNING_PULLS: Final = 1_024
 
 IDLE_TIMEOUT: Final = 60.0
 """Seconds without a request after which a pull counts as finished. Clients do not announce the end."""
@@ -41,7 +41,7 @@ class _Pull:
 class PauseGate:
     def __init__(self, is_paused: Callable[[], bool]) -> None:
         self._is_paused = is_paused
-        self._pulls: BoundedTable[tuple[str, str], _Pull] = BoundedTable(MAX_PULLS)
+        self._pulls: BoundedTable[tuple[str, str], _Pull] = BoundedTable(MAX_RUNNING_PULLS)
         """The pulls whose name the mirror resolved, by registry and repository."""
 
     def admit(self, request: DistributionRequest, client: Client, *, is_head: bool) -> None:

@@ -27,7 +27,7 @@ class SlotYieldedError(SpegelGossipError):
 
 
 class Segment(Protocol):
-    """A byte range of a blob that one source has started to send. Implemented by `Stream`."""
+    """A byte range of a blob that one source has started to send. Implemented by `HolderStream`."""
 
     @property
     def head(self) -> bytes:

@@ -109,7 +109,7 @@ class DownloadRecord:
 
 
 @dataclass(slots=True)
-class Meter:
+class RateMeter:
     """Measures the rate of one source, excluding the idle time between downloads."""
 
     total: int = 0
@@ -138,7 +138,7 @@ class Downloads:
     def __init__(self, on_counted: Callable[[SourceKind, int], None] = lambda _kind, _count: None) -> None:
         self._on_counted = on_counted
         self._downloads: BoundedTable[Digest, DownloadRecord] = BoundedTable(MAX_DOWNLOADS)
-        self._meters: BoundedTable[str, Meter] = BoundedTable(MAX_SOURCES)
+        self._meters: BoundedTable[str, RateMeter] = BoundedTable(MAX_SOURCES)
         self.totals: Counter[SourceKind] = Counter()
         """The bytes counted since startup."""
 
@@ -150,8 +150,8 @@ class Downloads:
         download = self._downloads.get(digest)
         return None if download is None or download.requested_at is None else download
 
-    def meter(self, source: str) -> Meter:
-        return self._meters.get(source) or Meter()
+    def meter(self, source: str) -> RateMeter:
+        return self._meters.get(source) or RateMeter()
 
     def by_source(self) -> dict[str, int]:
         """Return the bytes of blobs other than manifests since startup, by the name of their source."""

@@ -53,12 +53,12 @@ BYPASS_TTL: Final = 3_600.0
 SETTLING_TIME: Final = 2.0
 """Seconds after connecting to the store in which unrequested content may belong to a pull from before."""
 
-MAX_PULLS: Final = 512
+MAX_PULL_RECORDS: Final = 512
 MAX_PULL_BLOBS: Final = 512
 MAX_MANIFESTS: Final = 256
 MAX_UNREQUESTED: Final = 4_096
 
-Manifests = Mapping[Digest, Manifest]
+ImageManifests = Mapping[Digest, Manifest]
 """The stored manifests of one image."""
 
 
@@ -70,7 +70,7 @@ class MainSource(StrEnum):
 
 
 @dataclass(slots=True, eq=False)
-class Pull:
+class PullRecord:
     name: Reference
     """The image's tag or digest. It has neither if the mirror saw only blob requests, as after a restart."""
 
@@ -175,7 +175,7 @@ class Ledger:
         self.background = Downloads()
         """What peers send for warm images and spares. It counts as pulled once a pull uses the copy."""
 
-        self.on_pulled: list[Callable[[Reference, Pull, int], None]] = []
+        self.on_pulled: list[Callable[[Reference, PullRecord, int], None]] = []
         """Called with an image's name, its pull and its number of new layers, once these are final."""
 
         self.images: dict[Reference, Digest] = {}
@@ -183,19 +183,19 @@ class Ledger:
 
         self.has_requests = False
         self.observing_since = self._listed_since = 0.0
-        self._pulls: BoundedTable[Reference, Pull] = BoundedTable(MAX_PULLS)
-        self._finished: BoundedTable[Digest, Pull] = BoundedTable(MAX_PULLS)
+        self._pulls: BoundedTable[Reference, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
+        self._finished: BoundedTable[Digest, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
         """The latest pull that downloaded blobs or used a copy, by image digest."""
 
         self._copies: BoundedTable[Digest, None] = BoundedTable(MAX_UNREQUESTED)
         """The images that arrived as a warm image or a spare, and have not been pulled since."""
 
         self._manifests: BoundedTable[Digest, Manifest] = BoundedTable(MAX_MANIFESTS)
-        self._unsettled: BoundedTable[Pull, tuple[Reference, int]] = BoundedTable(MAX_PULLS)
+        self._unsettled: BoundedTable[PullRecord, tuple[Reference, int]] = BoundedTable(MAX_PULL_RECORDS)
         self._unrequested: BoundedTable[Digest, tuple[int, float]] = BoundedTable(MAX_UNREQUESTED)
         """The size and arrival time of each new blob that was not requested from the mirror."""
 
-        self._bypasses: BoundedTable[str, Bypass] = BoundedTable(MAX_PULLS)
+        self._bypasses: BoundedTable[str, Bypass] = BoundedTable(MAX_PULL_RECORDS)
 
     # -- requests -------------------------------------------------------------------------------
 
@@ -239,15 +239,15 @@ class Ledger:
             self.downloads.close_relay(relay, sent, now)
             self._report_settled()
 
-    def _resolve(self, name: Reference, now: float) -> Pull:
+    def _resolve(self, name: Reference, now: float) -> PullRecord:
         pull = self._pulls.get(name)
         if pull is None or pull.stored_at is not None or not (pull.blobs and pull.is_active(now)):
-            pull = Pull(name, now, now, name.digest)
+            pull = PullRecord(name, now, now, name.digest)
         pull.requested_at = now
         self._pulls[name] = pull
         return pull
 
-    def _open(self, name: Reference, now: float) -> list[Pull]:
+    def _open(self, name: Reference, now: float) -> list[PullRecord]:
         """Return the pulls to which a request to the repository of `name` may belong, oldest first."""
         return [
             pull
@@ -306,7 +306,7 @@ class Ledger:
     def is_copy(self, digest: Digest) -> bool:
         return digest in self._copies
 
-    def image_stored(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> bool:
+    def image_stored(self, name: Reference, digest: Digest, manifests: ImageManifests, now: float) -> bool:
         """End the pulls of an image. Return True if the image is new, and the mirror saw no pull of it."""
         arrived_at, was_stored = self._arrived_at(digest), self.images.get(name) == digest
         is_unseen = arrived_at >= self.observing_since and digest not in self.images.values()
@@ -325,7 +325,7 @@ class Ledger:
         self._listed_since = since + SETTLING_TIME
         self._bypasses.clear()
 
-    def bypassed(self, name: Reference, digest: Digest, manifests: Manifests, now: float) -> None:
+    def bypassed(self, name: Reference, digest: Digest, manifests: ImageManifests, now: float) -> None:
         """Record that an image came from the registry without any request to the mirror."""
         if (since := self._arrived_at(digest)) >= self._listed_since:
             self._bypasses[name.registry] = Bypass(name, now)
@@ -333,7 +333,7 @@ class Ledger:
             if part in self._unrequested and self._arrived_at(part) >= since:
                 self._count_unrequested(part, now, is_manifest=part in manifests).is_claimed = True
 
-    def _awaiting_root(self, now: float) -> Pull | None:
+    def _awaiting_root(self, now: float) -> PullRecord | None:
         waiting = (pull for pull in reversed(self._pulls.values()) if pull.has_root_by_tag and not pull.root)
         return next((pull for pull in waiting if not pull.blobs and pull.is_active(now)), None)
 
@@ -347,8 +347,8 @@ class Ledger:
         self.downloads.written(download, size, size, now, is_stored=True)
         return download
 
-    def _pulls_of(self, name: Reference, digest: Digest) -> list[Pull]:
-        def matches(pull: Pull) -> bool:
+    def _pulls_of(self, name: Reference, digest: Digest) -> list[PullRecord]:
+        def matches(pull: PullRecord) -> bool:
             if pull.name.tag is not None and _is_same_repository(pull.name, name):
                 return pull.name == name
             # A pull by digest can be stored under a tag, and a runtime can rewrite the repository.
@@ -356,7 +356,9 @@ class Ledger:
 
         return [pull for pull in self._pulls.values() if pull.stored_at is None and matches(pull)]
 
-    def _finish(self, pull: Pull, name: Reference, root: Digest, manifests: Manifests, now: float) -> None:
+    def _finish(
+        self, pull: PullRecord, name: Reference, root: Digest, manifests: ImageManifests, now: float
+    ) -> None:
         parts = _parts(root, manifests)
         known = (pull.downloads.get(digest) or self.downloads.get(digest) for digest in parts)
         pull.downloads = {
@@ -382,7 +384,7 @@ class Ledger:
             self._unsettled[pull] = name, len(layers & pull.downloads.keys())
             self._report_settled()
 
-    def _use_copy(self, pull: Pull, blobs: Mapping[Digest, int]) -> None:
+    def _use_copy(self, pull: PullRecord, blobs: Mapping[Digest, int]) -> None:
         for digest, size in blobs.items():
             pull.copied += self.background.take_unwritten(digest, 0 if digest in pull.downloads else size)
         self.downloads.add_to_totals(SourceKind.COMPLETE, pull.copied.total())
@@ -396,41 +398,41 @@ class Ledger:
 
     # -- queries --------------------------------------------------------------------------------
 
-    def latest(self, name: Reference) -> Pull | None:
+    def latest(self, name: Reference) -> PullRecord | None:
         return self._pulls.get(name)
 
-    def finished(self, root: Digest) -> Pull | None:
+    def finished(self, root: Digest) -> PullRecord | None:
         """Return the latest finished pull that downloaded blobs of an image, or used a copy of it."""
         return self._finished.get(root)
 
-    def recently_finished(self, now: float) -> list[Pull]:
+    def recently_finished(self, now: float) -> list[PullRecord]:
         return [pull for pull in self._finished.values() if now - pull.active_at < PULL_TTL]
 
-    def is_unfinished(self, pull: Pull) -> bool:
+    def is_unfinished(self, pull: PullRecord) -> bool:
         """Return whether a pull is running or has failed. Pulling a present image changes nothing."""
         stored = self.images.get(pull.name)
         is_pulled = stored is not None and not self.is_copy(stored)
         is_present = is_pulled and pull.root in {None, stored} and not pull.pending
         return pull.stored_at is None and not is_present
 
-    def unfinished(self, now: float) -> Iterator[Pull]:
+    def unfinished(self, now: float) -> Iterator[PullRecord]:
         """Yield the recent pulls that are running or have failed, oldest first."""
         for pull in list(self._pulls.values()):
             if self.is_unfinished(pull) and now - pull.active_at < PULL_TTL:
                 yield pull
 
-    def stalled(self, now: float) -> list[Pull]:
+    def stalled(self, now: float) -> list[PullRecord]:
         """Return the pulls whose downloads have stopped.
 
         A pull that never got past its name is left out. That is usually a typo, which its own error explains.
         """
         return [pull for pull in self.unfinished(now) if pull.pending and not pull.is_active(now)]
 
-    def is_writing(self, pull: Pull) -> bool:
+    def is_writing(self, pull: PullRecord) -> bool:
         """Return whether the store has begun a blob of the pull, and not finished or abandoned it."""
         return any(download.digest in self._partials for download in pull.pending)
 
-    def remaining_bytes(self, pull: Pull) -> int:
+    def remaining_bytes(self, pull: PullRecord) -> int:
         """Return how much a pull has yet to download, as far as its manifests have been read."""
         sizes = {download.digest: download.size for download in pull.pending}
         for digest in {*pull.downloads, pull.root} if pull.stored_at is None else ():
@@ -464,7 +466,7 @@ class Ledger:
         return [bypass for bypass in self._bypasses.values() if now - bypass.pulled_at < BYPASS_TTL]
 
 
-def _parts(root: Digest, manifests: Manifests) -> dict[Digest, int]:
+def _parts(root: Digest, manifests: ImageManifests) -> dict[Digest, int]:
     """Return an image's blobs with their sizes. No manifest states the size of the root."""
     return {root: 0} | {
         part.digest: part.size for manifest in manifests.values() for part in manifest.children

@@ -36,7 +36,7 @@ FAILING_AFTER: Final = 3
 MAX_REPOSITORIES: Final = 1_024
 MAX_MANIFESTS: Final = 4_096
 
-MAX_PULLS: Final = 64
+MAX_UNFINISHED_PULLS: Final = 64
 """Maximum number of unfinished pulls tracked per repository, and of manifests tracked per pull."""
 
 
@@ -95,7 +95,7 @@ class ClusterPull:
 class _Repository:
     pulls: list[DeferredPull] = field(default_factory=list)
     cluster_pulls: BoundedTable[Reference, ClusterPull] = field(
-        default_factory=lambda: BoundedTable(MAX_PULLS)
+        default_factory=lambda: BoundedTable(MAX_UNFINISHED_PULLS)
     )
 
     def supersede(self, name: Reference, until_ms: float, digests: set[Digest]) -> None:
@@ -116,7 +116,7 @@ class Resolutions:
 
     def deferred(self, pull: DeferredPull) -> None:
         repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
-        repository.pulls = [*repository.pulls, pull][-MAX_PULLS:]
+        repository.pulls = [*repository.pulls, pull][-MAX_UNFINISHED_PULLS:]
         repository.cluster_pulls.pop(pull.name, None)
 
     def resolved_by_cluster(self, name: Reference, pull: ClusterPull) -> None:
@@ -175,7 +175,7 @@ class Resolutions:
         self._manifests[digest] = name, now_ms
         if not self.cluster_pulls(name, digest, now_ms):
             for pull in self._get(name).pulls:
-                if len(pull.fetched) < MAX_PULLS and not pull.is_superseded:
+                if len(pull.fetched) < MAX_UNFINISHED_PULLS and not pull.is_superseded:
                     pull.fetched.add(digest)
 
     def stored(self, name: Reference, digest: Digest) -> None:

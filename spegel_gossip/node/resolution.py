@@ -9,7 +9,7 @@ from typing import ParamSpec
 import structlog
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.endpoint.resolve.probe import Outcome, Probe, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
@@ -99,7 +99,9 @@ def contain(
         except Exception as exc:
             if not missing_resource(exc):
                 log.exception("unhandled exception in a registry probe")
-        return ProbeResult(Outcome.INCONCLUSIVE, "the mirror could not complete its probe of the registry")
+        return ProbeResult(
+            ProbeOutcome.INCONCLUSIVE, "the mirror could not complete its probe of the registry"
+        )
 
     return contained
 

@@ -20,7 +20,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.grants import Grantee
 from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
-from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.ring.ring import MAX_MEMBERS
@@ -77,7 +77,9 @@ def start_spares(
         tasks.subscribe("spare-replicator", replicator.on_content)
 
 
-def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, grantee: Grantee) -> Receiver:
+def _make_receiver(
+    parts: Parts, retention: LayerRetention, cluster: _Cluster, grantee: Grantee
+) -> SpareReceiver:
     config, unpacker = parts.config, None
     if config.warms_images:
         # Imported on demand, so that other nodes do not load its gRPC stubs.
@@ -98,7 +100,7 @@ def _make_receiver(parts: Parts, retention: LayerRetention, cluster: _Cluster, g
             grantee, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone, downloads=parts.ledger.background
         )
     )
-    return Receiver(
+    return SpareReceiver(
         store=spares,
         room=room,
         is_used=cluster.is_used,

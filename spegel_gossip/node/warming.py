@@ -11,7 +11,7 @@ from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.replication.spares.grants import GRANT_PATH, Grantee, Grantor
 from spegel_gossip.replication.spares.latest import LATEST_PATH, LatestImages
-from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.warmer import Warmer
 
 
@@ -26,7 +26,7 @@ def make_grantee(parts: Parts) -> Grantee:
 
 
 def start_warming(
-    parts: Parts, receiver: Receiver, grantee: Grantee, explainer: Explainer, tasks: Supervisor
+    parts: Parts, receiver: SpareReceiver, grantee: Grantee, explainer: Explainer, tasks: Supervisor
 ) -> None:
     config, filters = parts.config, parts.config.content_filter
     latest = LatestImages(

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from spegel_gossip.endpoint.resolve.dial import RuntimeView
-from spegel_gossip.endpoint.resolve.prober import Prober
+from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.pullpath.containerd_config.checks import Configuration
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of, split_path
@@ -36,8 +36,8 @@ class PullPath:
     """Returns containerd's latest known configuration. None if this node's pulls do not use CRI."""
 
     @property
-    def prober(self) -> Prober:
-        return Prober(self.view)
+    def prober(self) -> RegistryProber:
+        return RegistryProber(self.view)
 
     def hosts(self, registry: str) -> HostList:
         """Return the hosts of a registry, preferring a list that names the mirror."""

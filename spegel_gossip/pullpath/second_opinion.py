@@ -17,11 +17,11 @@ import trio
 
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import (
-    PATIENCE,
+    PROBE_PATIENCE,
     Depth,
     Doubt,
-    Outcome,
     Probe,
+    ProbeOutcome,
     ProbeResult,
     query_for,
 )
@@ -85,12 +85,14 @@ class SecondOpinion:
             nursery.start_soon(self._pull, absent, test, has_failed)
             result = await self._probe(name, depth)
             is_slow = trio.current_time() - began_at > HEDGE_DELAY
-            nursery.cancel_scope.deadline = began_at + (HEDGE_DELAY + HEDGED_TIMEOUT if is_slow else PATIENCE)
+            nursery.cancel_scope.deadline = began_at + (
+                HEDGE_DELAY + HEDGED_TIMEOUT if is_slow else PROBE_PATIENCE
+            )
             if result.outcome.is_failure:
                 has_failed.set()
             else:
                 nursery.cancel_scope.cancel()
-        if result.outcome <= Outcome.INCONCLUSIVE:
+        if result.outcome <= ProbeOutcome.INCONCLUSIVE:
             return result
         if not await run_in_thread(self._path.knows_hosts, name.registry, abandon_on_cancel=True):
             return replace(result, doubt=Doubt.HOSTS)
@@ -99,7 +101,7 @@ class SecondOpinion:
         if not is_disputed and began_at - test.ended_at < AGREEMENT_INTERVAL and _got_further(test, result):
             # A registry may have just returned, or may fail only for the images that it has.
             is_disputed = (
-                result.outcome is Outcome.UNREACHABLE or (await self._probe(absent)).outcome.is_failure
+                result.outcome is ProbeOutcome.UNREACHABLE or (await self._probe(absent)).outcome.is_failure
             )
             test.disputed_at = trio.current_time() if is_disputed else -math.inf
         is_disputed = is_disputed or test.disputed_at >= began_at

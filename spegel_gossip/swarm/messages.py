@@ -31,7 +31,7 @@ Names = Annotated[tuple[Unsigned, ...], Meta(max_length=MAX_NAMES)]
 """Members, by the hashes of their names."""
 
 
-class Role(IntEnum):
+class NodeRole(IntEnum):
     """What a node is doing with a blob."""
 
     READING = 0
@@ -55,7 +55,7 @@ class Report(WireStruct, frozen=True, tag=40):
 
     id: Unsigned
     key: Key
-    role: Role
+    role: NodeRole
     offset: Unsigned = 0
     size: Unsigned = 0
     can_serve: bool = False

@@ -17,15 +17,15 @@ from spegel_gossip.swarm.messages import (
     REPORT_INTERVAL,
     Deal,
     Message,
+    NodeRole,
     PullReport,
     Report,
-    Role,
     Turn,
     Verdict,
 )
 from spegel_gossip.swarm.owner import Owner
 from spegel_gossip.swarm.owner_choice import OwnerChoice
-from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, Supply, Upload, Want, Window
+from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, PieceUpload, Supply, Want, Window
 from spegel_gossip.swarm.pulls import Pulls
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, Slots
@@ -167,7 +167,7 @@ class SwarmNode:
         if fetch.offset >= fetch.size:
             if not fetch.is_small:  # otherwise nobody can read it before it is advertised
                 self._committing[fetch.digest] = fetch
-                self._tell(fetch, Role.COMMITTING, now)
+                self._tell(fetch, NodeRole.COMMITTING, now)
             if fetch.window is not None:
                 fetch.window.links.clear()
             return
@@ -175,7 +175,7 @@ class SwarmNode:
         if fetch.ending is Ending.STEP_ASIDE or fetch.has_early_headers:
             self.slots.stepped_aside(fetch, now)
         if fetch.ending is not Ending.REGISTRY:
-            self._tell(fetch, Role.GONE, now)
+            self._tell(fetch, NodeRole.GONE, now)
 
     def source_failed(self, fetch: Fetch, source: str, failure: Failure, now: float) -> None:
         """Stop using a source for this request, and ask for another."""
@@ -227,10 +227,10 @@ class SwarmNode:
         supply.stored = max(supply.stored, stored)
         return supply
 
-    def upload_to(self, reader: str) -> Upload:
-        return Upload(reader, self._directory.members.get(reader, ""))
+    def upload_to(self, reader: str) -> PieceUpload:
+        return PieceUpload(reader, self._directory.members.get(reader, ""))
 
-    def release(self, digest: Digest, upload: Upload) -> None:
+    def release(self, digest: Digest, upload: PieceUpload) -> None:
         supply = self.supplies[digest]
         supply.close(upload)
         if not supply.uploads:
@@ -257,7 +257,7 @@ class SwarmNode:
 
     def ingest_ended(self, digest: Digest, now: float, *, is_done: bool) -> None:
         """Record that containerd has committed a blob (`is_done`), or has stopped downloading it."""
-        role = Role.HOLDING if is_done else Role.GONE
+        role = NodeRole.HOLDING if is_done else NodeRole.GONE
         if (fetch := self.fetches.get(digest)) is None:
             self.slots.forget(digest)
         elif fetch.has_bytes and not (is_done or fetch.ending):
@@ -338,7 +338,7 @@ class SwarmNode:
         if owner.name:
             owner.sent(now)
             fetch.report_id = fetch.report_id or next(self._ids)
-            self._tell(fetch, Role.WAITING if fetch.is_small else Role.READING, now)
+            self._tell(fetch, NodeRole.WAITING if fetch.is_small else NodeRole.READING, now)
         elif fetch.sources and self._reports:
             fetch.owner = self._choose_owner(fetch.key, now)
         elif not (fetch.sources or fetch.is_searching):
@@ -346,7 +346,7 @@ class SwarmNode:
             fetch.is_searching = True
             self.searches.append(fetch)
 
-    def _tell(self, fetch: Fetch, role: Role, now: float, lease: Lease | None = None) -> None:
+    def _tell(self, fetch: Fetch, role: NodeRole, now: float, lease: Lease | None = None) -> None:
         report = Report(
             fetch.report_id,
             fetch.key,
@@ -355,7 +355,7 @@ class SwarmNode:
             fetch.size,
             can_serve=fetch.can_serve and not fetch.is_small,
             failed=tuple(map(name_hash, fetch.failed))[-MAX_NAMES:],
-            is_queued=role is Role.FETCHING and lease is not None and lease.is_queued,
+            is_queued=role is NodeRole.FETCHING and lease is not None and lease.is_queued,
             must_decide=fetch.owner.must_decide,
             wants_pieces=fetch.wants_pieces,
             slot=fetch.slot,
@@ -363,7 +363,7 @@ class SwarmNode:
         # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
         # A second lease for a small layer costs less than these reports. Manifests count against quotas.
         is_costly = fetch.is_manifest or not fetch.is_small
-        is_for_all = lease is not None and is_costly and role is not Role.HOLDING and self._reports
+        is_for_all = lease is not None and is_costly and role is not NodeRole.HOLDING and self._reports
         others = self._directory.live_owners(fetch.key) if is_for_all else ()
         for owner in filter(None, dict.fromkeys([fetch.owner.name, *others])):
             self._send(owner, report, now)
@@ -483,7 +483,7 @@ class SwarmNode:
 
     def _report_lease(self, lease: Lease, now: float) -> None:
         lease.is_queued = self.slots.is_queued(lease)
-        self._tell(lease.fetch, Role.FETCHING, now, lease)
+        self._tell(lease.fetch, NodeRole.FETCHING, now, lease)
 
     def announced(self, fetch: Fetch) -> None:
         """Record that the mirror declines this request."""
@@ -498,10 +498,10 @@ class SwarmNode:
                 self._report_lease(lease, now)
             else:
                 lease.is_active = False
-                self._tell(lease.fetch, Role.GONE, now, lease)
+                self._tell(lease.fetch, NodeRole.GONE, now, lease)
         for fetch in list(self._committing.values()):
             if now < fetch.ended_at + FORGET_TIMEOUT:
-                self._tell(fetch, Role.COMMITTING, now)
+                self._tell(fetch, NodeRole.COMMITTING, now)
             else:
                 self.ingest_ended(fetch.digest, now, is_done=False)
 

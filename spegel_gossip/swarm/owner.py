@@ -21,7 +21,7 @@ from spegel_gossip.routing.directory.messages import (
     SwarmState,
 )
 from spegel_gossip.swarm.mesh import Mesh
-from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, Report, Role, Verdict
+from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, NodeRole, Report, Verdict
 from spegel_gossip.swarm.pieces import WINDOW, piece_size
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
@@ -29,12 +29,12 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_ROLLOUTS: Final = 4_096
 """Maximum number of blobs whose downloads one owner coordinates. The least recently used is forgotten."""
 
-MAX_HOLDERS: Final = 32
+MAX_DEALT_HOLDERS: Final = 32
 """Maximum number of earlier holders per zone that are dealt as sources. It bounds the cost of a lone pull."""
 
 LEASE_TIMEOUT: Final = 10.0
 
-_ASKING: Final = (Role.READING, Role.WAITING)
+_ASKING: Final = (NodeRole.READING, NodeRole.WAITING)
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class Participant:
     zone: str
     report: Report
     reported_at: float
-    role: Role
+    role: NodeRole
     """The reported role, or FETCHING from the moment at which a lease is granted."""
 
     leased_at: float = 0.0
@@ -62,12 +62,12 @@ class Participant:
 
     @property
     def can_serve(self) -> bool:
-        return self.role is Role.HOLDING or self.report.can_serve
+        return self.role is NodeRole.HOLDING or self.report.can_serve
 
     @property
     def expires_at(self) -> float:
         """A lease that has sent bytes outlasts a pause, because its readers decide how long they can wait."""
-        has_readers = self.role is Role.FETCHING and self.can_serve and self.report.offset > 0
+        has_readers = self.role is NodeRole.FETCHING and self.can_serve and self.report.offset > 0
         return self.reported_at + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
 
     def is_behind(self, reader: Participant) -> bool:
@@ -77,7 +77,7 @@ class Participant:
         """
         offset, at = reader.earlier
         lead = offset - self.report.offset
-        is_downloading = self.role in {Role.READING, Role.FETCHING}
+        is_downloading = self.role in {NodeRole.READING, NodeRole.FETCHING}
         return is_downloading and at <= self.reported_at and lead > WINDOW * piece_size(reader.report.size)
 
 
@@ -107,7 +107,7 @@ class Rollout:
         self.unserved.pop(node.name, None)
         self.entry_points[node.zone].pop(node.name, None)
         self.readers[node.zone].pop(node.name, None)
-        if node.role is Role.READING:
+        if node.role is NodeRole.READING:
             self.readers[node.zone][node.name] = node
         if node.is_entry_point:
             self.entry_points[node.zone][node.name] = node
@@ -126,7 +126,7 @@ class Rollout:
         return self.meshes[zone]
 
     def downloading(self) -> list[Participant]:
-        return [node for node in self.nodes.values() if node.role is not Role.HOLDING]
+        return [node for node in self.nodes.values() if node.role is not NodeRole.HOLDING]
 
 
 class Owner:
@@ -145,14 +145,14 @@ class Owner:
         """Record a node's report. If the node is a reader, return its deal."""
         rollout = self._rollout(report.key, now)
         known = rollout.nodes.get(sender)
-        if report.role is Role.GONE:
+        if report.role is NodeRole.GONE:
             self._forget(rollout, sender, "ended")
             self._serve_unserved(rollout, now)
             return None
         node = Participant(sender, self._directory.members[sender], report, now, report.role, leased_at=now)
         if known is not None:
             node.earlier, node.sources = (known.report.offset, known.reported_at), known.sources
-        had_lease = known is not None and known.role is Role.FETCHING
+        had_lease = known is not None and known.role is NodeRole.FETCHING
         if known is not None and had_lease:
             node.leased_at = known.leased_at
         deal = None
@@ -190,7 +190,7 @@ class Owner:
             self._add_holders(rollout, now, without=reader)
             entry_point = self._entry_point_for(rollout, reader)
         may_grant = report.must_decide or self._is_in_charge(rollout.key, now)
-        if not may_grant and (entry_point is None or entry_point.role is not Role.HOLDING):
+        if not may_grant and (entry_point is None or entry_point.role is not NodeRole.HOLDING):
             rollout.remove(reader.name)
             return Deal(report.id, Verdict.DECLINED)
         # Without an entry point, the reader that is furthest ahead resumes from the registry.
@@ -199,7 +199,7 @@ class Owner:
             if not had_lease:
                 self.counts["granted"] += 1
                 self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
-            reader.role, reader.is_gateway, reader.sources = Role.FETCHING, False, ()
+            reader.role, reader.is_gateway, reader.sources = NodeRole.FETCHING, False, ()
             rollout.put(reader)
             return Deal(report.id, Verdict.LEASE)
         reader.is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
@@ -222,7 +222,7 @@ class Owner:
                 for node in rollout.entry_points[zone].values()
                 if self._is_usable(node, reader)
                 and (node.can_serve or not reader.can_serve)
-                and (not node.is_gateway or (zone == reader.zone and reader.role is Role.READING))
+                and (not node.is_gateway or (zone == reader.zone and reader.role is NodeRole.READING))
             )
             # A queued lease is returned only if the zone has no other entry point.
             first = next(usable, None)
@@ -233,7 +233,7 @@ class Owner:
         return None
 
     def _ahead_of(self, rollout: Rollout, reader: Participant) -> Iterator[Participant]:
-        for node in rollout.nodes.values() if reader.role is Role.READING else ():
+        for node in rollout.nodes.values() if reader.role is NodeRole.READING else ():
             if node.report.offset > reader.report.offset and node.can_serve and self._is_usable(node, reader):
                 yield node
 
@@ -242,7 +242,7 @@ class Owner:
 
         def is_source(name: str) -> bool:
             node = rollout.nodes[name]
-            return (reader.role is Role.READING or node.role is Role.HOLDING) and self._is_usable(
+            return (reader.role is NodeRole.READING or node.role is NodeRole.HOLDING) and self._is_usable(
                 node, reader
             )
 
@@ -250,7 +250,7 @@ class Owner:
             return Deal(reader.report.id, Verdict.READ, is_queued=True)  # links would carry nothing yet
         names = self._own_copy(rollout, reader, upstream.zone)
         names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
-        holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is Role.HOLDING)
+        holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is NodeRole.HOLDING)
         sources = tuple(map(name_hash, names))
         return Deal(reader.report.id, Verdict.READ, sources, holders=holders)
 
@@ -258,12 +258,12 @@ class Owner:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""
         readers, report = rollout.readers[reader.zone], reader.report
         candidates = rollout.entry_points[zone]
-        if report.wants_pieces or reader.role is not Role.READING or len(readers) > len(candidates):
+        if report.wants_pieces or reader.role is not NodeRole.READING or len(readers) > len(candidates):
             return []
         holders = {
             name_hash(node.name): node.name
             for node in candidates.values()
-            if node.role is Role.HOLDING and self._is_usable(node, reader)
+            if node.role is NodeRole.HOLDING and self._is_usable(node, reader)
         }
         if len(readers) > len(holders):
             return []
@@ -319,18 +319,22 @@ class Owner:
         added: Counter[str] = Counter()
         for name in self._directory.holders_of(rollout.key):
             zone = self._directory.members[name]
-            if name not in rollout.nodes and name_hash(name) not in failed and added[zone] < MAX_HOLDERS:
+            if (
+                name not in rollout.nodes
+                and name_hash(name) not in failed
+                and added[zone] < MAX_DEALT_HOLDERS
+            ):
                 added[zone] += 1
                 rollout.put(self._holder(rollout.key, name, now))
 
     def _holder(self, key: PackedKey, name: str, now: float) -> Participant:
         return Participant(
-            name, self._directory.members[name], Report(0, key, Role.HOLDING), now, Role.HOLDING
+            name, self._directory.members[name], Report(0, key, NodeRole.HOLDING), now, NodeRole.HOLDING
         )
 
     def _forget(self, rollout: Rollout, name: str, why: str) -> None:
         node = rollout.nodes.get(name)
-        if node is not None and node.role is Role.FETCHING:
+        if node is not None and node.role is NodeRole.FETCHING:
             self.counts[f"lost_{why}"] += 1
         rollout.remove(name)
 
@@ -341,7 +345,7 @@ class Owner:
             (rollout, node)
             for rollout in self.rollouts.values()
             for node in rollout.nodes.values()
-            if node.role is Role.FETCHING
+            if node.role is NodeRole.FETCHING
         ]
 
     def waiting(self) -> int:
@@ -355,19 +359,21 @@ class Owner:
             rollout = Rollout(key)
             self._add_holders(rollout, now)
         nodes = rollout.downloading()
-        nodes.sort(key=lambda node: (node.role is not Role.FETCHING, -node.report.offset, node.name))
+        nodes.sort(key=lambda node: (node.role is not NodeRole.FETCHING, -node.report.offset, node.name))
         downloads = tuple(
             DownloadProgress(
                 name_hash(node.name),
                 node.report.offset,
                 node.report.size,
-                round((now - node.leased_at) * 1000) if node.role is Role.FETCHING else None,
+                round((now - node.leased_at) * 1000) if node.role is NodeRole.FETCHING else None,
                 next(iter(node.sources), 0),
             )
             for node in nodes[:MAX_DOWNLOADS_LISTED]
         )
         zone = self._directory.members.get(requester, "")
-        reader = Participant(requester, zone, Report(0, key, Role.READING, can_serve=True), now, Role.READING)
+        reader = Participant(
+            requester, zone, Report(0, key, NodeRole.READING, can_serve=True), now, NodeRole.READING
+        )
         entry_point = self._entry_point_for(rollout, reader)
         sources: tuple[int, ...] = ()
         why = "no peer has the blob, so this node fetches it for the cluster"

@@ -289,7 +289,7 @@ class Window:
 
 
 @dataclass(slots=True, eq=False)
-class Upload:
+class PieceUpload:
     """A source's view of one reader."""
 
     reader: str = ""
@@ -309,7 +309,7 @@ class Supply:
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
-        self.uploads: set[Upload] = set()
+        self.uploads: set[PieceUpload] = set()
         self.stored = 0
         """The number of bytes in the blob's file."""
 
@@ -317,7 +317,7 @@ class Supply:
         self._load: defaultdict[int, int] = defaultdict(int)
         """How often each piece was sent or is being suggested."""
 
-        self._first_copies: BoundedTable[int, tuple[Upload, float]] = BoundedTable(WINDOW)
+        self._first_copies: BoundedTable[int, tuple[PieceUpload, float]] = BoundedTable(WINDOW)
         """Who got each of the latest pieces first, and when."""
 
     @property
@@ -325,7 +325,7 @@ class Supply:
         in_file = (1 << self.layout.pieces_within(self.stored)) - 1
         return in_file if self.window is None else in_file | self.window.have
 
-    def answer(self, upload: Upload, want: Want, now: float) -> Offer:
+    def answer(self, upload: PieceUpload, want: Want, now: float) -> Offer:
         """Return the response to a reader's frame. The caller sends the run that it names."""
         sent = REFUSED if want.take.pieces & ~self.have else want.take
         if upload.run_began_at is not None:
@@ -335,7 +335,7 @@ class Supply:
         self._assign(upload, sent, now)
         return self._offer(upload, sent, self._shown_to(upload, now), now)
 
-    def news(self, upload: Upload, now: float) -> Offer | None:
+    def news(self, upload: PieceUpload, now: float) -> Offer | None:
         """Return an offer if this node has gained a piece that the reader has not heard of, and may lack."""
         if upload.told is None or not self.have & ~upload.told:
             return None
@@ -344,11 +344,11 @@ class Supply:
         news = have & ~upload.told & ~(0 if reverse is None else reverse.have)
         return self._offer(upload, NONE, have, now) if news else None
 
-    def close(self, upload: Upload) -> None:
+    def close(self, upload: PieceUpload) -> None:
         self._withdraw_suggestion(upload)
         self.uploads.discard(upload)
 
-    def _shown_to(self, upload: Upload, now: float) -> int:
+    def _shown_to(self, upload: PieceUpload, now: float) -> int:
         """Return the pieces to offer. A lease holder holds back those that a neighbour will soon relay.
 
         Second copies would keep its uplink full, which delays the ACKs of its own download.
@@ -362,7 +362,7 @@ class Supply:
             held_back |= (reader is not upload and reader.zone == upload.zone) << piece
         return self.have & ~(held_back & upload.want.wanted)
 
-    def _offer(self, upload: Upload, sent: Run, have: int, now: float) -> Offer:
+    def _offer(self, upload: PieceUpload, sent: Run, have: int, now: float) -> Offer:
         self._withdraw_suggestion(upload)
         candidates = rest = have & upload.want.wanted
         first, least, length = -1, math.inf, 0
@@ -381,13 +381,13 @@ class Supply:
         self._assign(upload, upload.suggested, now)
         return Offer(sent, upload.suggested, have)
 
-    def _assign(self, upload: Upload, run: Run, now: float) -> None:
+    def _assign(self, upload: PieceUpload, run: Run, now: float) -> None:
         for piece in range(run.first, sum(run)):
             if self.window is None and not self._load[piece]:
                 self._first_copies[piece] = upload, now
             self._load[piece] += 1
 
-    def _withdraw_suggestion(self, upload: Upload) -> None:
+    def _withdraw_suggestion(self, upload: PieceUpload) -> None:
         for piece in range(upload.suggested.first, sum(upload.suggested)):
             self._load[piece] -= 1
             if not self._load[piece]:

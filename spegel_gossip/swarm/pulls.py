@@ -17,7 +17,7 @@ from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swarm.transitions import Decision, Reason, State
-from spegel_gossip.swarm.turns import Turns
+from spegel_gossip.swarm.turns import PullTurns
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -60,7 +60,7 @@ class Pulls:
 
         self._latest: dict[Upstream, Pull] = {}
         self._failing_until: BoundedTable[tuple[str, str], float] = BoundedTable(MAX_BLOBS)
-        self._turns: BoundedTable[tuple[str, str], Turns] = BoundedTable(MAX_BLOBS)
+        self._turns: BoundedTable[tuple[str, str], PullTurns] = BoundedTable(MAX_BLOBS)
         self._ingested = 0
         self._ticked_at = -math.inf
         self._lag = 0.0
@@ -142,7 +142,7 @@ class Pulls:
         """Answer a pull's report. Any member shares its history, but only the owner is asked for a turn."""
         self.history.merge(report.registry, report.measurements, now)
         key = report.registry, report.repository
-        turns = self._turns[key] = self._turns.get(key) or Turns()
+        turns = self._turns[key] = self._turns.get(key) or PullTurns()
         return turns.receive(sender, report, self.history.of(report.registry, now), now)
 
     def answered(self, turn: Turn, sender: str, now: float) -> None:

@@ -15,7 +15,7 @@ from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Measurements, PullRepo
 from spegel_gossip.swarm.schedule import CATCH_UP_INTERVAL
 from spegel_gossip.util.bounded import BoundedTable
 
-MAX_PULLS: Final = 128
+MAX_TURNS: Final = 128
 """Maximum number of pulls with a turn that are remembered per repository."""
 
 
@@ -31,9 +31,9 @@ class _Entry:
         return self.report.is_trying or (self.report.trial_size > 0 and self.turns > self.report.trials)
 
 
-class Turns:
+class PullTurns:
     def __init__(self) -> None:
-        self._pulls: BoundedTable[tuple[str, int], _Entry] = BoundedTable(MAX_PULLS)
+        self._pulls: BoundedTable[tuple[str, int], _Entry] = BoundedTable(MAX_TURNS)
         self._next_at = -math.inf
 
     def receive(self, member: str, report: PullReport, known: Measurements, now: float) -> Turn:

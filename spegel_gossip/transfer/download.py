@@ -17,7 +17,7 @@ from spegel_gossip.transfer.requests import (
     BlobRange,
     BlobResponse,
     HolderFailedError,
-    Reason,
+    StopReason,
     early_end,
     open_blob,
     read_rest,
@@ -35,8 +35,8 @@ class PeerDownload:
         self._wanted = wanted
         self._sources = sources
         self._peers = peers
-        self._stream: Stream | None = None
-        self._first: Stream | bytes | None = None
+        self._stream: HolderStream | None = None
+        self._first: HolderStream | bytes | None = None
         self._has_begun = self._is_closed = False
         self.source = SEVERAL_PEERS
 
@@ -54,7 +54,7 @@ class PeerDownload:
 
     @property
     def head(self) -> bytes:
-        return self._first.head if isinstance(self._first, Stream) else self._first or b""
+        return self._first.head if isinstance(self._first, HolderStream) else self._first or b""
 
     async def begin(self) -> None:
         """Wait for the first byte if time permits, so that the request can still be declined.
@@ -63,12 +63,12 @@ class PeerDownload:
             RoutingError, SlotYieldedError, InvalidRangeError: see `BlobFetcher.open`.
         """
         first = self._first = await self.next_segment(self.start)
-        size = first.opened.size if isinstance(first, Stream) else self._sources.size
+        size = first.opened.size if isinstance(first, HolderStream) else self._sources.size
         stop = size if self._wanted.stop is None else min(size, self._wanted.stop)
         self._wanted, self._has_begun = replace(self._wanted, stop=stop, size=size), True
         metrics.IN_FLIGHT.labels("received").inc()
 
-    async def next_segment(self, offset: int) -> Stream | bytes:
+    async def next_segment(self, offset: int) -> HolderStream | bytes:
         if self._first is not None:
             first, self._first = self._first, None
             return first
@@ -80,7 +80,7 @@ class PeerDownload:
                 return source
             if (opened := await attempt(self._sources, source, partial(self._request, offset))) is not None:
                 self.source = source.name
-                self._stream = Stream(self._wanted.digest, source, opened, self._sources, self._peers)
+                self._stream = HolderStream(self._wanted.digest, source, opened, self._sources, self._peers)
                 return self._stream
 
     def blocked(self, *, is_blocked: bool) -> None:
@@ -100,7 +100,7 @@ class PeerDownload:
         except InvalidRangeError as exc:
             if offset >= max(self._sources.size, self.size):
                 raise
-            raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
+            raise HolderFailedError(StopReason.WRONG_ANSWER, str(exc)) from exc
 
     def _end_stream(self, offset: int, failure: HolderFailedError | None = None) -> None:
         stream, self._stream = self._stream, None
@@ -110,7 +110,7 @@ class PeerDownload:
                 self._sources.failed(stream.peer, failure)
 
 
-class Stream:
+class HolderStream:
     """A `Segment`: one holder's response, whose body the kernel can splice to the client."""
 
     def __init__(
@@ -126,7 +126,9 @@ class Stream:
         """The bytes, and the seconds spent waiting for them, since a piece's worth last arrived."""
 
         self._ended_for: HolderFailedError | None = None
-        sources.streaming(peer, partial(self._interrupt, Reason.REROUTED, "the download changed its sources"))
+        sources.streaming(
+            peer, partial(self._interrupt, StopReason.REROUTED, "the download changed its sources")
+        )
         self.on_received(len(self.head), waited=0.0)
 
     @property
@@ -145,7 +147,7 @@ class Stream:
         moved, seconds = self._since_piece
         self._since_piece = (0, 0.0) if moved + count >= MIN_PIECE else (moved + count, seconds + waited)
         if self._since_piece[1] >= self._peers.config.slow_timeout:
-            self._interrupt(Reason.SLOW, "the peer sent the blob too slowly")
+            self._interrupt(StopReason.SLOW, "the peer sent the blob too slowly")
 
     def failure(self) -> HolderFailedError:
         """Return why the response ended early."""
@@ -161,7 +163,7 @@ class Stream:
             self._counted += count
             self._peers.received(self._digest, self.peer, count)
 
-    def _interrupt(self, reason: Reason, detail: str) -> None:
+    def _interrupt(self, reason: StopReason, detail: str) -> None:
         """Shut down the socket, which wakes the task that reads from it."""
         self._ended_for = self._ended_for or HolderFailedError(reason, detail)
         with suppress(OSError):  # already closed by the peer

@@ -13,7 +13,7 @@ from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.download import PeerDownload, Stream
+from spegel_gossip.transfer.download import HolderStream, PeerDownload
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.requests import BlobRange, HolderFailedError, manifest_from, size_from
 from spegel_gossip.transfer.search import HolderSearch
@@ -53,7 +53,7 @@ class PeerBlobFetcher:
         try:
             while start + len(data) < download.stop:
                 segment = await download.next_segment(start + len(data))
-                data += await segment.read() if isinstance(segment, Stream) else segment
+                data += await segment.read() if isinstance(segment, HolderStream) else segment
         finally:
             await download.aclose(delivered=len(data))
         return data, download.size

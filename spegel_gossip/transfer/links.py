@@ -31,7 +31,7 @@ from spegel_gossip.swarm.pieces import (
     unpack_offer_untrusted,
 )
 from spegel_gossip.transfer.peers import Peers
-from spegel_gossip.transfer.requests import PIECES_PATH, HolderFailedError, Reason, send_request
+from spegel_gossip.transfer.requests import PIECES_PATH, HolderFailedError, StopReason, send_request
 
 BATCH_TIMEOUT: Final = 0.2
 """Seconds for which the kernel may collect a run before the task wakes. Waking once per run saves CPU."""
@@ -40,7 +40,7 @@ FRAMES_PER_WAKE: Final = 16
 """Maximum number of frames that a link reads before other tasks get a turn."""
 
 
-class Receiver(Protocol):
+class PieceReceiver(Protocol):
     def on_bytes(self, count: int) -> None: ...
     def on_pieces(self, link: PeerLink, offer: Offer, pieces: list[bytes]) -> None: ...
     def send_wants(self) -> None: ...
@@ -60,7 +60,7 @@ class PeerLink:
         self._low_watermark = 1
         self._is_closing = False
 
-    async def run(self, receiver: Receiver) -> None:
+    async def run(self, receiver: PieceReceiver) -> None:
         """Connect, and pass on what the source sends until `close` is called.
 
         Raises:
@@ -80,16 +80,16 @@ class PeerLink:
                 await self._read_frames(receiver)
                 is_reusable = True
         except DecodeError as exc:
-            raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
+            raise HolderFailedError(StopReason.WRONG_ANSWER, str(exc)) from exc
         except OSError as exc:
-            raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc
+            raise HolderFailedError(StopReason.ENDED, f"the connection to the peer was lost: {exc}") from exc
         finally:
             self._unlink()
             self._sock = None
             if response is not None:
                 response.close(drained=is_reusable)
         if not self._is_closing:
-            raise HolderFailedError(Reason.STALLED, f"the peer sent no data for {SILENCE_TIMEOUT:g} s")
+            raise HolderFailedError(StopReason.STALLED, f"the peer sent no data for {SILENCE_TIMEOUT:g} s")
 
     def send(self, want: Want) -> None:
         """Send a frame. It always fits, because a link has at most one unanswered."""
@@ -131,7 +131,7 @@ class PeerLink:
         if self.window.links.get(self.peer.name) is self.state:
             del self.window.links[self.peer.name]
 
-    async def _read_frames(self, receiver: Receiver) -> None:
+    async def _read_frames(self, receiver: PieceReceiver) -> None:
         layout = self.window.layout
         while True:
             await trio.lowlevel.wait_readable(self._fileno())
@@ -155,13 +155,13 @@ class PeerLink:
                     break  # reading the run's start now would cost a second pass
             self._expect()
 
-    async def _read_run(self, offer: Offer, receiver: Receiver) -> None:
+    async def _read_run(self, offer: Offer, receiver: PieceReceiver) -> None:
         """Pass on a run's pieces as they arrive, all those of one wake-up together."""
         left = self.window.layout.length_of(*offer.sent)
         while left := left - self._read_pieces(left, offer, receiver):
             await self._wait_for(left)
 
-    def _read_pieces(self, limit: int, offer: Offer, receiver: Receiver) -> int:
+    def _read_pieces(self, limit: int, offer: Offer, receiver: PieceReceiver) -> int:
         """Read what has arrived of a run's last `limit` bytes, and return the count."""
         size, left, count = self.window.layout.piece_size, limit, sum(map(len, self.arrived))
         pieces: list[bytes] = []
@@ -189,7 +189,7 @@ class PeerLink:
         except BlockingIOError:
             return b""
         if not data:
-            raise HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
+            raise HolderFailedError(StopReason.ENDED, "the peer closed the connection mid-transfer")
         self._heard()
         return data
 

@@ -15,7 +15,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.transitions import Decision
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.requests import HolderFailedError, Reason
+from spegel_gossip.transfer.requests import HolderFailedError, StopReason
 from spegel_gossip.transfer.suspects import Suspects
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -28,7 +28,7 @@ MAX_ZONES: Final = 64
 
 BUSY_RETRY_INTERVAL: Final = 0.25
 
-_ROUTINE: Final = frozenset({Reason.MISS, Reason.BUSY, Reason.REROUTED})
+_ROUTINE: Final = frozenset({StopReason.MISS, StopReason.BUSY, StopReason.REROUTED})
 
 
 class Peers:
@@ -85,7 +85,7 @@ class Peers:
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
         if failure.is_silence and silence < self.config.first_byte_timeout:
-            reason = Reason.BUSY
+            reason = StopReason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info
         write("stopped downloading a blob from a peer", digest=str(digest), holder=name, reason=str(failure))
@@ -93,6 +93,6 @@ class Peers:
             self._downloads.failed(digest, name, str(failure))
         if reason.is_timeout:
             self.router.report_holder(name, is_reachable=False)
-        elif reason is Reason.MISS:
+        elif reason is StopReason.MISS:
             metrics.MISSES.inc()
-        return reason in {Reason.BUSY, Reason.REROUTED}
+        return reason in {StopReason.BUSY, StopReason.REROUTED}

@@ -14,7 +14,7 @@ from spegel_gossip.swarm.pieces import Offer
 from spegel_gossip.swarm.state import Ending, Failure, Fetch
 from spegel_gossip.transfer.links import PeerLink
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL, Peers
-from spegel_gossip.transfer.requests import HolderFailedError, Reason
+from spegel_gossip.transfer.requests import HolderFailedError, StopReason
 from spegel_gossip.transfer.uploads import Uploads
 
 
@@ -31,7 +31,7 @@ class Driver(Protocol):
 
 
 class Reader:
-    """Implements `Sources` and `Receiver`: reads pieces, or names the holder to stream from."""
+    """Implements `Sources` and `PieceReceiver`: reads pieces, or names the holder to stream from."""
 
     def __init__(self, fetch: Fetch, driver: Driver) -> None:
         self.size = fetch.size
@@ -97,7 +97,7 @@ class Reader:
 
     def failed(self, peer: Peer, failure: HolderFailedError) -> None:
         may_retry, now = self._peers.failed(self._digest, peer.name, failure), trio.current_time()
-        if failure.reason is Reason.REROUTED:
+        if failure.reason is StopReason.REROUTED:
             return
         self._attempts[peer.name] = f"{peer.name}: {failure}"
         self._retry_at[peer.name] = now + BUSY_RETRY_INTERVAL

@@ -41,7 +41,7 @@ _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,19})-([0-9]{1,19})/([0-9]{1,19})")
 _UNSATISFIED = re.compile(r"bytes \*/([0-9]{1,19})")
 
 
-class Reason(Enum):
+class StopReason(Enum):
     """Why this node stopped downloading a blob from a peer. The values are metric labels."""
 
     MISS = "miss"
@@ -79,18 +79,18 @@ class Reason(Enum):
 
     @property
     def is_timeout(self) -> bool:
-        return self in {Reason.UNREACHABLE, Reason.STALLED}
+        return self in {StopReason.UNREACHABLE, StopReason.STALLED}
 
     @property
     def is_final(self) -> bool:
         """Whether the peer would fail in the same way if it were asked again."""
-        return self in {Reason.MISS, Reason.REFUSED, Reason.WRONG_ANSWER}
+        return self in {StopReason.MISS, StopReason.REFUSED, StopReason.WRONG_ANSWER}
 
 
 class HolderFailedError(SpegelGossipError):
     """A download from one peer failed. The caller should try the next peer."""
 
-    def __init__(self, reason: Reason, detail: str, *, is_port_closed: bool = False) -> None:
+    def __init__(self, reason: StopReason, detail: str, *, is_port_closed: bool = False) -> None:
         self.reason, self.is_port_closed = reason, is_port_closed
         super().__init__(detail)
 
@@ -192,7 +192,9 @@ async def manifest_from(digest: Digest, client: PeerClient, peer: Peer, *, time_
     finally:
         response.close(drained=len(data) == response.content_length)
     if not digest.matches(data):
-        raise HolderFailedError(Reason.WRONG_ANSWER, "the peer's manifest is too large or has another digest")
+        raise HolderFailedError(
+            StopReason.WRONG_ANSWER, "the peer's manifest is too large or has another digest"
+        )
     return data
 
 
@@ -218,8 +220,8 @@ def early_end(response: PeerResponse, stall_timeout: float) -> HolderFailedError
     poll = select.poll()
     poll.register(response.socket.fileno(), select.POLLIN)
     if poll.poll(0):
-        return HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
-    return HolderFailedError(Reason.STALLED, f"the peer sent no data for {stall_timeout:g} s")
+        return HolderFailedError(StopReason.ENDED, "the peer closed the connection mid-transfer")
+    return HolderFailedError(StopReason.STALLED, f"the peer sent no data for {stall_timeout:g} s")
 
 
 async def send_request(
@@ -248,13 +250,13 @@ async def send_request(
             response.close(drained=len(response.head) == response.content_length)
             raise _refusal(response, headers)
     except PeerRefusedError as exc:
-        raise HolderFailedError(Reason.REFUSED, exc.reason) from exc
+        raise HolderFailedError(StopReason.REFUSED, exc.reason) from exc
     except PeerUnreachableError as exc:
         is_closed = isinstance(exc.__cause__, ConnectionRefusedError)
-        raise HolderFailedError(Reason.UNREACHABLE, exc.reason, is_port_closed=is_closed) from exc
+        raise HolderFailedError(StopReason.UNREACHABLE, exc.reason, is_port_closed=is_closed) from exc
     except WireError as exc:
-        raise HolderFailedError(Reason.WRONG_ANSWER, exc.reason) from exc
-    raise HolderFailedError(Reason.UNREACHABLE, f"the peer did not respond within {time_limit:g} s")
+        raise HolderFailedError(StopReason.WRONG_ANSWER, exc.reason) from exc
+    raise HolderFailedError(StopReason.UNREACHABLE, f"the peer did not respond within {time_limit:g} s")
 
 
 async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> None:
@@ -268,11 +270,13 @@ async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> Non
             await trio.lowlevel.wait_readable(response.socket)
             has_byte = bool(await response.socket.recv(1, socket.MSG_PEEK))
         except OSError as exc:
-            raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc
+            raise HolderFailedError(StopReason.ENDED, f"the connection to the peer was lost: {exc}") from exc
         if not has_byte:
-            raise HolderFailedError(Reason.EMPTY, "the peer closed the connection before sending any data")
+            raise HolderFailedError(
+                StopReason.EMPTY, "the peer closed the connection before sending any data"
+            )
         return
-    raise HolderFailedError(Reason.STALLED, "the peer sent headers but no data before the timeout")
+    raise HolderFailedError(StopReason.STALLED, "the peer sent headers but no data before the timeout")
 
 
 def _check(response: PeerResponse, wanted: BlobRange) -> BlobResponse:
@@ -280,7 +284,7 @@ def _check(response: PeerResponse, wanted: BlobRange) -> BlobResponse:
     if wanted.range_header is None:
         if response.status != 200:
             raise HolderFailedError(
-                Reason.WRONG_ANSWER, f"expected HTTP 200 for a whole blob, but got {response.status}"
+                StopReason.WRONG_ANSWER, f"expected HTTP 200 for a whole blob, but got {response.status}"
             )
         opened = BlobResponse(response, 0, response.content_length, response.content_length)
     else:
@@ -288,7 +292,7 @@ def _check(response: PeerResponse, wanted: BlobRange) -> BlobResponse:
         match = _CONTENT_RANGE.fullmatch(value)
         if response.status != 206 or match is None:
             raise HolderFailedError(
-                Reason.WRONG_ANSWER,
+                StopReason.WRONG_ANSWER,
                 f"invalid response to a range request: HTTP {response.status}, Content-Range {value[:80]!r}",
             )
         first, last, size = (int(text) for text in match.groups())
@@ -296,16 +300,17 @@ def _check(response: PeerResponse, wanted: BlobRange) -> BlobResponse:
         promised = min(size, size if wanted.stop is None else wanted.stop)
         if (opened.start, opened.stop) != (wanted.start, promised):
             raise HolderFailedError(
-                Reason.WRONG_ANSWER, f"requested {wanted.range_header}, but the peer sent {value[:80]}"
+                StopReason.WRONG_ANSWER, f"requested {wanted.range_header}, but the peer sent {value[:80]}"
             )
         if response.content_length != opened.stop - opened.start:
             raise HolderFailedError(
-                Reason.WRONG_ANSWER,
+                StopReason.WRONG_ANSWER,
                 f"Content-Length {response.content_length} does not match Content-Range {value[:80]}",
             )
     if wanted.size is not None and opened.size != wanted.size:
         raise HolderFailedError(
-            Reason.WRONG_ANSWER, f"the peer's copy has {opened.size} bytes, but {wanted.size} were expected"
+            StopReason.WRONG_ANSWER,
+            f"the peer's copy has {opened.size} bytes, but {wanted.size} were expected",
         )
     return opened
 
@@ -313,7 +318,7 @@ def _check(response: PeerResponse, wanted: BlobRange) -> BlobResponse:
 def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailedError | InvalidRangeError:
     status = response.status
     if status == 404:
-        return HolderFailedError(Reason.MISS, "the peer does not have the blob")
+        return HolderFailedError(StopReason.MISS, "the peer does not have the blob")
     if (
         status == 416
         and "Range" in headers
@@ -321,9 +326,9 @@ def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailed
     ):
         return InvalidRangeError(headers["Range"], int(match[1]))
     if status == 503 and BUSY_HEADER.lower() in response.headers:
-        return HolderFailedError(Reason.BUSY, "the peer is at its limit of concurrent uploads")
+        return HolderFailedError(StopReason.BUSY, "the peer is at its limit of concurrent uploads")
     if status == 409:
-        return HolderFailedError(Reason.WRONG_ANSWER, "the peer's copy has another size")
+        return HolderFailedError(StopReason.WRONG_ANSWER, "the peer's copy has another size")
     if status >= 500:
-        return HolderFailedError(Reason.UNAVAILABLE, f"the peer responded with HTTP {status}")
-    return HolderFailedError(Reason.WRONG_ANSWER, f"the peer responded with HTTP {status}")
+        return HolderFailedError(StopReason.UNAVAILABLE, f"the peer responded with HTTP {status}")
+    return HolderFailedError(StopReason.WRONG_ANSWER, f"the peer responded with HTTP {status}")

@@ -15,14 +15,14 @@ from spegel_gossip.util.bounded import BoundedTable
 BAN_TIMEOUT: Final = 600.0
 """Seconds for which a corrupt download of a blob is remembered."""
 
-MAX_BLOBS: Final = 4_096
+MAX_SUSPECT_BLOBS: Final = 4_096
 
 
 class Suspects:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._senders: BoundedTable[Digest, dict[str, None]] = BoundedTable(MAX_BLOBS)
-        self._accused: BoundedTable[Digest, tuple[float, dict[str, bool]]] = BoundedTable(MAX_BLOBS)
+        self._senders: BoundedTable[Digest, dict[str, None]] = BoundedTable(MAX_SUSPECT_BLOBS)
+        self._accused: BoundedTable[Digest, tuple[float, dict[str, bool]]] = BoundedTable(MAX_SUSPECT_BLOBS)
 
     def record_sender(self, digest: Digest, name: str) -> None:
         self._senders.setdefault(digest, {})[name] = None

@@ -19,9 +19,9 @@ from spegel_gossip.swarm.pieces import (
     FRAME,
     NONE,
     Offer,
+    PieceUpload,
     Run,
     Supply,
-    Upload,
     pack_frame,
     unpack_want_untrusted,
 )
@@ -34,7 +34,12 @@ class SourceLink:
     """Answers one reader's frames."""
 
     def __init__(
-        self, upload: Upload, supply: Supply, source: BlobReader | PartialBlob, writer: BodyWriter, pump: Pump
+        self,
+        upload: PieceUpload,
+        supply: Supply,
+        source: BlobReader | PartialBlob,
+        writer: BodyWriter,
+        pump: Pump,
     ) -> None:
         self.upload = upload
         self.scope = trio.CancelScope()

@@ -13,7 +13,7 @@ import trio
 from spegel_gossip.util.durable import StateFile
 from spegel_gossip.util.resources import run_in_thread
 
-MAX_FILE_BYTES: Final = 64 * 1024 * 1024
+MAX_TABLE_BYTES: Final = 64 * 1024 * 1024
 """Maximum size of a file. It fits the maximum number of tags, even with the longest names."""
 
 SAVE_INTERVAL: Final = 2.0
@@ -64,7 +64,7 @@ class SavedTable(Generic[Table]):
         loss: str,
     ) -> None:
         """Without `path`, nothing is saved. `to_json` runs in a thread. For `loss`, see `StateFile`."""
-        self._file = None if path is None else StateFile(path, max_bytes=MAX_FILE_BYTES, loss=loss)
+        self._file = None if path is None else StateFile(path, max_bytes=MAX_TABLE_BYTES, loss=loss)
         self._writer = None if self._file is None else StateWriter(self._file)
         self._snapshot, self._to_json = snapshot, to_json
         self._changed = trio.Event()

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from spegel_gossip.errors import SpegelGossipError, redact_url
 
-MAX_DEPTH: Final = 16
+MAX_TOML_DEPTH: Final = 16
 """Maximum nesting depth of TOML dotted keys and brackets. containerd's configuration is six levels deep."""
 
 MAX_WORD: Final = 1000
@@ -111,9 +111,9 @@ def _check_limits(text: str, name: str) -> None:
     for found in _WORD.finditer(bare):
         word, mark = found[1].strip(), found[2]
         depth += (mark in {"[", "{"}) - (mark in {"]", "}"})
-        if depth > MAX_DEPTH or word.count(".") >= MAX_DEPTH:
+        if depth > MAX_TOML_DEPTH or word.count(".") >= MAX_TOML_DEPTH:
             raise TextFileError(
-                f"{name} is nested more than {MAX_DEPTH} levels deep in line {line}: reduce the nesting"
+                f"{name} is nested more than {MAX_TOML_DEPTH} levels deep in line {line}: reduce the nesting"
             )
         if len(word) > MAX_WORD:
             raise TextFileError(

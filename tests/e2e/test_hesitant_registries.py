@@ -175,7 +175,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.endpoint.resolve import dial, prober
 
 view = dial.RuntimeView([RegistryEndpoint(sys.argv[1])], {}, pathlib.Path(sys.argv[2]))
-print(trio.run(prober.Prober(lambda _: view).probe, Reference.parse("registry.lab/app:v1")).detail)
+print(trio.run(prober.RegistryProber(lambda _: view).probe, Reference.parse("registry.lab/app:v1")).detail)
 """
 
 

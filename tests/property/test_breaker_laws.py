@@ -12,7 +12,13 @@ from trio.testing import MockClock
 from spegel_gossip.endpoint.resolve.breaker import MEMORY, Progress
 from spegel_gossip.endpoint.resolve.decision import Action, Origin, decide
 from spegel_gossip.endpoint.resolve.dial import CONNECT_TIMEOUT
-from spegel_gossip.endpoint.resolve.probe import CHECK_PATIENCE, PATIENCE, Depth, Outcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import (
+    CHECK_PATIENCE,
+    PROBE_PATIENCE,
+    Depth,
+    ProbeOutcome,
+    ProbeResult,
+)
 from spegel_gossip.endpoint.resolve.upstreams import PROBE_WAIT, UNREACHABLE_INTERVAL, Upstreams
 from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
@@ -92,12 +98,13 @@ class Node:
         self.requests.append(depth)
         seconds, outcome, progress = self._respond(depth)
         is_silent = (
-            seconds >= (CHECK_PATIENCE if depth.is_check else PATIENCE) and outcome is not Outcome.UNREACHABLE
+            seconds >= (CHECK_PATIENCE if depth.is_check else PROBE_PATIENCE)
+            and outcome is not ProbeOutcome.UNREACHABLE
         )
-        if depth.is_check and outcome is not Outcome.UNREACHABLE and seconds > CHECK_PATIENCE:
+        if depth.is_check and outcome is not ProbeOutcome.UNREACHABLE and seconds > CHECK_PATIENCE:
             seconds, outcome, progress = (
                 CHECK_PATIENCE,
-                Outcome.INCONCLUSIVE,
+                ProbeOutcome.INCONCLUSIVE,
                 min(progress, Progress.CONNECTED),
             )
         await trio.sleep(seconds)
@@ -107,16 +114,20 @@ class Node:
     def _respond(self, depth):
         registry, path = self.current.registry, self.current.path
         if registry is Registry.DROPS:
-            return CONNECT_TIMEOUT, Outcome.UNREACHABLE, Progress.NONE
+            return CONNECT_TIMEOUT, ProbeOutcome.UNREACHABLE, Progress.NONE
         if registry is Registry.REFUSES or path is Path.BLOCKED:
-            return 0.01, Outcome.FAILED, Progress.NONE
+            return 0.01, ProbeOutcome.FAILED, Progress.NONE
         if depth is Depth.CONNECT:
-            return 0.01, Outcome.INCONCLUSIVE, Progress.CONNECTED
+            return 0.01, ProbeOutcome.INCONCLUSIVE, Progress.CONNECTED
         self.faults -= 1
         if registry is Registry.SERVER_ERROR or (path is Path.TWO_ERRORS and self.faults >= 0):
-            return 0.01, Outcome.FAILED, Progress.CONNECTED
+            return 0.01, ProbeOutcome.FAILED, Progress.CONNECTED
         if registry in SLOW_FAILURES:
-            return PATIENCE if registry is Registry.SILENT else 8, Outcome.FAILED, Progress.CONNECTED
+            return (
+                PROBE_PATIENCE if registry is Registry.SILENT else 8,
+                ProbeOutcome.FAILED,
+                Progress.CONNECTED,
+            )
         seconds = (
             12
             if registry is Registry.SLOW
@@ -125,12 +136,12 @@ class Node:
             else 0.01
         )
         if registry is Registry.LIMITS_STRANGERS:
-            return seconds, Outcome.THROTTLED, Progress.CONNECTED
+            return seconds, ProbeOutcome.THROTTLED, Progress.CONNECTED
         if depth.is_check:
-            return seconds, Outcome.DENIED, Progress.RESPONDED
+            return seconds, ProbeOutcome.DENIED, Progress.RESPONDED
         if registry is Registry.TOKEN_ERROR:
-            return seconds, Outcome.FAILED, Progress.RESPONDED
-        return seconds, Outcome.FOUND if self.is_public else Outcome.DENIED, Progress.COMPLETED
+            return seconds, ProbeOutcome.FAILED, Progress.RESPONDED
+        return seconds, ProbeOutcome.FOUND if self.is_public else ProbeOutcome.DENIED, Progress.COMPLETED
 
     async def pull(self, pull):
         """Return who resolved the name: "cluster", "registry" or None."""
@@ -145,7 +156,7 @@ class Node:
             return "cluster"
         self.pulls.deferred(deferred := DeferredPull(NAME, now_ms(), was_probed=found.is_probed))
         is_slow = pull.registry in {Registry.SLOW, Registry.DROPS, *SLOW_FAILURES}
-        await trio.sleep(PATIENCE if is_slow else 0.1)
+        await trio.sleep(PROBE_PATIENCE if is_slow else 0.1)
         if pull.registry not in WORKING or not (pull.has_login or self.is_open_to_all(pull)):
             return None
         self.pulls.manifest_requested(NAME, DIGEST, now_ms())

@@ -14,7 +14,7 @@ from spegel_gossip.membership.declarations.table import (
     PURGE,
     Declaration,
     DeclarationTable,
-    Exchange,
+    TableExchange,
     TooManyDeclarationsError,
     Topic,
     outage_of,
@@ -26,7 +26,7 @@ COMMANDS = st.tuples(NODES, st.sampled_from([PAUSE, GHCR]), st.sampled_from([Non
 
 
 def decode(declarations: object) -> list[Declaration]:
-    return decode_untrusted(encode([b"", declarations]), Exchange, what="test").declarations
+    return decode_untrusted(encode([b"", declarations]), TableExchange, what="test").declarations
 
 
 def exchange(one: DeclarationTable, other: DeclarationTable, now: float) -> None:
@@ -133,7 +133,8 @@ def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
     paused = Declaration(PAUSE, 7, "a", None, 1.5)
 
     assert (
-        encode(Exchange(b"x", [paused])).hex() == "92c40178919692a57061757365a007a161c0cb3ff8000000000000a0"
+        encode(TableExchange(b"x", [paused])).hex()
+        == "92c40178919692a57061757365a007a161c0cb3ff8000000000000a0"
     )
     assert decode([[["pause", ""], 7, "a", None, 1.5, "", "new"]]) == [paused]
     assert decode([[["pause", ""], 7, "a", None, 1.5]]) == [paused], "release 0.4.0"

@@ -65,7 +65,7 @@ MESSAGES: list[tuple[Decode, bytes]] = [
     *(
         (swarm_messages.decode_untrusted, encode(one))
         for one in (
-            swarm_messages.Report(1, KEY, swarm_messages.Role.READING, failed=(1,)),
+            swarm_messages.Report(1, KEY, swarm_messages.NodeRole.READING, failed=(1,)),
             swarm_messages.Deal(1, swarm_messages.Verdict.READ, (3,), (3,), (3,)),
             swarm_messages.PullReport(1, "a", "b", (swarm_messages.Measurement(1, 2, 3, 4, 5, 6),)),
             swarm_messages.Turn(1, (swarm_messages.Measurement(1, 2, 3, 4, 5, 6),), True, (7,), 8),

@@ -4,7 +4,7 @@ from unittest import mock
 
 from spegel_gossip.swarm.history import History
 from spegel_gossip.swarm.owner import Owner
-from spegel_gossip.swarm.turns import Turns
+from spegel_gossip.swarm.turns import PullTurns
 
 
 def _lease_for_everybody():
@@ -13,8 +13,8 @@ def _lease_for_everybody():
 
 def _unlimited_turns():
     """Each report meets an owner that knows of no other trial."""
-    receive = Turns.receive
-    return mock.patch.object(Turns, "receive", lambda _self, *arguments: receive(Turns(), *arguments))
+    receive = PullTurns.receive
+    return mock.patch.object(PullTurns, "receive", lambda _self, *arguments: receive(PullTurns(), *arguments))
 
 
 def _rates_divided_by_eight():

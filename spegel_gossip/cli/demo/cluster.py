@@ -40,7 +40,7 @@ from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutWriter
 from spegel_gossip.swim.address import Address
 
-REGISTRY: Final = "registry"
+REGISTRY_LABEL: Final = "registry"
 """The display name of the upstream registry."""
 
 _PORTS: Final = (29500, 29501, 29502)
@@ -129,14 +129,14 @@ class Cluster:
     def __init__(self, folder: Path, nodes: int) -> None:
         """Assign addresses and directories under `folder` to a registry and `nodes` nodes."""
         self.folder = folder
-        names = [REGISTRY, *(f"node-{number}" for number in range(1, nodes + 1))]
+        names = [REGISTRY_LABEL, *(f"node-{number}" for number in range(1, nodes + 1))]
         if len(str(folder / names[-1] / "admin.sock")) > MAX_SOCKET_PATH:
             raise DemoError(f"the path {folder} is too long for Unix sockets: set TMPDIR to a shorter path")
         self.nodes = {
             name: DemoNode(name, addresses, folder / name)
             for name, addresses in zip(names, find_addresses(len(names)), strict=True)
         }
-        self.registry = self.nodes.pop(REGISTRY)
+        self.registry = self.nodes.pop(REGISTRY_LABEL)
         self._key = folder / "key"
         self._key.touch(mode=0o600)
         self._key.write_text(f"{new_key()}\n")
@@ -151,7 +151,7 @@ class Cluster:
         addresses = node.addresses
         node.folder.mkdir(exist_ok=True)
         arguments = ["run", "--node-name", node.name, "--store", "layout", "--state-dir", str(node.folder)]
-        arguments += ["--cluster-name", REGISTRY if node is self.registry else "demo"]
+        arguments += ["--cluster-name", REGISTRY_LABEL if node is self.registry else "demo"]
         arguments += ["--cluster-key-file", str(self._key), "--default-registry", str(addresses.registry)]
         arguments += ["--advertise-address", addresses.peers.host, "--peer-listen", str(addresses.peers)]
         arguments += ["--registry-listen", str(addresses.registry), "--status-listen", str(addresses.status)]

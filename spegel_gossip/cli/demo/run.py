@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError
+from spegel_gossip.cli.demo.cluster import REGISTRY_LABEL, Cluster, DemoError
 from spegel_gossip.cli.demo.scenario import REPOSITORY, TAG, CheckError, Scenario, StepRunner
 from spegel_gossip.cli.demo.state import DemoState, megabytes, poll_nodes
 from spegel_gossip.cli.demo.view import (
@@ -124,7 +124,7 @@ def _summary_table(demo: DemoState) -> Table:
     table.add_column("time", justify="right")
     table.add_column("sources", f"{peers / (registry + peers):.0%} of bytes from peers")
     for node in pulls:
-        from_registry = node.by_source[REGISTRY]
+        from_registry = node.by_source[REGISTRY_LABEL]
         table.add_row(
             node.name,
             megabytes(from_registry),

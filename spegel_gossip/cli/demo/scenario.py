@@ -12,12 +12,12 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError, DemoNode
+from spegel_gossip.cli.demo.cluster import REGISTRY_LABEL, Cluster, DemoError, DemoNode
 from spegel_gossip.cli.demo.image import DemoImage, invalid_blobs, make_image
 from spegel_gossip.cli.demo.state import (
     DemoState,
+    DemoStep,
     NodeState,
-    Step,
     StepState,
     by_number,
     megabytes,
@@ -41,7 +41,7 @@ DETECTION_TIMEOUT: Final = 30.0
 SLOWEST_BYTES_PER_SECOND: Final = 10_000_000
 """The lowest expected transfer rate over loopback, from which the pull timeout is calculated."""
 
-MAX_NAMES: Final = 4
+MAX_NAMES_SHOWN: Final = 4
 """Maximum node names in one line. Longer lists are shown as a count."""
 
 REPOSITORY: Final = "demo/app"
@@ -71,7 +71,7 @@ class StepRunner:
         self._demo = demo
         self._write = write
         self._logs = logs
-        self._step = Step("")
+        self._step = DemoStep("")
 
     @asynccontextmanager
     async def step(self, number: int, limit: float) -> AsyncIterator[None]:
@@ -149,11 +149,11 @@ class Scenario:
 
         count, newcomer = len(self._initial_nodes), self._newcomer.name
         demo.steps = [
-            Step(f"{count} nodes form a cluster, and a registry starts with one image"),
-            Step(f"all {count} nodes pull the image together; the registry sends it once"),
-            Step("the node that fetched the most from the registry is killed"),
-            Step("the registry is stopped"),
-            Step(f"{newcomer} joins late and pulls the whole image from its peers"),
+            DemoStep(f"{count} nodes form a cluster, and a registry starts with one image"),
+            DemoStep(f"all {count} nodes pull the image together; the registry sends it once"),
+            DemoStep("the node that fetched the most from the registry is killed"),
+            DemoStep("the registry is stopped"),
+            DemoStep(f"{newcomer} joins late and pulls the whole image from its peers"),
         ]
 
     async def run(self) -> None:
@@ -162,7 +162,7 @@ class Scenario:
             image = await self._start_cluster()
         async with runner.step(1, self._pull_timeout):
             await self._pull_all_at_once(image)
-        victim = max(self._initial_nodes, key=lambda node: self._sources(node)[REGISTRY])
+        victim = max(self._initial_nodes, key=lambda node: self._sources(node)[REGISTRY_LABEL])
         # The victim is known only after the pulls.
         self._demo.steps[2].title = f"{victim.name}, which fetched the most from the registry, is killed"
         rest = [node for node in self._initial_nodes if node is not victim]
@@ -284,7 +284,7 @@ class Scenario:
         A sender may have written more: a manifest, or a piece that another node delivered first.
         """
         credited = sum((self._sources(node) for node in readers), Counter[str]())
-        del credited[REGISTRY]
+        del credited[REGISTRY_LABEL]
 
         async def poll() -> object:
             return dict(credited - (await _uploaded(senders) - before))
@@ -356,7 +356,7 @@ async def _seen_by(node: DemoNode) -> object:
 
 
 def _abbreviate(names: Sequence[str]) -> str:
-    if len(names) > MAX_NAMES:
+    if len(names) > MAX_NAMES_SHOWN:
         return f"{len(names)} nodes"
     *most, last = by_number(names)
     return f"{', '.join(most)} and {last}" if most else last

@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoNode
+from spegel_gossip.cli.demo.cluster import REGISTRY_LABEL, Cluster, DemoNode
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between polls of the nodes.
@@ -40,7 +40,7 @@ class StepState(Enum):
 
 
 @dataclass(slots=True)
-class Step:
+class DemoStep:
     title: str
     state: StepState = StepState.PENDING
     started_at: float = 0.0
@@ -69,7 +69,7 @@ class NodeState:
 class DemoState:
     """Everything that the demo's live view displays: the steps, the nodes and the registry."""
 
-    steps: Sequence[Step] = ()
+    steps: Sequence[DemoStep] = ()
     nodes: dict[str, NodeState] = field(default_factory=dict)
     size: int = 0
     """The bytes of the image's layers and config."""
@@ -81,7 +81,7 @@ class DemoState:
     def traffic_totals(self) -> tuple[int, int]:
         """Return how many bytes the pulls took from the registry, and from other nodes."""
         sources: Counter[str] = sum((node.by_source for node in self.nodes.values()), Counter())
-        return sources[REGISTRY], sources.total() - sources[REGISTRY]
+        return sources[REGISTRY_LABEL], sources.total() - sources[REGISTRY_LABEL]
 
     def seconds(self, now: float) -> float:
         """Return the seconds since the first step began."""
@@ -114,4 +114,6 @@ async def poll_nodes(cluster: Cluster, demo: DemoState) -> None:
 async def update_sources(node: DemoNode, shown: NodeState) -> None:
     if (activity := await node.query("/activity")) is not None:
         # Counts only grow, so a response that arrives late changes nothing.
-        shown.by_source |= Counter({name or REGISTRY: count for name, count in activity["sources"].items()})
+        shown.by_source |= Counter(
+            {name or REGISTRY_LABEL: count for name, count in activity["sources"].items()}
+        )

@@ -17,8 +17,8 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from spegel_gossip.cli.demo.cluster import REGISTRY
-from spegel_gossip.cli.demo.state import DemoState, NodeState, Step, StepState, by_number, megabytes
+from spegel_gossip.cli.demo.cluster import REGISTRY_LABEL
+from spegel_gossip.cli.demo.state import DemoState, DemoStep, NodeState, StepState, by_number, megabytes
 
 COLOURS = ("cyan", "green", "magenta", "blue", "bright_red", "bright_cyan", "bright_green", "bright_magenta")
 REGISTRY_COLOUR = "yellow"
@@ -65,7 +65,7 @@ def draw(demo: DemoState, now: float, width: int) -> RenderableType:
     )
 
 
-def draw_steps(steps: Sequence[Step], now: float, *, with_all_checks: bool = False) -> RenderableType:
+def draw_steps(steps: Sequence[DemoStep], now: float, *, with_all_checks: bool = False) -> RenderableType:
     """Render the list of demo steps.
 
     Passed checks are listed under the running step, or under every step if `with_all_checks` is set.
@@ -101,7 +101,7 @@ def _draw_nodes(demo: DemoState, *, is_wide: bool) -> RenderableType:
             describe_sources(node, named),
         )
     table.add_row(
-        Text(REGISTRY, f"bold {REGISTRY_COLOUR}"),
+        Text(REGISTRY_LABEL, f"bold {REGISTRY_COLOUR}"),
         Text(demo.registry_state, _STATES.get(demo.registry_state, "dim")),
     )
     return table
@@ -117,7 +117,7 @@ def _state(node: NodeState, running_nodes: int) -> Text:
 
 def _progress(node: NodeState, size: int, width: int) -> Text:
     text, received = Text(), 0
-    for source in sorted(by_number(node.by_source), key=lambda name: name != REGISTRY):
+    for source in sorted(by_number(node.by_source), key=lambda name: name != REGISTRY_LABEL):
         received += node.by_source[source]
         cells = round(width * min(1.0, received / size)) - len(text)
         text.append("█" * cells, "bright_black" if node.is_killed else _colour(source))
@@ -147,7 +147,7 @@ def _draw_totals(demo: DemoState) -> RenderableType:
 
 
 def _colour(name: str) -> str:
-    if name == REGISTRY:
+    if name == REGISTRY_LABEL:
         return REGISTRY_COLOUR
     number = name.rpartition("-")[2]
     return COLOURS[(int(number) - 1) % len(COLOURS)] if number.isdigit() else "default"

@@ -18,7 +18,7 @@ from spegel_gossip.oci.reference import Reference, without_transport
 MAX_IMAGES: Final = 30_000
 """Maximum number of distinct images listed, so that the list fits in the pod's memory limit."""
 
-MAX_HOLDERS: Final = 3
+MAX_HOLDERS_SHOWN: Final = 3
 """Maximum number of nodes named per image. The `holders` command lists more."""
 
 
@@ -48,7 +48,7 @@ class _Copies:
         if zone and zone not in self.zones:
             insort(self.zones, zone)
         insort(self.holders, node)
-        del self.holders[MAX_HOLDERS:]
+        del self.holders[MAX_HOLDERS_SHOWN:]
 
     def risk(self, wanted: int) -> str:
         if self.count == 0:
@@ -61,7 +61,7 @@ class _Copies:
         return f"single copy{suffix}" if fewest == 1 else ""
 
 
-class Catalog:
+class ClusterCatalog:
     """Merges the members' image lists. Memory use depends on the number of distinct images, not members."""
 
     def __init__(self) -> None:

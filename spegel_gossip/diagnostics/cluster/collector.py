@@ -31,7 +31,7 @@ normally name its recipient, which is unknown here. Paths under /gossip/ are exe
 release.
 """
 
-REQUEST_TIMEOUT: Final = 3.0
+REPORT_TIMEOUT: Final = 3.0
 IDENTIFY_TIMEOUT: Final = 2.0
 
 PREPARATION_TIMEOUT: Final = 25.0
@@ -133,7 +133,7 @@ class Collector:
     async def _request(self, peer: Peer, path: str) -> tuple[int, bytes]:
         if peer.name == self._own_name:
             return await self._own_report(path)
-        response = await self._client.call(peer, "GET", path, timeout=REQUEST_TIMEOUT)
+        response = await self._client.call(peer, "GET", path, timeout=REPORT_TIMEOUT)
         return response.status, response.body
 
     async def _own_report(self, path: str) -> tuple[int, bytes]:

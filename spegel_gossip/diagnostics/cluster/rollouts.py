@@ -15,7 +15,7 @@ from spegel_gossip.ledger.downloads import REGISTRY
 MAX_ROWS: Final = 40
 """Maximum number of pulling nodes listed per roll-out. Those that need attention come first."""
 
-MAX_HOLDERS: Final = 8
+MAX_SENDERS_SHOWN: Final = 8
 """Maximum number of listed nodes that only sent the image, the largest senders first."""
 
 MAX_LINKS: Final = 16
@@ -87,7 +87,7 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
         "warm": states["warm"],
         "upstream": sent[REGISTRY],
         "peers": sent.total() - sent[REGISTRY],
-        "tree": [row(name) for name in [REGISTRY] * (REGISTRY in sent) + holders[:MAX_HOLDERS] + shown],
+        "tree": [row(name) for name in [REGISTRY] * (REGISTRY in sent) + holders[:MAX_SENDERS_SHOWN] + shown],
         "more": len(pulls) - len(shown),
     }
 

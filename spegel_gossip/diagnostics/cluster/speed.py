@@ -20,18 +20,18 @@ from prometheus_client import Counter, Gauge, Histogram
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls, milliseconds
 from spegel_gossip.diagnostics.cluster.shapes import SpeedShape, TimedPullsShape
 from spegel_gossip.ledger.downloads import REGISTRY
-from spegel_gossip.ledger.pulls import MainSource, Pull
+from spegel_gossip.ledger.pulls import MainSource, PullRecord
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import format_bytes, format_count
 
 SIZE_CLASSES: Final = {"0-10MB": 10**7, "10MB-100MB": 10**8, "100MB-1GB": 10**9, "1GB+": math.inf}
 """Each class of pulls, with the number of new bytes at which the next begins."""
 
-MAX_PULLS: Final = 64
+MAX_TIMED_PULLS: Final = 64
 MAX_PAIRS_PER_IMAGE: Final = 8
 MAX_CANDIDATES_PER_IMAGE: Final = 64
 PULLS_PER_TURN: Final = 2_000
-PULL_TTL: Final = 7 * 86_400.0
+TIMED_PULL_TTL: Final = 7 * 86_400.0
 
 TOLERANCE: Final = 0.1
 """The share by which two byte counts can differ and be about the same."""
@@ -69,9 +69,9 @@ class PullTimes:
 
     def __init__(self, wall_clock: Callable[[], float]) -> None:
         self._wall_clock = wall_clock
-        self._pulls: deque[tuple[float, TimedPulls]] = deque(maxlen=MAX_PULLS)
+        self._pulls: deque[tuple[float, TimedPulls]] = deque(maxlen=MAX_TIMED_PULLS)
 
-    def add(self, _name: Reference, pull: Pull, layers: int) -> None:
+    def add(self, _name: Reference, pull: PullRecord, layers: int) -> None:
         if pull.stored_at is None or pull.root is None or not pull.is_timed or not (layers or pull.copied):
             return
         source, seconds = pull.main_source, pull.stored_at - pull.started_at
@@ -92,7 +92,7 @@ class PullTimes:
         self._pulls.append((pull.stored_at, timed))
 
     def report(self, now: float) -> tuple[TimedPulls, ...]:
-        return tuple(pull for stored_at, pull in self._pulls if now - stored_at < PULL_TTL)
+        return tuple(pull for stored_at, pull in self._pulls if now - stored_at < TIMED_PULL_TTL)
 
 
 class Pair(NamedTuple):

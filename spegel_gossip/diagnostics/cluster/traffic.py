@@ -20,7 +20,7 @@ import trio
 from msgspec.structs import asdict, astuple, replace
 from prometheus_client import Counter
 
-from spegel_gossip.diagnostics.cluster.collector import REQUEST_TIMEOUT
+from spegel_gossip.diagnostics.cluster.collector import REPORT_TIMEOUT
 from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, PullProgress, TrafficUpdate, milliseconds
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Peer
@@ -201,7 +201,7 @@ async def _send(
 ) -> None:
     # Any response counts: a release without this route cannot be a witness, however often it is asked.
     with suppress(WireError):
-        await client.call(witness, "POST", TRAFFIC_PATH, body=body, timeout=REQUEST_TIMEOUT)
+        await client.call(witness, "POST", TRAFFIC_PATH, body=body, timeout=REPORT_TIMEOUT)
         sent[witness.name] = own
 
 

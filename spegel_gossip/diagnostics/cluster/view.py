@@ -17,7 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
+from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
 from spegel_gossip.diagnostics.cluster.reports import (
@@ -55,7 +55,7 @@ DEPARTURE_GRACE: Final = 120.0
 Kubernetes keeps the pod of a deleted Node for about a minute, and DNS caches its address for 30 s more.
 """
 
-MAX_ROLLOUTS: Final = 6
+MAX_ROLLOUTS_SHOWN: Final = 6
 MAX_PAGE_IMAGES: Final = 25
 MAX_PATTERN_LENGTH: Final = 512
 ROWS_PER_TURN: Final = 256
@@ -218,7 +218,7 @@ class ClusterView:
             return "pulling" not in states, "stalled" not in states, min(ages), image
 
         rollouts = []
-        for image in heapq.nsmallest(MAX_ROLLOUTS, pulls, key=priority):
+        for image in heapq.nsmallest(MAX_ROLLOUTS_SHOWN, pulls, key=priority):
             await trio.lowlevel.checkpoint()
             rollouts.append(rollout(image, pulls[image], live=zones))
         down = Counter(registry for report in reports.values() for registry in report.registries_down)
@@ -238,7 +238,7 @@ class ClusterView:
 
     async def _poll_images(self, node: str | None = None) -> CatalogShape:
         peers = [Peer.of(detail) for detail in self._live() if node in {None, detail.member.name}]
-        catalog = Catalog()
+        catalog = ClusterCatalog()
 
         def accept(peer: Peer, data: bytes) -> None:
             catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)

@@ -15,8 +15,8 @@ import trio
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
 from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import Depth, Outcome, ProbeResult
-from spegel_gossip.endpoint.resolve.prober import Prober
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
@@ -55,10 +55,12 @@ def check_registry(name: Reference, settings: Mapping[str, str], method: str) ->
     return _report(name, result, _POD_CAVEAT if environment_of(containerd) is None else "")
 
 
-async def _probe(prober: Prober, name: Reference, depth: Depth) -> ProbeResult:
+async def _probe(prober: RegistryProber, name: Reference, depth: Depth) -> ProbeResult:
     with trio.move_on_after(TIMEOUT):
         return await prober.probe(name, depth)
-    return ProbeResult(Outcome.FAILED, f"{name.registry}: no result within {TIMEOUT:g} s", Progress.CONNECTED)
+    return ProbeResult(
+        ProbeOutcome.FAILED, f"{name.registry}: no result within {TIMEOUT:g} s", Progress.CONNECTED
+    )
 
 
 def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport:
@@ -68,24 +70,24 @@ def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport
     what = f"manifest {name.digest or name.tag} of {name.repository}"
     status = RegistryStatus.FAILING
     # A cache's 404 says little while the registry behind it fails.
-    match server.outcome if result.outcome is Outcome.NOT_FOUND else result.outcome:
-        case Outcome.FOUND if result.lookup_seconds >= SLOW_RESPONSE:
+    match server.outcome if result.outcome is ProbeOutcome.NOT_FOUND else result.outcome:
+        case ProbeOutcome.FOUND if result.lookup_seconds >= SLOW_RESPONSE:
             summary = f"the DNS lookup for {name.registry} takes {result.lookup_seconds:.0f} s"
             remedy = "check the node's /etc/resolv.conf"
-        case Outcome.FOUND if result.response_seconds >= SLOW_RESPONSE:
+        case ProbeOutcome.FOUND if result.response_seconds >= SLOW_RESPONSE:
             summary = (
                 f"the registry is slow: {name.registry} takes {result.response_seconds:.0f} s to respond"
             )
             remedy = _CHECK_PATH
-        case Outcome.FOUND:
+        case ProbeOutcome.FOUND:
             return RegistryReport(summary=f"the registry serves the image now ({result.detail})")
-        case Outcome.DENIED:
+        case ProbeOutcome.DENIED:
             status, summary = RegistryStatus.DENIED, f"the registry denied access to {what} ({detail})"
             remedy = "check the image name and the pod's imagePullSecrets"
-        case Outcome.NOT_FOUND:
+        case ProbeOutcome.NOT_FOUND:
             status, summary = RegistryStatus.NOT_FOUND, f"the registry does not have {what} ({detail})"
             remedy = "check the image name"
-        case Outcome.THROTTLED:
+        case ProbeOutcome.THROTTLED:
             summary, remedy = f"rate limited by {detail}", "try again later, or pull with a login"
         case _ if server.progress is Progress.NO_SERVER:
             summary, remedy = detail, "set `server` in hosts.toml to the registry's URL"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from spegel_gossip.endpoint.resolve.probe import EndpointsOf, Outcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import EndpointsOf, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -34,7 +34,7 @@ class Access:
         """Publish the registry's response above all earlier ones, even if those came from a wrong clock."""
         if result.endpoint is not None and result.proves_public:
             key = _key(FactKind.PUBLIC, repository_of(name), result.endpoint)
-        elif result.outcome is Outcome.DENIED:
+        elif result.outcome is ProbeOutcome.DENIED:
             key = FactKey(FactKind.PRIVATE, repository_of(name))
         else:
             return
@@ -45,9 +45,9 @@ class Access:
         return await self._latest(await self._listing_keys(name)) > 0
 
     async def record_listing(self, name: Reference, result: ProbeResult, at_ms: int) -> None:
-        if result.endpoint is not None and result.outcome is Outcome.FOUND:
+        if result.endpoint is not None and result.outcome is ProbeOutcome.FOUND:
             self.facts.publish(_key(FactKind.LISTED, str(name), result.endpoint), Fact(at_ms))
-        elif result.outcome is Outcome.NOT_FOUND:
+        elif result.outcome is ProbeOutcome.NOT_FOUND:
             for key in await self._listing_keys(name):
                 self.facts.withdraw(key)
 

@@ -15,7 +15,7 @@ MEMORY: Final = 600.0
 """Seconds after which evidence about a registry expires. The kubelet retries a pull within 300 s."""
 
 
-class State(IntEnum):
+class BreakerState(IntEnum):
     """The values are the columns of the table below."""
 
     CLOSED = 0
@@ -58,7 +58,7 @@ class Step(Enum):
     FALL_BACK = auto()
 
 
-_CLOSED, _OPEN, _STALLED = State
+_CLOSED, _OPEN, _STALLED = BreakerState
 _CHECK, _PROBE, _DEFER, _FALL_BACK = Step
 
 # fmt: off
@@ -79,11 +79,11 @@ _EVIDENCE: Final = frozenset({Event.RESPONSE, Event.FAILURE, Event.LATE_FAILURE}
 
 @dataclass(slots=True)
 class Breaker:
-    _state: State = State.CLOSED
+    _state: BreakerState = BreakerState.CLOSED
     _observed_at: float = -math.inf
 
-    def state(self, now: float) -> State:
-        return self._state if now - self._observed_at < MEMORY else State.CLOSED
+    def state(self, now: float) -> BreakerState:
+        return self._state if now - self._observed_at < MEMORY else BreakerState.CLOSED
 
     def handle(self, event: Event, at: float) -> Step:
         """Apply an event, and return the next step of the pull that it belongs to.

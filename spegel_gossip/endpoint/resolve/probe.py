@@ -13,7 +13,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
 
-PATIENCE: Final = 30.0
+PROBE_PATIENCE: Final = 30.0
 """Seconds that a probe waits for a DNS lookup or a response. containerd 2.x waits as long for a response."""
 
 CHECK_PATIENCE: Final = 1.0
@@ -42,7 +42,7 @@ class Depth(Enum):
         return self in {Depth.CONNECT, Depth.PING}
 
 
-class Outcome(IntEnum):
+class ProbeOutcome(IntEnum):
     """The result of probing a registry endpoint, ordered from best to worst.
 
     If a registry has several endpoints, the best of their results is used.
@@ -63,7 +63,7 @@ class Outcome(IntEnum):
 
     @property
     def is_failure(self) -> bool:
-        return self >= Outcome.FAILED
+        return self >= ProbeOutcome.FAILED
 
 
 class Doubt(Enum):
@@ -82,7 +82,7 @@ class Doubt(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    outcome: Outcome
+    outcome: ProbeOutcome
     detail: str
     """A description for operators, such as `registry.example: connection refused`."""
 
@@ -121,7 +121,9 @@ class ProbeResult:
     def proves_public(self) -> bool:
         """Whether the registry itself served the request without any credential."""
         return (
-            self.outcome is Outcome.FOUND and self.endpoint is not None and self.endpoint.shows_public_access
+            self.outcome is ProbeOutcome.FOUND
+            and self.endpoint is not None
+            and self.endpoint.shows_public_access
         )
 
 

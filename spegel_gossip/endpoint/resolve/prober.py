@@ -29,9 +29,9 @@ from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.dial import Dialer, RuntimeView, SlowLookupError
 from spegel_gossip.endpoint.resolve.probe import (
     CHECK_PATIENCE,
-    PATIENCE,
+    PROBE_PATIENCE,
     Depth,
-    Outcome,
+    ProbeOutcome,
     ProbeResult,
     query_for,
 )
@@ -72,16 +72,16 @@ _SCHEME: Final = re.compile(r"([\w-]+)(?:\s+(?![\s=])|$)")
 
 
 _BY_STATUS: Final = {
-    200: Outcome.FOUND,
-    206: Outcome.FOUND,
-    401: Outcome.DENIED,
-    403: Outcome.DENIED,
-    404: Outcome.NOT_FOUND,
-    429: Outcome.THROTTLED,
+    200: ProbeOutcome.FOUND,
+    206: ProbeOutcome.FOUND,
+    401: ProbeOutcome.DENIED,
+    403: ProbeOutcome.DENIED,
+    404: ProbeOutcome.NOT_FOUND,
+    429: ProbeOutcome.THROTTLED,
 }
 
 
-class Prober:
+class RegistryProber:
     def __init__(self, view_of: Callable[[str], RuntimeView]) -> None:
         """`view_of(registry)` runs in a worker thread, so it may block."""
         self._view_of = view_of
@@ -106,12 +106,12 @@ class Prober:
         try:
             view = await self._view(name.registry)
         except (OSError, ValueError) as exc:
-            return ProbeResult(Outcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
+            return ProbeResult(ProbeOutcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
         endpoints = [endpoint for endpoint in view.endpoints if endpoint.can_resolve_tags or name.digest]
         endpoints = [endpoint for endpoint in endpoints if not (skips_caches and endpoint.is_cache)]
         if not endpoints:
             detail = f"hosts.toml for {name.registry} lists no server besides the mirror"
-            return ProbeResult(Outcome.FAILED, detail, Progress.NO_SERVER)
+            return ProbeResult(ProbeOutcome.FAILED, detail, Progress.NO_SERVER)
         for _ in range(ATTEMPTS_WHEN_STALLED):
             stalled = trio.Event()
             async with trio.open_nursery() as nursery:
@@ -120,7 +120,7 @@ class Prober:
                 nursery.cancel_scope.cancel()
             if not (result.outcome.is_failure and stalled.is_set()):
                 return result
-        return ProbeResult(Outcome.INCONCLUSIVE, "the mirror process stalled while probing the registry")
+        return ProbeResult(ProbeOutcome.INCONCLUSIVE, "the mirror process stalled while probing the registry")
 
 
 async def _probe_all(
@@ -132,7 +132,7 @@ async def _probe_all(
     async def run(endpoint: RegistryEndpoint, done: trio.Event) -> None:
         results[endpoint] = await _probe_endpoint(view, endpoint, name, depth)
         # With its credentials and CA, containerd would probably get no further than this endpoint.
-        if results[endpoint].outcome <= Outcome.INCONCLUSIVE:
+        if results[endpoint].outcome <= ProbeOutcome.INCONCLUSIVE:
             nursery.cancel_scope.cancel()
         done.set()
 
@@ -160,7 +160,7 @@ async def _probe_endpoint(
     repository = name.repository if depth.is_check else endpoint.repository_for(name.repository)
     if repository is None:
         detail = f"{_host_of(endpoint.url)}: cannot tell how containerd rewrites {name.repository}"
-        return ProbeResult(Outcome.INCONCLUSIVE, detail, endpoint=endpoint)
+        return ProbeResult(ProbeOutcome.INCONCLUSIVE, detail, endpoint=endpoint)
     exchange = partial(_Exchange, view, endpoint, name, repository, depth)
     verified = exchange(verify=True)
     result = await verified.run()
@@ -169,7 +169,7 @@ async def _probe_endpoint(
     unverified = await exchange(verify=False).run()
     if unverified.outcome.is_failure:
         return unverified
-    is_found = unverified.outcome is Outcome.FOUND and not depth.is_check
+    is_found = unverified.outcome is ProbeOutcome.FOUND and not depth.is_check
     is_bad = error.verify_code not in _UNKNOWN_ISSUER or is_found
     return replace(result, progress=unverified.progress, has_bad_certificate=is_bad)
 
@@ -210,7 +210,7 @@ class _Exchange:
         self._repository = repository
         self._depth = depth
         self._verify = verify
-        self._patience = CHECK_PATIENCE if depth.is_check else PATIENCE
+        self._patience = CHECK_PATIENCE if depth.is_check else PROBE_PATIENCE
         self._dialer = Dialer(view.root, self._patience, self._connected)
         self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
@@ -233,7 +233,9 @@ class _Exchange:
         proxy = self._view.proxy_of(self._url)
         through = "" if proxy is None else f" through the proxy {_host_of(proxy)}"
         return ProbeResult(
-            outcome if outcome <= Outcome.DENIED or self._is_like_containerd() else Outcome.INCONCLUSIVE,
+            outcome
+            if outcome <= ProbeOutcome.DENIED or self._is_like_containerd()
+            else ProbeOutcome.INCONCLUSIVE,
             f"{_host_of(self._url)}{through}: {detail}",
             self._progress,
             endpoint=self._endpoint,
@@ -253,19 +255,19 @@ class _Exchange:
             return self._status >= 500 and urlsplit(endpoint.url).path == "/v2"
         return not endpoint.headers or _is_same_origin(self._url, endpoint.url)
 
-    async def _classify(self) -> tuple[Outcome, str]:
+    async def _classify(self) -> tuple[ProbeOutcome, str]:
         try:
             with self._deadline:
                 return await self._exchange()
         except SlowLookupError:
-            outcome = Outcome.INCONCLUSIVE if self._depth.is_check else Outcome.FAILED
+            outcome = ProbeOutcome.INCONCLUSIVE if self._depth.is_check else ProbeOutcome.FAILED
             return outcome, f"DNS lookup: i/o timeout after {self._patience:g} s"
         except httpcore.ConnectTimeout:
-            return Outcome.UNREACHABLE, "connect: i/o timeout"
+            return ProbeOutcome.UNREACHABLE, "connect: i/o timeout"
         except _WebPageError:
-            return Outcome.FAILED, "a web page instead of a registry's response"
+            return ProbeOutcome.FAILED, "a web page instead of a registry's response"
         except _UnusableSettingsError as exc:
-            return Outcome.INCONCLUSIVE, f"cannot load the client certificate ({exc})"
+            return ProbeOutcome.INCONCLUSIVE, f"cannot load the client certificate ({exc})"
         except (httpcore.NetworkError, httpcore.RemoteProtocolError, OSError) as exc:
             if isinstance(cause := _root_cause(exc), ssl.SSLCertVerificationError):
                 self.certificate_error = cause
@@ -273,31 +275,33 @@ class _Exchange:
         except httpcore.ProxyError as exc:
             if self._progress is Progress.CONNECTED:
                 self._progress = Progress.NONE  # only the proxy was reached
-            return Outcome.FAILED if str(exc).startswith("5") else Outcome.INCONCLUSIVE, f"proxy error {exc}"
+            return ProbeOutcome.FAILED if str(exc).startswith(
+                "5"
+            ) else ProbeOutcome.INCONCLUSIVE, f"proxy error {exc}"
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
-            return Outcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
-        outcome = Outcome.INCONCLUSIVE if self._depth.is_check else Outcome.FAILED
+            return ProbeOutcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
+        outcome = ProbeOutcome.INCONCLUSIVE if self._depth.is_check else ProbeOutcome.FAILED
         return outcome, f"timeout awaiting response headers after {self._patience:g} s"
 
-    async def _exchange(self) -> tuple[Outcome, str]:
+    async def _exchange(self) -> tuple[ProbeOutcome, str]:
         if self._depth is Depth.CONNECT:
             target = urlsplit(self._view.proxy_of(self._url) or self._url)
             port = target.port or (443 if target.scheme == "https" else 80)
             await (await self._dialer.connect_tcp(target.hostname or "", port)).aclose()
-            return Outcome.INCONCLUSIVE, "connected"
+            return ProbeOutcome.INCONCLUSIVE, "connected"
         if self._depth.is_check:
             status = (await self._call("GET", self._api_url(""))).status
         elif self._depth is Depth.BLOB:
             response = await self._authorized("GET", f"blobs/{self._name.digest}")
             status = response.status
             if status >= 400 and _host_of(response.url) != _host_of(self._endpoint.url):
-                return Outcome.FAILED, _status_text(status)  # credentials would not be sent there
+                return ProbeOutcome.FAILED, _status_text(status)  # credentials would not be sent there
         else:
             status = await self._pull()
             # A firewall's block page is a 403 too.
             if status in {200, 401, 404} or (status == 403 and self._progress is Progress.RESPONDED):
                 self._progress = Progress.COMPLETED
-        outcome = Outcome.FAILED if status >= 500 else _BY_STATUS.get(status, Outcome.INCONCLUSIVE)
+        outcome = ProbeOutcome.FAILED if status >= 500 else _BY_STATUS.get(status, ProbeOutcome.INCONCLUSIVE)
         return outcome, _status_text(status)
 
     async def _pull(self) -> int:
@@ -455,21 +459,21 @@ def _next_download(content: bytes) -> str | None:
     return None if manifest.config is None else f"blobs/{manifest.config.digest}"
 
 
-def _classify_error(error: BaseException) -> tuple[Outcome, str]:
+def _classify_error(error: BaseException) -> tuple[ProbeOutcome, str]:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return Outcome.INCONCLUSIVE, f"certificate error ({error.verify_message})"
+        return ProbeOutcome.INCONCLUSIVE, f"certificate error ({error.verify_message})"
     if isinstance(error, ssl.SSLError):
         # A load balancer without backends closes the connection during the handshake.
         if isinstance(error, ssl.SSLEOFError | ssl.SSLSyscallError) or "EOF" in (error.reason or ""):
-            return Outcome.FAILED, "connection closed"
-        return Outcome.INCONCLUSIVE, f"TLS error ({error.reason})"
+            return ProbeOutcome.FAILED, "connection closed"
+        return ProbeOutcome.INCONCLUSIVE, f"TLS error ({error.reason})"
     if isinstance(error, socket.gaierror):
         cause = "timeout or server failure" if error.errno == socket.EAI_AGAIN else "no such host"
-        return Outcome.FAILED, f"DNS lookup failed: {cause}"
+        return ProbeOutcome.FAILED, f"DNS lookup failed: {cause}"
     if isinstance(error, OSError) and error.errno:
-        outcome = Outcome.INCONCLUSIVE if error.errno in _LOCAL_ERRORS else Outcome.FAILED
+        outcome = ProbeOutcome.INCONCLUSIVE if error.errno in _LOCAL_ERRORS else ProbeOutcome.FAILED
         return outcome, os.strerror(error.errno).lower()
-    return Outcome.FAILED, "connection closed"
+    return ProbeOutcome.FAILED, "connection closed"
 
 
 def _root_cause(error: BaseException) -> BaseException:

@@ -24,7 +24,7 @@ from spegel_gossip.endpoint.resolve.decision import (
     effective_policy,
 )
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
-from spegel_gossip.endpoint.resolve.probe import Depth, EndpointsOf, Outcome, Probe
+from spegel_gossip.endpoint.resolve.probe import Depth, EndpointsOf, Probe, ProbeOutcome
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
 from spegel_gossip.endpoint.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.endpoint.responses import (
@@ -357,7 +357,7 @@ class Resolver:
         name = self._requested_as.get(digest)
         if name is not None and all(pull.is_by_choice for pull in self._cluster_pulls(digest)):
             with trio.move_on_after(BLOB_PROBE_TIMEOUT):
-                return (await self._probe(name, Depth.BLOB)).outcome <= Outcome.DENIED
+                return (await self._probe(name, Depth.BLOB)).outcome <= ProbeOutcome.DENIED
         return False
 
     def _cluster_pulls(self, digest: Digest) -> list[ClusterPull]:

@@ -16,16 +16,23 @@ from spegel_gossip.endpoint.resolve.access import Access
 from spegel_gossip.endpoint.resolve.breaker import (
     MEMORY,
     Breaker,
+    BreakerState,
     Event,
     Progress,
-    State,
     Step,
     Trust,
     is_outage,
     trust,
 )
 from spegel_gossip.endpoint.resolve.decision import RegistryState
-from spegel_gossip.endpoint.resolve.probe import PATIENCE, Depth, EndpointsOf, Outcome, Probe, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import (
+    PROBE_PATIENCE,
+    Depth,
+    EndpointsOf,
+    Probe,
+    ProbeOutcome,
+    ProbeResult,
+)
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
@@ -45,7 +52,7 @@ NEAR: Final = 0.05
 PROBE_WAIT: Final = 4.5
 """Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
 
-PATIENT_WAIT: Final = PATIENCE + PROBE_WAIT
+PATIENT_WAIT: Final = PROBE_PATIENCE + PROBE_WAIT
 """The same for a pull that would hang at a silent registry, so that no retry would follow."""
 
 ATTEMPTS: Final = 3
@@ -68,9 +75,12 @@ MAX_PROBES: Final = 256
 MAX_REGISTRIES: Final = 256
 MAX_SURVEYED: Final = 4_096
 
-_STATES: Final = {Outcome.FOUND: RegistryState.HAS_IMAGE, Outcome.NOT_FOUND: RegistryState.LACKS_IMAGE}
-_NO_RESULT: Final = ProbeResult(Outcome.INCONCLUSIVE, "no registry outage has been detected")
-_PENDING: Final = ProbeResult(Outcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
+_STATES: Final = {
+    ProbeOutcome.FOUND: RegistryState.HAS_IMAGE,
+    ProbeOutcome.NOT_FOUND: RegistryState.LACKS_IMAGE,
+}
+_NO_RESULT: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, "no registry outage has been detected")
+_PENDING: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
 _FIX_PROBES: Final = (
     "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
     "certificates as containerd"
@@ -198,7 +208,11 @@ class Upstreams:
         if self._is_declared_down(name.registry):
             return _DECLARED
         step, result = await self._await(name, Depth.RESOLVE, may_hang=may_hang)
-        if result.outcome is Outcome.THROTTLED and not result.doubt and await self.access.is_public(name):
+        if (
+            result.outcome is ProbeOutcome.THROTTLED
+            and not result.doubt
+            and await self.access.is_public(name)
+        ):
             return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
         if result.outcome in _STATES:
             return Assessment(
@@ -206,7 +220,7 @@ class Upstreams:
             )
         return replace(
             self._assessment(name.registry, step, result),
-            is_probed=result.outcome is Outcome.DENIED,
+            is_probed=result.outcome is ProbeOutcome.DENIED,
             probe=result,
         )
 
@@ -256,7 +270,7 @@ class Upstreams:
         if self._is_declared_down(registry):
             return _DECLARED
         known = self._registries.get(registry)
-        if known is None or known.breaker.state(trio.current_time()) is State.CLOSED:
+        if known is None or known.breaker.state(trio.current_time()) is BreakerState.CLOSED:
             return Assessment(RegistryState.UNDISCLOSED, _NO_RESULT.detail)
         return self._assessment(registry, Step.FALL_BACK)
 
@@ -372,10 +386,10 @@ class Upstreams:
         registry = self._registry(name.registry)
         is_recent = trio.current_time() - registry.ended_at < UNREACHABLE_INTERVAL
         probe = registry.latest
-        if probe is None or not (is_recent and probe.result.outcome is Outcome.UNREACHABLE):
+        if probe is None or not (is_recent and probe.result.outcome is ProbeOutcome.UNREACHABLE):
             probe = self._start(name, depth)
             probe.is_awaited = True
-            is_stalled = registry.breaker.state(trio.current_time()) is State.STALLED
+            is_stalled = registry.breaker.state(trio.current_time()) is BreakerState.STALLED
             with trio.move_on_after(PATIENT_WAIT if may_hang and not is_stalled else PROBE_WAIT):
                 await probe.done.wait()
         return registry.breaker.handle(probe.event, probe.started_at), probe.result
@@ -402,7 +416,7 @@ class Upstreams:
         self._publish(name, probe.depth, result)
         if result.outcome.is_failure:
             await self._copy_progress(name.registry)
-        is_slow = probe.depth is Depth.PING and result.outcome is Outcome.INCONCLUSIVE
+        is_slow = probe.depth is Depth.PING and result.outcome is ProbeOutcome.INCONCLUSIVE
         if is_slow and self._progress(name.registry) is Progress.CONNECTED:
             self._queue_survey(name, name.registry)  # slowness often precedes an outage
         probe.result = result
@@ -410,7 +424,7 @@ class Upstreams:
             probe.event = Event.RESPONSE
         elif result.is_silent:
             probe.event = Event.LATE_FAILURE
-        elif probe.depth.is_check and result.outcome is not Outcome.UNREACHABLE:
+        elif probe.depth.is_check and result.outcome is not ProbeOutcome.UNREACHABLE:
             probe.event = Event.CHECK_FAILED
         else:
             probe.event = Event.LATE_FAILURE if is_late and not probe.depth.is_check else Event.FAILURE
@@ -429,8 +443,8 @@ class Upstreams:
             result = await self._without_cache_miss(probe.name.registry, await self._probe(probe.name))
             attempts += 1
             average = (trio.current_time() - probe.started_at) / attempts
-            is_over = attempts == ATTEMPTS or average * (attempts + 1) > PATIENCE
-            if result.outcome is not Outcome.FAILED or is_over:
+            is_over = attempts == ATTEMPTS or average * (attempts + 1) > PROBE_PATIENCE
+            if result.outcome is not ProbeOutcome.FAILED or is_over:
                 return result
             await trio.sleep(ATTEMPT_INTERVAL)
 
@@ -441,15 +455,15 @@ class Upstreams:
         stands.
         """
         server = result.server
-        if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:
+        if result.outcome is not ProbeOutcome.NOT_FOUND or server is None or not server.outcome.is_failure:
             return result
         was_reached = await self._facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
-        return replace(server, outcome=Outcome.FAILED, doubt=result.doubt) if was_reached else result
+        return replace(server, outcome=ProbeOutcome.FAILED, doubt=result.doubt) if was_reached else result
 
     def _record(self, probe: _Probe) -> None:
         name, now = probe.name.registry, trio.current_time()
         registry = self._registry(name)
-        was_closed = registry.breaker.state(now) is State.CLOSED
+        was_closed = registry.breaker.state(now) is BreakerState.CLOSED
         if probe.is_awaited:
             registry.breaker.handle(probe.event, probe.started_at)
         if registry.latest is None or registry.latest.started_at <= probe.started_at:
@@ -458,7 +472,7 @@ class Upstreams:
                 registry.checked_at = -math.inf
             elif probe.depth is Depth.PING:
                 registry.checked_at = now
-        is_closed = registry.breaker.state(now) is State.CLOSED
+        is_closed = registry.breaker.state(now) is BreakerState.CLOSED
         if was_closed and not is_closed:
             log.warning("registry probe failed", registry=name, reason=probe.result.detail)
         elif is_closed and not was_closed:

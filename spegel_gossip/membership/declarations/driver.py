@@ -29,8 +29,8 @@ from spegel_gossip.membership.declarations.table import (
     PURGE_DURATION,
     Declaration,
     DeclarationTable,
-    Exchange,
-    Snapshot,
+    TableExchange,
+    TableSnapshot,
     Topic,
     outage_of,
 )
@@ -67,7 +67,7 @@ GREETERS: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class CommandReceipt:
     """The members that a command reached, and those that it did not."""
 
     declaration: Declaration
@@ -159,7 +159,7 @@ class Declarations:
     def live_members(self) -> list[str]:
         return [one.member.name for one in self._members() if one.member.is_live]
 
-    async def declare(self, topic: Topic, duration: float | None) -> Receipt:
+    async def declare(self, topic: Topic, duration: float | None) -> CommandReceipt:
         """Make a declaration, and send it to all members. See `Declaration.duration`.
 
         Raises:
@@ -180,7 +180,7 @@ class Declarations:
                 nursery.start_soon(tell, peer)
                 await trio.lowlevel.checkpoint()
         expected = {one.member.name for one in self._members() if one.member.state is not MemberState.LEFT}
-        return Receipt(declaration, sorted(told), sorted(expected.difference(told)))
+        return CommandReceipt(declaration, sorted(told), sorted(expected.difference(told)))
 
     def on_membership(self, event: MembershipEvent) -> None:
         if isinstance(event, MemberJoined) and (
@@ -225,16 +225,16 @@ class Declarations:
             if (member := detail.member).is_live and member.name != self._node
         ]
 
-    async def _exchange(self, peer: Peer, news: Snapshot) -> bool:
+    async def _exchange(self, peer: Peer, news: TableSnapshot) -> bool:
         """Send `news` to a peer and reconcile the two tables. Return whether the peer received `news`."""
         checksum = await self._send(peer, news)
         if checksum not in {None, self._table.checksum}:
             await self._send(peer, self._table.snapshot(trio.current_time()))
         return checksum is not None
 
-    async def _send(self, peer: Peer, declarations: Snapshot) -> bytes | None:
+    async def _send(self, peer: Peer, declarations: TableSnapshot) -> bytes | None:
         """Send declarations and merge the response. Return the peer's checksum, or None after a failure."""
-        body = encode(Exchange(self._table.checksum, declarations))
+        body = encode(TableExchange(self._table.checksum, declarations))
         try:
             response = await self._client.call(
                 peer, "POST", EXCHANGE_PATH, body=body, timeout=EXCHANGE_TIMEOUT
@@ -247,17 +247,17 @@ class Declarations:
     async def _serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         theirs = await self._receive(request.body)
         ours = [] if theirs.checksum == self._table.checksum else self._table.snapshot(trio.current_time())
-        await exchange.respond(200, body=encode(Exchange(self._table.checksum, ours)), sealed=True)
+        await exchange.respond(200, body=encode(TableExchange(self._table.checksum, ours)), sealed=True)
 
-    async def _receive(self, body: bytes) -> Exchange:
-        theirs = decode_untrusted(body, Exchange, what="declarations")
+    async def _receive(self, body: bytes) -> TableExchange:
+        theirs = decode_untrusted(body, TableExchange, what="declarations")
         self._has_exchanged = True
         if new := self._table.merge(theirs.declarations, trio.current_time()):
             self._apply(new)
             await self._commit(new)
         return theirs
 
-    def _apply(self, new: Snapshot) -> None:
+    def _apply(self, new: TableSnapshot) -> None:
         self._news.set()
         for one in new:
             if one.topic.kind == PURGE:
@@ -266,7 +266,7 @@ class Declarations:
                 event = f"an operator {'ended' if one.duration == 0 else 'made'} a declaration"
                 log.info(event, topic=" ".join(one.topic).strip(), issuer=one.issuer, seconds=one.duration)
 
-    async def _commit(self, new: Snapshot) -> None:
+    async def _commit(self, new: TableSnapshot) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._save)
             if any(one.topic == PAUSE for one in new):

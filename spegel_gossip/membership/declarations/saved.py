@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from spegel_gossip.membership.declarations.table import PURGE, Declaration, Snapshot
+from spegel_gossip.membership.declarations.table import PURGE, Declaration, TableSnapshot
 from spegel_gossip.util.durable import StateFile
 
 FILE_NAME: Final = "declarations.json"
@@ -17,7 +17,7 @@ MAX_FILE_BYTES: Final = 8 << 20
 class SavedDeclarations(msgspec.Struct):
     cluster: str
     saved_at: float
-    declarations: Snapshot
+    declarations: TableSnapshot
 
     keys: list[str] = []
     """The fingerprints of the cluster keys. They tell one installation from the next."""
@@ -38,7 +38,7 @@ def parse_saved(data: bytes) -> SavedDeclarations:
         raise ValueError(f"malformed {FILE_NAME}: {exc}") from exc
 
 
-def end_saved_declarations(state_dir: Path) -> Snapshot:
+def end_saved_declarations(state_dir: Path) -> TableSnapshot:
     """End the pause and the outages that a stopped mirror has saved, and return them.
 
     They are ended and not deleted, to overrule the nodes that miss the uninstall. Purges stay, because the

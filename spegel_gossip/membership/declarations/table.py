@@ -90,14 +90,14 @@ class Declaration(WireStruct, frozen=True):
         return msgspec.structs.replace(self, age=min(self.age + max(0.0, seconds), _MAX_SECONDS))
 
 
-Snapshot = list[Declaration]
+TableSnapshot = list[Declaration]
 
 
-class Exchange(WireStruct, frozen=True):
+class TableExchange(WireStruct, frozen=True):
     """The request and the response with which two members compare their tables."""
 
     checksum: bytes
-    declarations: Annotated[Snapshot, msgspec.Meta(max_length=MAX_TOPICS + MAX_PURGES)]
+    declarations: Annotated[TableSnapshot, msgspec.Meta(max_length=MAX_TOPICS + MAX_PURGES)]
 
 
 class DeclarationTable:
@@ -125,7 +125,7 @@ class DeclarationTable:
             return declaration
         return None
 
-    def snapshot(self, now: float) -> Snapshot:
+    def snapshot(self, now: float) -> TableSnapshot:
         return [self._aged(topic, now) for topic in sorted(self._entries)]
 
     def declare(

@@ -12,7 +12,7 @@ from kubernetes.client import ApiClient, ApiException, AppsV1Api, Configuration
 from kubernetes.config import ConfigException
 
 from spegel_gossip.membership.discovery.kubernetes import (
-    CONNECT_TIMEOUT,
+    API_CONNECT_TIMEOUT,
     client_configuration,
     configure_in_cluster,
 )
@@ -31,7 +31,7 @@ def has_daemonset(
     Raises:
         DiscoveryError: the API server did not say.
     """
-    timeouts = (CONNECT_TIMEOUT, CONNECT_TIMEOUT)
+    timeouts = (API_CONNECT_TIMEOUT, API_CONNECT_TIMEOUT)
     try:
         with ApiClient(client_configuration(configure)) as client:
             read: Any = AppsV1Api(client).read_namespaced_daemon_set

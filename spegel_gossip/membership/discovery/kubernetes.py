@@ -47,7 +47,7 @@ MAX_SLICES: Final = 256
 """Maximum number of EndpointSlices tracked. At 100 endpoints each, this covers 25,600 nodes."""
 
 MAX_ADDRESSES: Final = 10_000
-CONNECT_TIMEOUT: Final = 5.0
+API_CONNECT_TIMEOUT: Final = 5.0
 LIST_TIMEOUT: Final = 15.0
 
 WATCH_DURATION: Final = 240.0
@@ -234,7 +234,7 @@ class KubernetesSeeds:
             namespace or _own_namespace(),
             label_selector=f"kubernetes.io/service-name={name}",
             _preload_content=False,
-            _request_timeout=(CONNECT_TIMEOUT, read_timeout),
+            _request_timeout=(API_CONNECT_TIMEOUT, read_timeout),
             **options,
         )
         return response

@@ -27,7 +27,7 @@ from spegel_gossip.membership.gossip.inbound import (
 )
 from spegel_gossip.membership.gossip.joining import FindSeeds, Joiner, MemberCache, SeedFailure
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
-from spegel_gossip.membership.gossip.roster import Roster
+from spegel_gossip.membership.gossip.roster import DiscoveryRoster
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH, Streams
 from spegel_gossip.membership.gossip.tcp_watch import (
     MAX_SAMPLE,
@@ -117,7 +117,7 @@ class Gossip:
         self._sleeps_until = inf
         self._wake = trio.Event()
         self._left = trio.Event()
-        self.roster = Roster()
+        self.roster = DiscoveryRoster()
         self._streams = Streams(self._engine, client, self._flush)
         self._tcp_watch = TcpWatch(
             self._probe,

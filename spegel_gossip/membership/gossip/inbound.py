@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
-from spegel_gossip.membership.gossip.tcp_watch import CHECK_TIMEOUT, TcpFailure, TcpFault, probe_tcp
+from spegel_gossip.membership.gossip.tcp_watch import TCP_CHECK_TIMEOUT, TcpFailure, TcpFault, probe_tcp
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
@@ -78,7 +78,7 @@ class InboundCheck:
             if (result := await self._request(peer)) is not None:
                 results.append(result)
 
-        with trio.move_on_after(CHECK_TIMEOUT):
+        with trio.move_on_after(TCP_CHECK_TIMEOUT):
             for group in (peers[:1], peers[1:] or peers):
                 async with trio.open_nursery() as nursery:
                     for peer in group:
@@ -112,7 +112,7 @@ async def request_connect_back(client: PeerClient, peer: Peer) -> ConnectBack | 
     Return None if the peer is unreachable, does not know this node yet, or runs an older release.
     """
     try:
-        response = await client.call(peer, "POST", CONNECT_BACK_PATH, body=b"", timeout=CHECK_TIMEOUT)
+        response = await client.call(peer, "POST", CONNECT_BACK_PATH, body=b"", timeout=TCP_CHECK_TIMEOUT)
     except WireError:
         return None
     match response.status, response.body[:256].decode(errors="replace").split():

@@ -12,7 +12,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
 
-class Roster:
+class DiscoveryRoster:
     def __init__(self) -> None:
         self._was_listed: dict[MemberRecord, bool] = {}
         """False for a member that was seen alive and never listed, such as a mirror that systemd runs."""

@@ -51,7 +51,7 @@ PADDING = 4096
 MAX_WATCHED = 1024
 """Maximum number of failing members that are tracked. If more fail, the problem is probably local."""
 
-CHECK_TIMEOUT = 10.0
+TCP_CHECK_TIMEOUT = 10.0
 """Timeout in seconds for an on-demand connectivity check."""
 
 MAX_SAMPLE = 30
@@ -199,7 +199,7 @@ class TcpWatch:
 
     async def probe_now(self, names: Iterable[str]) -> None:
         """Probe the named members concurrently, until each has responded or is considered blocked."""
-        with trio.move_on_after(CHECK_TIMEOUT):
+        with trio.move_on_after(TCP_CHECK_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for name in names:
                     nursery.start_soon(self._probe_until_decided, name)

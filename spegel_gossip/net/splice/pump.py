@@ -49,7 +49,7 @@ class Responder(Protocol):
         """Record the number of body bytes sent."""
 
 
-Observer = Callable[[BodyWriter], AbstractContextManager[object]]
+BodyObserver = Callable[[BodyWriter], AbstractContextManager[object]]
 """A hook for measuring a transfer. The response body is sent inside the context manager that it returns."""
 
 READ_CHUNK = 256 << 10
@@ -109,7 +109,7 @@ class Pump:
         *,
         throttle: Throttle | None = None,
         permit: Permit | None = None,
-        observer: Observer = nullcontext,
+        observer: BodyObserver = nullcontext,
     ) -> Delivery:
         """Send an HTTP response with a byte range of a blob, and close `source`.
 
@@ -157,7 +157,7 @@ class Pump:
         *,
         throttle: Throttle | None = None,
         permit: Permit | None = None,
-        observer: Observer = nullcontext,
+        observer: BodyObserver = nullcontext,
     ) -> Delivery:
         """Send `count` bytes of a blob from `offset`, and close `source`.
 

@@ -40,7 +40,7 @@ class EnvelopeError(DecodeError):
         super().__init__(f"datagram dropped: {reason}")
 
 
-WINDOW = 2048
+REPLAY_WINDOW = 2048
 """Size of the replay window: how far a datagram's counter may lag behind the highest one received.
 
 A sender uses one counter for all recipients, so each recipient sees gaps. At 1,000 datagrams per second, the
@@ -69,11 +69,11 @@ class ReplayWindow:
         """Record a counter. Return False if it is a duplicate or older than the window."""
         ahead = counter - self._newest
         if ahead > 0:
-            kept = self._seen << ahead if ahead < WINDOW else 0
-            self._seen = (kept & ((1 << WINDOW) - 1)) | 1
+            kept = self._seen << ahead if ahead < REPLAY_WINDOW else 0
+            self._seen = (kept & ((1 << REPLAY_WINDOW) - 1)) | 1
             self._newest = counter
             return True
-        if -ahead >= WINDOW or self._seen >> -ahead & 1:
+        if -ahead >= REPLAY_WINDOW or self._seen >> -ahead & 1:
             return False
         self._seen |= 1 << -ahead
         return True

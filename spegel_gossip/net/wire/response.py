@@ -109,8 +109,8 @@ A peer sends up to 64 KiB of a blob together with the headers. Reading both at o
 relayed in one write.
 """
 
-MAX_HEAD_BYTES = 16 * 1024
-MAX_BODY_BYTES = 16 * 1024 * 1024
+MAX_RESPONSE_HEAD_BYTES = 16 * 1024
+MAX_PEER_BODY_BYTES = 16 * 1024 * 1024
 """Maximum size of a buffered request or response body. A full list of 5,000 members is under 1 MiB."""
 
 _READ_BYTES = 64 * 1024
@@ -191,8 +191,8 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
     if not data:
         raise ConnectionResetError
     while status < 200:  # skip interim 1xx responses
-        while (end := data.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4) < 4:
-            if len(data) > MAX_HEAD_BYTES or not data.startswith(b"HTTP/"[: len(data)]):
+        while (end := data.find(b"\r\n\r\n", 0, MAX_RESPONSE_HEAD_BYTES) + 4) < 4:
+            if len(data) > MAX_RESPONSE_HEAD_BYTES or not data.startswith(b"HTTP/"[: len(data)]):
                 raise PeerProtocolError(peer, "the peer's response is not HTTP, or its headers are too large")
             more = await sock.recv(HEAD_READ_BYTES)
             if not more:
@@ -217,14 +217,14 @@ async def read_body(response: PeerResponse, *, peer: str) -> bytes:
     """Read the whole response body into memory.
 
     Raises:
-        PeerProtocolError: the body is larger than `MAX_BODY_BYTES`, or is truncated.
+        PeerProtocolError: the body is larger than `MAX_PEER_BODY_BYTES`, or is truncated.
         PeerUnreachableError: the connection broke.
     """
-    if response.content_length > MAX_BODY_BYTES:
+    if response.content_length > MAX_PEER_BODY_BYTES:
         raise PeerProtocolError(
             peer,
             f"the peer's response body has {response.content_length} bytes, but the limit is "
-            f"{MAX_BODY_BYTES}",
+            f"{MAX_PEER_BODY_BYTES}",
         )
     chunks = [response.head]
     left = response.content_length - len(response.head)

@@ -22,7 +22,7 @@ from spegel_gossip.net.wire import metrics, signing
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import checked_address
 from spegel_gossip.net.wire.metrics import RateLimitedLog
-from spegel_gossip.net.wire.response import MAX_BODY_BYTES
+from spegel_gossip.net.wire.response import MAX_PEER_BODY_BYTES
 from spegel_gossip.net.wire.signing import (
     BodySealer,
     RequestRefusedError,
@@ -190,7 +190,7 @@ class PeerServer:
     async def _read_body(self, exchange: Exchange, sender: str) -> bytes:
         headers = exchange.request.headers
         try:
-            body = await exchange.read_body(MAX_BODY_BYTES)
+            body = await exchange.read_body(MAX_PEER_BODY_BYTES)
         except BadRequestError as exc:
             raise RequestRefusedError(exc.status, "too_large" if exc.status == 413 else "garbage") from exc
         found = sha256(body).hexdigest() if body else signing.EMPTY_BODY_HASH

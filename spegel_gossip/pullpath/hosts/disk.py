@@ -17,15 +17,22 @@ from typing import Final
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.pullpath.hosts.document import is_created_by_mirror
-from spegel_gossip.pullpath.hosts.plan import MAX_FILE_BYTES, TOO_LARGE, Folder, RemoveFile, Step, WriteFile
+from spegel_gossip.pullpath.hosts.plan import (
+    MAX_EDITED_BYTES,
+    TOO_LARGE,
+    FileStep,
+    Folder,
+    RemoveFile,
+    WriteFile,
+)
 from spegel_gossip.util.durable import sync_directory
 
 HOSTS_FILE: Final = "hosts.toml"
 
-MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
+MAX_READ_BYTES: Final = 16 * MAX_EDITED_BYTES
 """The maximum number of bytes read from a hosts.toml.
 
-The mirror does not add itself to a file larger than `MAX_FILE_BYTES`. The read limit is higher, so that the
+The mirror does not add itself to a file larger than `MAX_EDITED_BYTES`. The read limit is higher, so that the
 mirror can still remove itself from a file that grew later.
 """
 
@@ -80,7 +87,7 @@ def recover(hosts_dir: Path) -> None:
                 (entry / _ORIGINAL_FILE).unlink(missing_ok=True)
 
 
-def apply(step: Step) -> None:
+def apply(step: FileStep) -> None:
     """Carry out one planned step.
 
     Raises:

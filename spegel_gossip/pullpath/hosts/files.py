@@ -18,11 +18,11 @@ from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
 from spegel_gossip.pullpath.hosts.document import WantedMirror, mirror_url
 from spegel_gossip.pullpath.hosts.plan import (
+    FileStep,
     Folder,
     HostsEntry,
     HostsState,
     RemoveFile,
-    Step,
     describe,
     hides,
     is_preexisting,
@@ -186,7 +186,7 @@ def _harm(folder: str, later: Path) -> str:
 
 
 def _apply_plan(
-    directories: Sequence[Path], plan: Callable[[Mapping[Path, Folder]], list[Step]]
+    directories: Sequence[Path], plan: Callable[[Mapping[Path, Folder]], list[FileStep]]
 ) -> list[Change]:
     changes: list[Change] = []
     failed: dict[Path, OSError] = {}

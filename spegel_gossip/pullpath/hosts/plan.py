@@ -33,10 +33,10 @@ DEFAULT_FOLDER: Final = "_default"
 SPEGEL_BACKUP: Final = "_backup"
 """The folder in which Spegel backs up the original hosts.toml files. containerd ignores this folder."""
 
-MAX_FILE_BYTES: Final = 256 * 1024
+MAX_EDITED_BYTES: Final = 256 * 1024
 """Size limit for hosts.toml. A larger file is edited only if it already lists the mirror."""
 
-TOO_LARGE: Final = f"hosts.toml is larger than {MAX_FILE_BYTES // 1024} KiB: shorten the file"
+TOO_LARGE: Final = f"hosts.toml is larger than {MAX_EDITED_BYTES // 1024} KiB: shorten the file"
 
 _PORTABLE: Final = re.compile(r"(?P<host>.+)_(?P<port>[0-9]{1,5})_")
 
@@ -74,7 +74,7 @@ class RemoveFile:
     """Whether to delete the folder too if it becomes empty. True if the mirror created the folder."""
 
 
-Step = WriteFile | RemoveFile
+FileStep = WriteFile | RemoveFile
 
 
 class HostsState(StrEnum):
@@ -177,12 +177,14 @@ def is_registry_folder(name: str) -> bool:
     return True
 
 
-def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]) -> list[Step]:
+def plan_write(
+    mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]
+) -> list[FileStep]:
     """Return the steps that add the mirror to hosts.toml in the `wanted` folders, and remove it elsewhere.
 
     Additions come first. Files that cannot be edited are skipped.
     """
-    steps: list[Step] = []
+    steps: list[FileStep] = []
     for path, desired in wanted.items():
         folder = seen.get(path)
         previous = None if folder is None else folder.content
@@ -193,9 +195,9 @@ def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[P
     return steps + plan_remove(mirror, unwanted)
 
 
-def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[Step]:
+def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[FileStep]:
     """Return the steps that remove the mirror from every hosts.toml."""
-    steps: list[Step] = []
+    steps: list[FileStep] = []
     for path, folder in seen.items():
         if folder.content is None:
             continue
@@ -254,7 +256,7 @@ def _desired_content(desired: WantedMirror, folder: Folder | None) -> tuple[byte
         return None, folder.skip_reason
     content = folder.content or b""
     try:
-        if len(content) > MAX_FILE_BYTES and remove_mirror(content, desired.mirror)[1] is None:
+        if len(content) > MAX_EDITED_BYTES and remove_mirror(content, desired.mirror)[1] is None:
             return None, TOO_LARGE
         return add_mirror(folder.content, desired, folder.certificates, is_new_folder=False), ""
     except UneditableFileError as exc:

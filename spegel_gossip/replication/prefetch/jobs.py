@@ -14,7 +14,7 @@ from prometheus_client import Counter
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
-from spegel_gossip.ledger.pulls import Ledger, Pull
+from spegel_gossip.ledger.pulls import Ledger, PullRecord
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.manifest import MAX_SIZE
 from spegel_gossip.oci.reference import Reference
@@ -52,7 +52,7 @@ class _Job:
     ended_at: float = math.inf
     problem: PullProblem = PullProblem.NONE
     detail: str = ""
-    pull: Pull | None = None
+    pull: PullRecord | None = None
     stored_bytes: int = 0
     """The size of the blobs stored meanwhile: the only progress of a pull that bypasses the mirror."""
 
@@ -149,7 +149,7 @@ class Jobs:
         else:
             log.info("prefetch done", image=str(image))
 
-    def _pull_of(self, job: _Job) -> Pull | None:
+    def _pull_of(self, job: _Job) -> PullRecord | None:
         image = job.request.image
         pull = self.ledger.latest(image if image.digest is None else replace(image, tag=None))
         return pull if pull is not None and pull.requested_at >= job.started_at else None

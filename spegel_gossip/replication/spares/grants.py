@@ -43,7 +43,7 @@ WAIT_TIMEOUT: Final = 7_200.0
 MAX_LAYERS: Final = 4_096
 
 
-class Verdict(IntEnum):
+class GrantStatus(IntEnum):
     """The HTTP status of a holder's response."""
 
     GRANTED = 200
@@ -79,18 +79,18 @@ class Grantor:
             self._decide(digest, request.sender, insists=message.insists).value, sealed=True
         )
 
-    def _decide(self, digest: Digest, reader: str, *, insists: bool) -> Verdict:
+    def _decide(self, digest: Digest, reader: str, *, insists: bool) -> GrantStatus:
         if digest not in self._blobs:
-            return Verdict.MISSING
+            return GrantStatus.MISSING
         readers, now = self._readers.get(digest, {}), trio.current_time()
         if reader not in readers and len(readers) >= FAN_OUT:
             if now < max(readers.values()) + GRANT_LIFETIME:
-                return Verdict.BUSY
+                return GrantStatus.BUSY
             if not insists:
-                return Verdict.SPENT
+                return GrantStatus.SPENT
             readers = {}
         self._readers[digest] = readers | {reader: now}
-        return Verdict.GRANTED
+        return GrantStatus.GRANTED
 
 
 @dataclass(eq=False, kw_only=True)
@@ -129,7 +129,7 @@ class Grantee:
         """
         holder = self._grant[1] if self._grant is not None and self._grant[0] == digest else None
         if holder is not None and (
-            trio.current_time() < self._renew_at or await self._ask(holder, digest) is Verdict.GRANTED
+            trio.current_time() < self._renew_at or await self._ask(holder, digest) is GrantStatus.GRANTED
         ):
             return
         self._grant, started_at = None, trio.current_time()
@@ -145,24 +145,24 @@ class Grantee:
             self.is_waiting = False
 
     async def _ask_holders(self, digest: Digest) -> bool:
-        refusals: dict[Peer, Verdict] = {}
+        refusals: dict[Peer, GrantStatus] = {}
         for holder in (await self.router.lookup(digest)).holders:
             refusals[holder] = await self._ask(holder, digest)
-            if refusals[holder] is Verdict.GRANTED:
+            if refusals[holder] is GrantStatus.GRANTED:
                 return True
-        if Verdict.BUSY in refusals.values():
+        if GrantStatus.BUSY in refusals.values():
             return False
         for holder, verdict in refusals.items():
-            if verdict is Verdict.SPENT:
-                return await self._ask(holder, digest, insists=True) is Verdict.GRANTED
+            if verdict is GrantStatus.SPENT:
+                return await self._ask(holder, digest, insists=True) is GrantStatus.GRANTED
         raise AllHoldersFailedError(digest, [f"{one.name}: no response, or no copy" for one in refusals])
 
-    async def _ask(self, holder: Peer, digest: Digest, *, insists: bool = False) -> Verdict:
+    async def _ask(self, holder: Peer, digest: Digest, *, insists: bool = False) -> GrantStatus:
         match status := await self.ask(holder, encode(_Request(str(digest), insists))):
-            case Verdict.GRANTED:
+            case GrantStatus.GRANTED:
                 self._grant, self._renew_at = (digest, holder), trio.current_time() + RENEW_INTERVAL
-                return Verdict.GRANTED
-            case Verdict.BUSY | Verdict.SPENT:
-                return Verdict(status)
+                return GrantStatus.GRANTED
+            case GrantStatus.BUSY | GrantStatus.SPENT:
+                return GrantStatus(status)
             case _:
-                return Verdict.MISSING
+                return GrantStatus.MISSING

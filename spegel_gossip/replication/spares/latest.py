@@ -31,7 +31,7 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import WireImage
-from spegel_gossip.replication.spares.succession import Release
+from spegel_gossip.replication.spares.succession import ImageRelease
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 
@@ -40,7 +40,7 @@ LATEST_PATH: Final = "/spares/latest"
 MAX_IMAGES: Final = 1_024
 """The number of images in one message. A node reports those that it pulled last."""
 
-MAX_NAMES: Final = 16_384
+MAX_IMAGE_NAMES: Final = 16_384
 
 MAX_CALLS: Final = 16
 """The number of members that a starting node asks, and of concurrent announcements."""
@@ -67,9 +67,9 @@ class _Latest(WireStruct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class ImageReport:
     peer: str
-    releases: Sequence[Release]
+    releases: Sequence[ImageRelease]
 
     is_complete: bool
     """Whether it lists the peer's images, rather than announcing a new one."""
@@ -92,12 +92,12 @@ class LatestImages:
     call: Callable[[str, bytes | None], Awaitable[bytes | None]]
     """Posts a body to the named member, or gets its latest images. Returns None if the request fails."""
 
-    on_heard: Callable[[Report], None] = lambda _report: None
+    on_heard: Callable[[ImageReport], None] = lambda _report: None
 
     def __post_init__(self) -> None:
         self._started_at = self.wall_clock()
         self._warming = FactKey(FactKind.WARMING, "", self.platform)
-        self._digests: BoundedTable[Reference, Digest] = BoundedTable(MAX_NAMES)
+        self._digests: BoundedTable[Reference, Digest] = BoundedTable(MAX_IMAGE_NAMES)
         """What each name refers to here. Pulling it again is news only if this changes."""
         self._announced: BoundedTable[Reference, Image] = BoundedTable(MAX_IMAGES)
         self._pulled: set[tuple[Reference, Digest]] = set()
@@ -109,10 +109,10 @@ class LatestImages:
         """Whether this node has asked all members, or as many as a starting node asks."""
         return len(self._asked) >= MAX_CALLS or self._asked.issuperset(self.peers())
 
-    async def held(self, is_listed: Callable[[LocalImage], bool]) -> list[Release]:
+    async def held(self, is_listed: Callable[[LocalImage], bool]) -> list[ImageRelease]:
         """Return some of this node's shared images for its own platform, as of the last refresh."""
         return [
-            Release(
+            ImageRelease(
                 image=image,
                 built_at=dates.built_at,
                 arrived_at=dates.stored_at,
@@ -191,7 +191,7 @@ class LatestImages:
         self._announced[image.name] = image
         return True
 
-    async def _announce(self, release: Release) -> None:
+    async def _announce(self, release: ImageRelease) -> None:
         peers = sorted(self.peers())
         self.rng.shuffle(peers)
 
@@ -201,19 +201,19 @@ class LatestImages:
 
         await map_concurrently(send, peers, limit=MAX_CALLS)
 
-    def _encode(self, releases: Sequence[Release]) -> bytes:
+    def _encode(self, releases: Sequence[ImageRelease]) -> bytes:
         images = (WireImage.of(replace(one.image, parts=one.image.parts[:1])) for one in releases)
         evidence = (_Evidence(_ms(one.built_at), _ms(one.arrived_at), one.base) for one in releases)
         return encode(_Latest(self.platform, tuple(images), tuple(evidence), _ms(self.wall_clock())))
 
-    def _hear_untrusted(self, peer: str, body: bytes, *, is_complete: bool) -> list[Release]:
+    def _hear_untrusted(self, peer: str, body: bytes, *, is_complete: bool) -> list[ImageRelease]:
         message, now = decode_untrusted(body, _Latest, what="list of latest images"), self.wall_clock()
 
         def on_own_clock(at_ms: int) -> float:
             return now - max(0, message.sent_at_ms - at_ms) / 1000
 
         releases = [
-            Release(
+            ImageRelease(
                 image=replace(image, updated_at=on_own_clock(wire.updated_at_ms)),
                 built_at=evidence.built_at_ms / 1000,
                 arrived_at=on_own_clock(evidence.arrived_at_ms),
@@ -222,7 +222,7 @@ class LatestImages:
             for wire, evidence in zip(message.images, message.evidence, strict=False)
             if self.is_shared((image := wire.parse_untrusted()).name) and message.platform == self.platform
         ]
-        self.on_heard(Report(peer, releases, is_complete))
+        self.on_heard(ImageReport(peer, releases, is_complete))
         return releases
 
 

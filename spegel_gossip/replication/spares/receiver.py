@@ -71,7 +71,7 @@ class _Copy:
 
 
 @dataclass(eq=False, kw_only=True)
-class Receiver:
+class SpareReceiver:
     store: SpareStore
     room: Room
     fetcher: RangeFetcher

@@ -17,7 +17,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Placement, Zones
-from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.room import KUBELET_REMEDY, Priority, Room
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding, format_names
@@ -27,7 +27,7 @@ UNDER_REPLICATED = Gauge(
     "Images with fewer complete copies than --min-copies. Each image is counted by only one node.",
 )
 
-TICK_INTERVAL: Final = 1.0
+REPLICATION_INTERVAL: Final = 1.0
 
 MAX_REVIEWS: Final = 16
 """Maximum number of images that are checked concurrently for missing or surplus replicas."""
@@ -58,7 +58,7 @@ class Replicator:
     node: str
     store: SpareStore
     census: Census
-    receiver: Receiver
+    receiver: SpareReceiver
     room: Room
     copies_wanted: Callable[[Reference], int]
     delay: float
@@ -98,7 +98,7 @@ class Replicator:
                 await self.room.enforce_limits()
                 await self._review_due()
             UNDER_REPLICATED.set(len(self._under_replicated()))
-            await trio.sleep(TICK_INTERVAL)
+            await trio.sleep(REPLICATION_INTERVAL)
 
     def findings(self) -> Iterator[Finding]:
         yield from self.room.findings(Check.COPIES)

@@ -8,7 +8,7 @@ A version's spelling does not start a series: `v1.2`, `1.2-rc.3` and `1.2-21.g3f
 last two are *interim* builds, which are warmed only after one of their own kind.
 
 Each image that a node has gets one *successor*: the newest of the nearest newer images in its series. The
-*nearest* keep most of its tag (see `Release.lines`). *Newer* means built later, and without a lower version.
+*nearest* keep most of its tag (see `ImageRelease.lines`). *Newer* means built later, and without a lower version.
 Reproducible builds all claim one time, and then the higher version is newer, or else the image that reached
 the cluster later.
 
@@ -80,7 +80,7 @@ def _numbers(text: str) -> tuple[tuple[int, ...], ...]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Release:
+class ImageRelease:
     """An image, and the evidence of its place in its series. `image.updated_at` is its latest pull."""
 
     image: Image
@@ -149,9 +149,9 @@ class Release:
         variants = dict.fromkeys([variant, ()])
         return [self.image.name, *((one, prefix) for one in variants for prefix in self._prefixes)]
 
-    def merged(self, other: Release) -> Release:
+    def merged(self, other: ImageRelease) -> ImageRelease:
         """Combine two reports of one image."""
-        return Release(
+        return ImageRelease(
             image=max(self.image, other.image, key=lambda image: image.updated_at),
             built_at=max(self.built_at, other.built_at),
             arrived_at=min(self.arrived_at, other.arrived_at),
@@ -160,8 +160,8 @@ class Release:
 
 
 def choose_successors(
-    used: Sequence[Release], others: Iterable[Release], is_wanted: Callable[[Reference, bool], bool]
-) -> list[Release]:
+    used: Sequence[ImageRelease], others: Iterable[ImageRelease], is_wanted: Callable[[Reference, bool], bool]
+) -> list[ImageRelease]:
     """Return the images to keep warm, given the images that this node has pulled.
 
     `is_wanted` receives an image's name, and whether this node uses its series.
@@ -171,7 +171,7 @@ def choose_successors(
     for one in reports:
         arrivals[one.image.manifest] = min(one.arrived_at, arrivals.get(one.image.manifest, one.arrived_at))
 
-    def selected(releases: Iterable[Release]) -> dict[str, list[Release]]:
+    def selected(releases: Iterable[ImageRelease]) -> dict[str, list[ImageRelease]]:
         by_series = defaultdict(list)
         for one in releases:
             if is_wanted(one.image.name, one.series in used_series):
@@ -191,11 +191,11 @@ def choose_successors(
     ]
 
 
-def _newest_first(releases: Iterable[Release]) -> list[Release]:
+def _newest_first(releases: Iterable[ImageRelease]) -> list[ImageRelease]:
     return sorted(releases, key=lambda one: one.recency, reverse=True)
 
 
-def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterable[Release]:
+def _successors(own: Sequence[ImageRelease], candidates: Sequence[ImageRelease]) -> Iterable[ImageRelease]:
     """Choose within one series. A node that has none of its images gets the newest of each kind."""
     suffixes = {suffix for one in [*own, *candidates] for suffix in one.suffixes}
     counters = {word for word, number in suffixes if _counts_rebuilds(word, number)}
@@ -203,7 +203,7 @@ def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterab
     for one in candidates:
         for line in one.lines(counters):
             by_line[line].append(one)
-    chosen: dict[Descriptor, Release] = {}
+    chosen: dict[Descriptor, ImageRelease] = {}
     for running in own:
         near_first = (one for line in running.lines(counters) for one in by_line.get(line, ()))
         nearest = next((one for one in near_first if _succeeds(one, running)), None)
@@ -212,7 +212,7 @@ def _successors(own: Sequence[Release], candidates: Sequence[Release]) -> Iterab
     return chosen.values() if own else {one.kind: one for one in reversed(candidates)}.values()
 
 
-def _was_skipped(candidate: Release, running: Release, own: Sequence[Release]) -> bool:
+def _was_skipped(candidate: ImageRelease, running: ImageRelease, own: Sequence[ImageRelease]) -> bool:
     """Return whether the node went from `running` to a later image although `candidate` already existed.
 
     A node keeps images that it no longer runs, and those need no successor.
@@ -223,14 +223,14 @@ def _was_skipped(candidate: Release, running: Release, own: Sequence[Release]) -
     )
 
 
-def _succeeds(candidate: Release, running: Release) -> bool:
+def _succeeds(candidate: ImageRelease, running: ImageRelease) -> bool:
     if candidate.image.manifest == running.image.manifest or candidate.kind not in {"", running.kind}:
         return False
     is_newer = candidate.version >= running.version and candidate.recency > running.recency
     return is_newer or candidate.image.name == running.image.name
 
 
-def _current(reports: Sequence[Release]) -> list[Release]:
+def _current(reports: Sequence[ImageRelease]) -> list[ImageRelease]:
     """Return the image that each name means now.
 
     When a tag moves, containerd keeps the previous image under its digest. So an image without a tag is left
@@ -249,5 +249,5 @@ def _current(reports: Sequence[Release]) -> list[Release]:
     ]
 
 
-def _times(release: Release) -> tuple[float, float]:
+def _times(release: ImageRelease) -> tuple[float, float]:
     return release.built_at, release.arrived_at

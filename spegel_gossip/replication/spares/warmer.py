@@ -33,10 +33,10 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.grants import Grantee
-from spegel_gossip.replication.spares.latest import LatestImages, Report
-from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.latest import ImageReport, LatestImages
+from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Priority, Room
-from spegel_gossip.replication.spares.succession import Release, choose_successors, series_of
+from spegel_gossip.replication.spares.succession import ImageRelease, choose_successors, series_of
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
@@ -55,7 +55,7 @@ WARMINGS = Counter(
 )
 WARM_PULLS = Counter("spegel_gossip_warm_pulls", "Pulls that found their image warm.")
 
-TICK_INTERVAL: Final = 1.0
+WARMING_INTERVAL: Final = 1.0
 
 RETRY_INTERVAL: Final = 10.0
 """Seconds before a failed image is tried again. The delay doubles with each failure."""
@@ -79,7 +79,7 @@ class _Failure:
 class Warmer:
     store: SpareStore
     room: Room
-    receiver: Receiver
+    receiver: SpareReceiver
     latest: LatestImages
 
     grantee: Grantee
@@ -91,7 +91,7 @@ class Warmer:
     """Returns the patterns of `--warm` that select none of the names."""
 
     def __post_init__(self) -> None:
-        self._heard: BoundedTable[str, tuple[Release, str]] = BoundedTable(MAX_HEARD)
+        self._heard: BoundedTable[str, tuple[ImageRelease, str]] = BoundedTable(MAX_HEARD)
         """The images of other nodes by key, each with the member that reported it last."""
         self._chosen: list[Image] = []
         self._chosen_for: list[LocalImage] | None = None
@@ -123,7 +123,7 @@ class Warmer:
     def warm_images(self) -> list[Image]:
         return [local.image for local in self.store.images.values() if local.image.is_warm]
 
-    def hear(self, report: Report) -> None:
+    def hear(self, report: ImageReport) -> None:
         """Record the images of another node."""
         repositories = {one.repository for one in self._used_images()}
         for release in report.releases:
@@ -139,7 +139,7 @@ class Warmer:
         if report.is_complete:
             self._forget_removed(report)
 
-    def _forget_removed(self, report: Report) -> None:
+    def _forget_removed(self, report: ImageReport) -> None:
         """Forget the images whose last reporter has removed them or left, apart from the successors."""
         others = set(self.latest.peers()) - {report.peer}
         listed, chosen = {one.image.key for one in report.releases}, {one.manifest for one in self._chosen}
@@ -204,7 +204,7 @@ class Warmer:
                     if not is_listening:  # `hear` needs to know this node's images.
                         is_listening = True
                         nursery.start_soon(self.latest.run_sync)
-                with trio.move_on_after(TICK_INTERVAL):
+                with trio.move_on_after(WARMING_INTERVAL):
                     await self._wake.wait()
 
     async def _review(self, nursery: trio.Nursery) -> None:

@@ -18,7 +18,7 @@ from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.codec import (
     ADVERTISE_OVERHEAD,
-    MAX_BATCH_BYTES,
+    MAX_ADVERTISE_BYTES,
     record_bytes,
 )
 from spegel_gossip.routing.directory.membership import RingChange
@@ -412,7 +412,7 @@ class OwnerDelivery:
         size = 0
         for key in self.pending:
             size += record_bytes(own[key])
-            if len(keys) == MAX_BATCH_RECORDS or size > MAX_BATCH_BYTES:
+            if len(keys) == MAX_BATCH_RECORDS or size > MAX_ADVERTISE_BYTES:
                 break
             keys[key] = None
         is_last = len(keys) == len(self.pending)

@@ -39,7 +39,7 @@ from spegel_gossip.routing.directory.messages import (
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 
-MAX_BATCH_BYTES: Final = 512 << 10
+MAX_ADVERTISE_BYTES: Final = 512 << 10
 """Maximum total size of the records in one `Advertise` message. Only long tag names reach it."""
 
 RECORD_OVERHEAD: Final = 32

@@ -35,7 +35,7 @@ Each record is stored on three nodes, so a node typically stores three times as 
 MAX_RECORDS_PER_HOLDER: Final = 100_000
 """Maximum number of records from one member, so that a broken member cannot fill the table."""
 
-MAX_HOLDERS: Final = 10_000
+MAX_RECORDED_HOLDERS: Final = 10_000
 """Maximum number of members, live or not, whose records are stored."""
 
 FORMER_OWNER_INTERVAL: Final = 60.0
@@ -203,7 +203,7 @@ class Shard:
     def _holder(self, name: str, boot: int, now: float) -> Holder | None:
         holder = self._holders.get(name)
         if holder is None:
-            if len(self._holders) >= MAX_HOLDERS:
+            if len(self._holders) >= MAX_RECORDED_HOLDERS:
                 return None
             holder = self._holders[name] = Holder(name, boot)
             # The holder is not a live member yet, or not any more.

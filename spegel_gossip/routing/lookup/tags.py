@@ -21,7 +21,7 @@ from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.util.durable import StateFile
-from spegel_gossip.util.saved_table import MAX_FILE_BYTES
+from spegel_gossip.util.saved_table import MAX_TABLE_BYTES
 
 FILE_NAME: Final = "tags.json"
 
@@ -75,7 +75,7 @@ def read_saved_tags(state_dir: Path | None) -> SavedTags:
     if state_dir is None:
         return SavedTags()
     loss = "this node does not know when an earlier release pulled its tags"
-    file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_FILE_BYTES, loss=loss)
+    file = StateFile(state_dir / FILE_NAME, max_bytes=MAX_TABLE_BYTES, loss=loss)
     return file.read(_parse_untrusted) or SavedTags()
 
 

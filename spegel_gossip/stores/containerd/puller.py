@@ -25,7 +25,7 @@ from spegel_gossip.util.resources import run_in_thread
 NAMESPACE: Final = "k8s.io"
 """The containerd namespace into which the CRI plugin pulls all images."""
 
-MAX_PULLS: Final = 4
+MAX_PULL_THREADS: Final = 4
 """The maximum number of threads that wait for pulls. A cancelled pull frees its thread immediately."""
 
 # Errors also quote image names, URLs and sizes, so `app:401` or "got 401 bytes" must not count as a status.
@@ -44,7 +44,7 @@ class ContainerdPuller:
     def __init__(self, config: ContainerdConfig, link: ContainerdLink) -> None:
         self._config = config
         self._link = link
-        self._limiter = trio.CapacityLimiter(MAX_PULLS)
+        self._limiter = trio.CapacityLimiter(MAX_PULL_THREADS)
 
     async def pull(self, image: Reference) -> None:
         """Make containerd pull an image, and wait for it. Cancelling the call also cancels the pull."""

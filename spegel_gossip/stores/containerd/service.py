@@ -54,7 +54,7 @@ from spegel_gossip.util.selinux import permission_remedy
 
 log = structlog.get_logger(__name__)
 
-MAX_BLOBS = 500_000
+MAX_LISTED_BLOBS = 500_000
 """The maximum number of blobs to list from containerd. A busy node has a few thousand."""
 
 MAX_IMAGES = 50_000
@@ -184,10 +184,10 @@ class ContainerdService:
                 digest = Digest.parse_or_none(info.digest)
                 if digest is not None:
                     found[digest] = int(info.size)
-            if len(found) > MAX_BLOBS:
+            if len(found) > MAX_LISTED_BLOBS:
                 log.warning(
                     "containerd has more blobs than the mirror's limit; the rest are not shared",
-                    limit=MAX_BLOBS,
+                    limit=MAX_LISTED_BLOBS,
                 )
                 break
         return found

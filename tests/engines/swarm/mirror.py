@@ -7,7 +7,7 @@ from engines.swarm.links import Flow
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, TICK_INTERVAL
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.pieces import Link, Upload
+from spegel_gossip.swarm.pieces import Link, PieceUpload
 from spegel_gossip.swarm.state import Ending, Failure, Upstream
 from spegel_gossip.transfer.config import TransferConfig
 
@@ -23,7 +23,7 @@ class Connection:
     response: "Response"
     heard_at: float
     link: Link | None = None
-    upload: Upload = field(default_factory=Upload)
+    upload: PieceUpload = field(default_factory=PieceUpload)
     flow: Flow | None = None
     is_open: bool = True
     has_bytes: bool = False

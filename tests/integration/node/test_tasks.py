@@ -2,7 +2,7 @@ import pytest
 import trio
 from prometheus_client import REGISTRY
 
-from spegel_gossip.endpoint.resolve.probe import Outcome
+from spegel_gossip.endpoint.resolve.probe import ProbeOutcome
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.resolution import contain
 from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor
@@ -68,4 +68,4 @@ async def test_a_probe_that_raises_is_inconclusive():
     async def probe():
         raise RuntimeError("can't start new thread")
 
-    assert (await contain(probe)()).outcome is Outcome.INCONCLUSIVE
+    assert (await contain(probe)()).outcome is ProbeOutcome.INCONCLUSIVE

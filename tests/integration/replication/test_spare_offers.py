@@ -15,7 +15,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted, encode_offer
-from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.room import Priority, Room
 from spegel_gossip.stores.containerd.spare_label import decode_spare, encode_spare
 
@@ -107,7 +107,7 @@ def receiver(requests):
         return "unused" not in image.key
 
     store = Store(1)
-    return Receiver(
+    return SpareReceiver(
         store=store,
         room=Room(store),
         is_used=is_used,

@@ -16,7 +16,7 @@ from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.peers import Peers
-from spegel_gossip.transfer.requests import HolderFailedError, Reason
+from spegel_gossip.transfer.requests import HolderFailedError, StopReason
 
 SIZE = (1 << 20) + 5
 
@@ -151,7 +151,7 @@ async def test_a_timeout_counts_only_if_the_peer_sends_nothing_else(
     peers.received(digest, peer, 1)
     mock_clock.jump(silence)
 
-    timeout = HolderFailedError(Reason.STALLED, "no data")
+    timeout = HolderFailedError(StopReason.STALLED, "no data")
 
     assert peers.failed(digest, "a", timeout) == is_retried
     assert router.unreachable == ([] if is_retried else ["a"])

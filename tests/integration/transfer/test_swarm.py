@@ -15,7 +15,7 @@ from spegel_gossip.interfaces.routing import FetchLeasedError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.pieces import END, FRAME, NONE, Offer, Run, Want, pack_frame, piece_size
-from spegel_gossip.transfer.download import Stream
+from spegel_gossip.transfer.download import HolderStream
 
 MIB = 1 << 20
 SIZE = 3 * MIB + 5
@@ -68,7 +68,7 @@ async def test_a_lone_reader_streams_from_a_complete_copy(nodes, running, blob):
 
     download = await b.fetcher.open(Digest.of(blob(SIZE)))
 
-    assert isinstance(await download.next_segment(0), Stream)
+    assert isinstance(await download.next_segment(0), HolderStream)
     await download.aclose(delivered=0)
 
 

@@ -13,7 +13,7 @@ from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PAT
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.messages import encode
-from spegel_gossip.membership.gossip.roster import Roster
+from spegel_gossip.membership.gossip.roster import DiscoveryRoster
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring
@@ -88,7 +88,7 @@ class ReportingMembers:
 
     def view(self, **settings) -> ClusterView:
         """Return the first member's running view."""
-        roster = Roster()
+        roster = DiscoveryRoster()
 
         async def find_seeds():
             roster.update(self.seeds, [member.detail().member for member in self.members])

@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import pytest
 
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
-from spegel_gossip.endpoint.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 
@@ -27,7 +27,7 @@ async def test_the_probe_corrects_only_ambiguous_errors(reported, detail, outcom
         raise PullFailedError(PullProblem[reported], detail)
 
     async def probe(_image):
-        return ProbeResult(Outcome[outcome], "registry.lab")
+        return ProbeResult(ProbeOutcome[outcome], "registry.lab")
 
     with pytest.raises(PullFailedError, match=detail) as raised:
         await DiagnosingPuller(SimpleNamespace(pull=pull), probe).pull(Reference.parse("registry.lab/app:v1"))

@@ -8,7 +8,7 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.replication.spares.succession import Release, choose_successors
+from spegel_gossip.replication.spares.succession import ImageRelease, choose_successors
 
 
 def release(tag, built=0, *, pulled=0, base="base"):
@@ -16,7 +16,7 @@ def release(tag, built=0, *, pulled=0, base="base"):
     manifest = Descriptor(Digest.of(f"{tag.removeprefix('@')} {built}".encode()), 1, "a/m")
     name = Reference.parse("r.example/app" + (f"@{manifest.digest}" if tag[0] == "@" else f":{tag}"))
     image = Image(name=name, manifests=(manifest,), parts=(), updated_at=pulled)
-    return Release(image=image, built_at=built, arrived_at=pulled, base=base)
+    return ImageRelease(image=image, built_at=built, arrived_at=pulled, base=base)
 
 
 CASES = {

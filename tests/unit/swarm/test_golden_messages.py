@@ -9,9 +9,9 @@ from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.swarm.messages import (
     Deal,
     Measurement,
+    NodeRole,
     PullReport,
     Report,
-    Role,
     Sample,
     Turn,
     Verdict,
@@ -24,18 +24,18 @@ MEASURED = (Measurement(2, 3, 4_000, 5_000, 6, 7_000),)
 SOLO = (Measurement(2, 3, 4_000, 5_000, 6, 7_000, 8_000, 9_000),)
 MESSAGES = {
     "0.4.0": {
-        "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), True, False, True),
+        "report": Report(1, KEY, NodeRole.READING, 2, 3, True, (4,), True, False, True),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (2, 3), (2,), True),
         "limit": None,
     },
     "0.5.0": {
-        "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), False, False, True, True, 2),
+        "report": Report(1, KEY, NodeRole.READING, 2, 3, True, (4,), False, False, True, True, 2),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (2,), (2,), True),
         "pull report": PullReport(1, "registry.test", "app", MEASURED, 8, 9, True),
         "turn": Turn(1, MEASURED, True, (2,), 8),
     },
     "0.6.0": {
-        "report": Report(1, KEY, Role.READING, 2, 3, True, (4,), False, False, True, True, 2),
+        "report": Report(1, KEY, NodeRole.READING, 2, 3, True, (4,), False, False, True, True, 2),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (), (2,), True),
         "pull report": PullReport(
             1, "registry.test", "app", SOLO, 8, 9, True, False, 10, 11, Sample(1, 2, 3, 4), 12

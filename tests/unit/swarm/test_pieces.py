@@ -12,9 +12,9 @@ from spegel_gossip.swarm.pieces import (
     Layout,
     Link,
     Offer,
+    PieceUpload,
     Run,
     Supply,
-    Upload,
     Want,
     Window,
     pack_frame,
@@ -72,11 +72,13 @@ def test_a_frame_never_names_a_piece_outside_the_blob(numbers, pieces):
 def test_a_source_suggests_other_pieces_to_each_reader(longest, expected):
     supply = Supply(LAYOUT)
     supply.stored = LAYOUT.size
-    assert [supply.answer(Upload(), Want(NONE, 0b111, longest), 0).suggested for _ in range(4)] == expected
+    assert [
+        supply.answer(PieceUpload(), Want(NONE, 0b111, longest), 0).suggested for _ in range(4)
+    ] == expected
 
 
 def test_a_lease_holder_holds_back_a_piece_until_its_relay_is_overdue():
-    supply, first, neighbour, gateway = Supply(LAYOUT), Upload(), Upload(), Upload(zone="far")
+    supply, first, neighbour, gateway = Supply(LAYOUT), PieceUpload(), PieceUpload(), PieceUpload(zone="far")
     supply.stored = LAYOUT.piece_size
     supply.answer(first, Want(Run(0), 0), 0)
 
@@ -87,7 +89,7 @@ def test_a_lease_holder_holds_back_a_piece_until_its_relay_is_overdue():
 
 
 def test_a_source_refuses_a_run_that_it_lacks_and_offers_it_later():
-    supply, upload = Supply(LAYOUT), Upload()
+    supply, upload = Supply(LAYOUT), PieceUpload()
     assert supply.answer(upload, Want(Run(0), 0b1), 0) == Offer(REFUSED, NONE, 0)
     assert supply.news(upload, 0) is None
 

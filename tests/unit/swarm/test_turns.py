@@ -1,7 +1,7 @@
 import pytest
 
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, PullReport
-from spegel_gossip.swarm.turns import CATCH_UP_INTERVAL, Turns
+from spegel_gossip.swarm.turns import CATCH_UP_INTERVAL, PullTurns
 
 
 def report(turns, member, now, **fields):
@@ -14,7 +14,7 @@ def granted(turns, now, members="bcdef"):
 
 @pytest.fixture
 def turns():
-    turns = Turns()
+    turns = PullTurns()
     assert granted(turns, 0.0, "abc") == "a"
     return turns
 

@@ -1,5 +1,5 @@
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.transfer.suspects import BAN_TIMEOUT, MAX_BLOBS, Suspects
+from spegel_gossip.transfer.suspects import BAN_TIMEOUT, MAX_SUSPECT_BLOBS, Suspects
 
 ONE, OTHER = Digest.of(b"one"), Digest.of(b"other")
 
@@ -38,7 +38,7 @@ def test_a_corrupt_blob_from_the_registry_accuses_no_peer():
 
 def test_senders_are_remembered_within_bounds():
     suspects = Suspects(lambda: 0.0)
-    digests = [Digest.of(b"%d" % number) for number in range(MAX_BLOBS + 1)]
+    digests = [Digest.of(b"%d" % number) for number in range(MAX_SUSPECT_BLOBS + 1)]
     for digest in digests:
         suspects.record_sender(digest, "a")
 

@@ -2,7 +2,7 @@ import codecs
 
 import pytest
 
-from spegel_gossip.util.textfiles import MAX_DEPTH, TextFileError, decode_text, parse_toml
+from spegel_gossip.util.textfiles import MAX_TOML_DEPTH, TextFileError, decode_text, parse_toml
 
 TEXT = "# für alle\nzone = 'eu-1a'\n"
 
@@ -52,7 +52,7 @@ DOTS = "a.[{" * 1000
         f"# {DOTS}",
         f"'{DOTS}'.\"{DOTS}\" = [{{b = 1}}, 2]",
         "a = [\n" + "[1.5, 2.5],\n" * 1000 + "]",
-        ".".join("a" * MAX_DEPTH) + " = 1",
+        ".".join("a" * MAX_TOML_DEPTH) + " = 1",
     ],
 )
 def test_only_real_nesting_counts_towards_the_depth_limit(text: str) -> None:

@@ -5,7 +5,7 @@ import trio
 
 from spegel_gossip.cli.demo.cluster import DemoError
 from spegel_gossip.cli.demo.scenario import CheckError, StepRunner
-from spegel_gossip.cli.demo.state import DemoState, Step, StepState
+from spegel_gossip.cli.demo.state import DemoState, DemoStep, StepState
 
 LOGS = Path("/logs")
 
@@ -17,7 +17,7 @@ async def fail_with(error: Exception) -> None:
 class Stage:
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self.picture = DemoState(steps=[Step("first"), Step("second")])
+        self.picture = DemoState(steps=[DemoStep("first"), DemoStep("second")])
         self.runner = StepRunner(self.picture, self.lines.append, LOGS)
 
 

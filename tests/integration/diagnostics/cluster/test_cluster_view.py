@@ -199,7 +199,7 @@ async def test_cluster_and_image_exclude_each_other(cli):
 
 async def test_ten_thousand_images_are_listed_and_searched(cluster, cli, monkeypatch):
     # All members share one event loop, so decoding one large report counts against the timeout of the next.
-    monkeypatch.setattr("spegel_gossip.diagnostics.cluster.collector.REQUEST_TIMEOUT", 20.0)
+    monkeypatch.setattr("spegel_gossip.diagnostics.cluster.collector.REPORT_TIMEOUT", 20.0)
     cluster.members[0].images = encode([held_image(number) for number in range(10_000)])
     await cluster.add("n2", zone="west", images=encode([held_image(number) for number in range(9_999)]))
 

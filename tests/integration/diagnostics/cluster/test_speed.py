@@ -10,8 +10,8 @@ from fakes.timed_pulls import MB, exported_ratio, slower_from_peers, timed
 from lab import images
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls
 from spegel_gossip.diagnostics.cluster.speed import (
-    PULL_TTL,
     RATIO_WINDOW,
+    TIMED_PULL_TTL,
     ClusterPulls,
     PullTimes,
     export_time_ratios,
@@ -68,7 +68,7 @@ async def test_a_pull_is_timed_until_it_is_unpacked_under_its_main_source(
         [1, 2, SIZE]
     )
     assert runtime.ledger.downloads.totals.total() == SIZE + IMAGE.root.size * (source != "warm")
-    assert times.report(trio.current_time() + PULL_TTL + 1) == ()
+    assert times.report(trio.current_time() + TIMED_PULL_TTL + 1) == ()
 
 
 async def test_a_refused_pull_does_not_succeed_when_its_image_gets_warm(autojump_clock, runtime, times):

@@ -12,8 +12,8 @@ from integration.net.wire.certificates import Authority
 from lab.ports import free_port
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.dial import OWN_ROOT, RuntimeView
-from spegel_gossip.endpoint.resolve.probe import Depth, Outcome
-from spegel_gossip.endpoint.resolve.prober import Prober
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome
+from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 
@@ -51,7 +51,7 @@ def serve(nursery):
 
 async def probe(*urls, depth=Depth.RESOLVE, environment=None, root=OWN_ROOT, **options):
     view = RuntimeView([RegistryEndpoint(f"{url}/v2", **options) for url in urls], environment or {}, root)
-    return await Prober(lambda _: view).probe(NAME, depth)
+    return await RegistryProber(lambda _: view).probe(NAME, depth)
 
 
 CHALLENGE = response(401, 'WWW-Authenticate: Bearer realm="SELF/token",service="a,b"')
@@ -66,26 +66,26 @@ _, _, CONNECTED, RESPONDED, COMPLETED = Progress
 @pytest.mark.parametrize(
     ("responses", "outcome", "progress"),
     [
-        ([response(200)], Outcome.FOUND, COMPLETED),
-        ([response(401, BASIC)], Outcome.DENIED, COMPLETED),
-        ([response(403)], Outcome.DENIED, CONNECTED),
-        ([response(404)], Outcome.NOT_FOUND, COMPLETED),
-        ([response(405)], Outcome.INCONCLUSIVE, CONNECTED),
-        ([response(429)], Outcome.THROTTLED, CONNECTED),
-        ([response(502)], Outcome.FAILED, CONNECTED),
-        ([""], Outcome.FAILED, CONNECTED),
-        ([response(200, "Content-Type: text/html; charset=utf-8")], Outcome.FAILED, CONNECTED),
-        ([response(307, "Location: /elsewhere"), response(200)], Outcome.FOUND, COMPLETED),
-        ([response(307, "Location: /again")] * 6, Outcome.INCONCLUSIVE, CONNECTED),
-        ([response(307, "Location: ftp://[")], Outcome.INCONCLUSIVE, CONNECTED),
-        ([CHALLENGE, TOKEN, CHALLENGE], Outcome.DENIED, COMPLETED),
-        ([CHALLENGE, response(404)], Outcome.DENIED, COMPLETED),
-        ([CHALLENGE, response(503)], Outcome.FAILED, RESPONDED),
-        ([CHALLENGE, response(200, body="garbage")], Outcome.INCONCLUSIVE, RESPONDED),
-        ([response(401, f"{BASIC}, {BEARER}"), TOKEN, response(200)], Outcome.FOUND, COMPLETED),
+        ([response(200)], ProbeOutcome.FOUND, COMPLETED),
+        ([response(401, BASIC)], ProbeOutcome.DENIED, COMPLETED),
+        ([response(403)], ProbeOutcome.DENIED, CONNECTED),
+        ([response(404)], ProbeOutcome.NOT_FOUND, COMPLETED),
+        ([response(405)], ProbeOutcome.INCONCLUSIVE, CONNECTED),
+        ([response(429)], ProbeOutcome.THROTTLED, CONNECTED),
+        ([response(502)], ProbeOutcome.FAILED, CONNECTED),
+        ([""], ProbeOutcome.FAILED, CONNECTED),
+        ([response(200, "Content-Type: text/html; charset=utf-8")], ProbeOutcome.FAILED, CONNECTED),
+        ([response(307, "Location: /elsewhere"), response(200)], ProbeOutcome.FOUND, COMPLETED),
+        ([response(307, "Location: /again")] * 6, ProbeOutcome.INCONCLUSIVE, CONNECTED),
+        ([response(307, "Location: ftp://[")], ProbeOutcome.INCONCLUSIVE, CONNECTED),
+        ([CHALLENGE, TOKEN, CHALLENGE], ProbeOutcome.DENIED, COMPLETED),
+        ([CHALLENGE, response(404)], ProbeOutcome.DENIED, COMPLETED),
+        ([CHALLENGE, response(503)], ProbeOutcome.FAILED, RESPONDED),
+        ([CHALLENGE, response(200, body="garbage")], ProbeOutcome.INCONCLUSIVE, RESPONDED),
+        ([response(401, f"{BASIC}, {BEARER}"), TOKEN, response(200)], ProbeOutcome.FOUND, COMPLETED),
         (
             [response(401, f"{BASIC}\r\nWWW-Authenticate: {BEARER}"), TOKEN, response(200)],
-            Outcome.FOUND,
+            ProbeOutcome.FOUND,
             COMPLETED,
         ),
     ],
@@ -111,13 +111,13 @@ async def test_an_anonymous_token_is_not_sent_to_another_host(serve, mock_clock)
     other, redirected = await serve(response(200))
     url, requests = await serve(CHALLENGE, TOKEN, response(307, f"Location: {other}/x"))
 
-    assert (await probe(url)).outcome is Outcome.FOUND
+    assert (await probe(url)).outcome is ProbeOutcome.FOUND
     assert requests[0].startswith("HEAD /v2/team/app/manifests/v1?ns=registry.test ")
     assert requests[1].startswith("GET /token?scope=repository%3Ateam%2Fapp%3Apull&service=a%2Cb ")
     assert ["Authorization" in one for one in (*requests, *redirected)] == [False, False, True, False]
 
 
-@pytest.mark.parametrize(("status", "outcome"), [(200, Outcome.FOUND), (401, Outcome.DENIED)])
+@pytest.mark.parametrize(("status", "outcome"), [(200, ProbeOutcome.FOUND), (401, ProbeOutcome.DENIED)])
 async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status, outcome, mock_clock):
     cache, _ = await serve(response(status))
     registry, requests = await serve()
@@ -150,7 +150,11 @@ async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_n
 
     results = [await probe(url, headers=HEADERS) for _ in range(3)]
 
-    assert [one.outcome for one in results] == [Outcome.FOUND, Outcome.FAILED, Outcome.INCONCLUSIVE]
+    assert [one.outcome for one in results] == [
+        ProbeOutcome.FOUND,
+        ProbeOutcome.FAILED,
+        ProbeOutcome.INCONCLUSIVE,
+    ]
     assert not results[0].proves_public
     assert ["X-Key: secret" in one for one in (*requests, *redirected)] == [True, True, True, False]
 
@@ -158,15 +162,15 @@ async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_n
 async def test_headers_are_not_sent_to_an_unverified_server(serve, tls, mock_clock):
     url, requests = await serve(response(503), tls=tls)
 
-    assert (await probe(url, headers=HEADERS)).outcome is Outcome.INCONCLUSIVE
+    assert (await probe(url, headers=HEADERS)).outcome is ProbeOutcome.INCONCLUSIVE
     assert requests == []
 
 
 async def test_a_rewritten_repository_is_probed_under_its_new_name_or_not_at_all(serve, mock_clock):
     url, requests = await serve(CHALLENGE, TOKEN, response(200))
 
-    assert (await probe(url, rewrites=(("^team", "hub"),))).outcome is Outcome.FOUND
-    assert (await probe(url, rewrites=(("^team", "hub"), ("app", "b")))).outcome is Outcome.INCONCLUSIVE
+    assert (await probe(url, rewrites=(("^team", "hub"),))).outcome is ProbeOutcome.FOUND
+    assert (await probe(url, rewrites=(("^team", "hub"), ("app", "b")))).outcome is ProbeOutcome.INCONCLUSIVE
     assert ["hub" in one and "team" not in one for one in requests] == [True] * 3
 
 
@@ -174,7 +178,7 @@ async def test_a_refused_connection_is_named(mock_clock):
     host = f"127.0.0.1:{free_port()}"
     result = await probe(f"http://{host}")
 
-    assert (result.outcome, result.detail) == (Outcome.FAILED, f"{host}: connection refused")
+    assert (result.outcome, result.detail) == (ProbeOutcome.FAILED, f"{host}: connection refused")
 
 
 class NoRecords:
@@ -187,11 +191,11 @@ async def test_a_name_that_does_not_resolve_is_an_outage_unless_a_proxy_reaches_
     proxy, _ = await serve(response(200), response(407), response(502))
     proxies = {"HTTP_PROXY": proxy, "https_proxy": proxy}
 
-    assert (await probe("http://registry.test")).outcome is Outcome.FAILED
-    assert (await probe("http://registry.test", environment=proxies)).outcome is Outcome.FOUND
-    assert (await probe("https://registry.test", environment=proxies)).outcome is Outcome.INCONCLUSIVE
+    assert (await probe("http://registry.test")).outcome is ProbeOutcome.FAILED
+    assert (await probe("http://registry.test", environment=proxies)).outcome is ProbeOutcome.FOUND
+    assert (await probe("https://registry.test", environment=proxies)).outcome is ProbeOutcome.INCONCLUSIVE
     result = await probe("https://registry.test", environment=proxies)
-    assert (result.outcome, result.progress) == (Outcome.FAILED, Progress.NONE)
+    assert (result.outcome, result.progress) == (ProbeOutcome.FAILED, Progress.NONE)
 
 
 async def test_the_nodes_hosts_file_is_used_and_each_address_is_tried(serve, tmp_path, mock_clock):
@@ -200,7 +204,9 @@ async def test_the_nodes_hosts_file_is_used_and_each_address_is_tried(serve, tmp
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/hosts").write_text("127.0.0.2 registry.test # refuses\n127.0.0.1 other Registry.Test\n")
 
-    assert (await probe(url.replace("127.0.0.1", "registry.test"), root=tmp_path)).outcome is Outcome.FOUND
+    assert (
+        await probe(url.replace("127.0.0.1", "registry.test"), root=tmp_path)
+    ).outcome is ProbeOutcome.FOUND
 
 
 @pytest.fixture
@@ -228,12 +234,16 @@ async def test_the_cas_of_hosts_toml_of_containerd_and_of_the_node_are_trusted(
         {"root": tmp_path},
         {"skip_verify": True},
     ):
-        assert (await probe(url, **options)).outcome is Outcome.FOUND
+        assert (await probe(url, **options)).outcome is ProbeOutcome.FOUND
 
 
 @pytest.mark.parametrize(
     ("status", "outcome", "is_named"),
-    [(200, Outcome.INCONCLUSIVE, True), (404, Outcome.INCONCLUSIVE, False), (503, Outcome.FAILED, False)],
+    [
+        (200, ProbeOutcome.INCONCLUSIVE, True),
+        (404, ProbeOutcome.INCONCLUSIVE, False),
+        (503, ProbeOutcome.FAILED, False),
+    ],
 )
 async def test_behind_an_unknown_ca_only_a_failure_is_believed(
     serve, tls, tmp_path, status, outcome, is_named, mock_clock
@@ -252,7 +262,10 @@ async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_out
     tls.load_verify_locations(files.authority)
     url, _ = await serve(response(200), tls=tls)
 
-    for key, outcome in ((files.key, Outcome.FOUND), (files.key.with_name("missing"), Outcome.INCONCLUSIVE)):
+    for key, outcome in (
+        (files.key, ProbeOutcome.FOUND),
+        (files.key.with_name("missing"), ProbeOutcome.INCONCLUSIVE),
+    ):
         client = ((str(files.certificate), str(key)),)
         assert (await probe(url, skip_verify=True, client_files=client)).outcome is outcome
 
@@ -260,7 +273,7 @@ async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_out
 async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve, mock_clock):
     url, _ = await serve("")
 
-    assert (await probe(url.replace("http", "https"))).outcome is Outcome.FAILED
+    assert (await probe(url.replace("http", "https"))).outcome is ProbeOutcome.FAILED
 
 
 async def test_a_probe_is_as_patient_as_containerd_and_a_check_is_not(serve, mock_clock):
@@ -277,12 +290,12 @@ async def test_a_probe_is_as_patient_as_containerd_and_a_check_is_not(serve, moc
         after(20, CHALLENGE), after(20, TOKEN), after(20, response(200)), after(30, ""), after(1, "")
     )
 
-    assert (await probe(url)).outcome is Outcome.FOUND
-    assert (await probe(url)).outcome is Outcome.FAILED
-    assert (await probe(url, depth=Depth.PING)).outcome is Outcome.INCONCLUSIVE
+    assert (await probe(url)).outcome is ProbeOutcome.FOUND
+    assert (await probe(url)).outcome is ProbeOutcome.FAILED
+    assert (await probe(url, depth=Depth.PING)).outcome is ProbeOutcome.INCONCLUSIVE
 
 
-@pytest.mark.parametrize(("freezes", "outcome"), [(1, Outcome.FOUND), (2, Outcome.INCONCLUSIVE)])
+@pytest.mark.parametrize(("freezes", "outcome"), [(1, ProbeOutcome.FOUND), (2, ProbeOutcome.INCONCLUSIVE)])
 async def test_a_stalled_mirror_does_not_report_an_outage(serve, mock_clock, freezes, outcome):
     async def freeze():
         mock_clock.jump(31)
@@ -294,7 +307,7 @@ async def test_a_stalled_mirror_does_not_report_an_outage(serve, mock_clock, fre
 
 
 @pytest.mark.parametrize(
-    ("body", "outcome"), [("", Outcome.FOUND), ("{}", Outcome.FOUND), ("<p>", Outcome.FAILED)]
+    ("body", "outcome"), [("", ProbeOutcome.FOUND), ("{}", ProbeOutcome.FOUND), ("<p>", ProbeOutcome.FAILED)]
 )
 async def test_a_check_takes_only_markup_for_a_web_page(serve, body, outcome, mock_clock):
     url, _ = await serve(response(200, "Content-Type: text/html", body=body))

@@ -18,7 +18,7 @@ from lab import images
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.resolve import upstreams
 from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import Depth, Outcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
@@ -62,7 +62,7 @@ def result_of(outcome, depth, endpoint=SERVER):
 class Mirror:
     def __init__(self, node, fetcher, clock, config):
         self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
-        self.outcome, self.server_outcome, self.probes = Outcome.DENIED, None, 0
+        self.outcome, self.server_outcome, self.probes = ProbeOutcome.DENIED, None, 0
         self.is_declared, self.clock_offset, self.signatures = False, 0, set()
         self.sources, self.correction, self.may_redirect = {}, 0, True
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
@@ -98,10 +98,10 @@ class Mirror:
         if skips_caches:
             return replace(server, server=server)
         if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
-            return result_of(Outcome.NOT_FOUND, depth)
+            return result_of(ProbeOutcome.NOT_FOUND, depth)
         if self.server_outcome is None:
             return replace(server, server=server)
-        server = None if self.outcome is Outcome.FOUND else server
+        server = None if self.outcome is ProbeOutcome.FOUND else server
         return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
 
     async def _endpoints_of(self, _registry):
@@ -184,12 +184,12 @@ async def start(fetcher):
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("outcome", Outcome)
+@pytest.mark.parametrize("outcome", ProbeOutcome)
 async def test_only_an_outage_unlocks_a_private_image(start, outcome):
     mirror = await start()
     await mirror.pull(OLD)
     mirror.outcome = outcome
-    expected = OLD.root.digest if outcome in {Outcome.FAILED, Outcome.UNREACHABLE} else 404
+    expected = OLD.root.digest if outcome in {ProbeOutcome.FAILED, ProbeOutcome.UNREACHABLE} else 404
 
     assert await mirror.resolve() == await mirror.resolve(OLD.root.digest) == expected
     assert (await mirror.request("HEAD", f"blobs/{OLD.root.digest}")).status == 404
@@ -197,22 +197,24 @@ async def test_only_an_outage_unlocks_a_private_image(start, outcome):
 
 async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
     mirror = await start()
-    for visibility, expected in ((Outcome.FOUND, OLD.root.digest), (Outcome.DENIED, 404)):
+    for visibility, expected in ((ProbeOutcome.FOUND, OLD.root.digest), (ProbeOutcome.DENIED, 404)):
         mirror.outcome = visibility
         await mirror.pull(OLD)
-        mirror.outcome = Outcome.THROTTLED
+        mirror.outcome = ProbeOutcome.THROTTLED
         assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
         mirror.clock_offset += 3601
 
 
-@pytest.mark.parametrize(("server", "expected"), [(Outcome.FOUND, OLD.root.digest), (Outcome.DENIED, 404)])
+@pytest.mark.parametrize(
+    ("server", "expected"), [(ProbeOutcome.FOUND, OLD.root.digest), (ProbeOutcome.DENIED, 404)]
+)
 async def test_only_the_registry_shows_that_a_repository_is_public(start, server, expected):
     mirror = await start()
-    mirror.outcome, mirror.server_outcome = Outcome.FOUND, server
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.FOUND, server
     await mirror.pull(OLD)
     assert (await mirror.request("GET", f"manifests/{OLD.root.digest}", agent="containers/5")).status == 404
 
-    mirror.outcome, mirror.server_outcome = Outcome.THROTTLED, None
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.THROTTLED, None
     assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
 
 
@@ -220,7 +222,7 @@ async def test_a_repository_that_release_0_5_saved_as_public_is_not_public(start
     row = ["public", f"{NAME.registry}/{NAME.repository}", int(time.time()) * 1000, str(Digest.of(b""))]
     (tmp_path / "facts.json").write_text(json.dumps({"facts": [row]}))
     mirror = await start(state_dir=tmp_path)
-    mirror.outcome = Outcome.THROTTLED
+    mirror.outcome = ProbeOutcome.THROTTLED
     await mirror.pull(OLD)
 
     assert [await mirror.resolve(), await mirror.retry()] == [404, 404]
@@ -228,9 +230,9 @@ async def test_a_repository_that_release_0_5_saved_as_public_is_not_public(start
 
 async def test_a_removed_cache_does_not_make_blocked_probes_an_outage(start):
     mirror = await start()
-    mirror.outcome, mirror.server_outcome = Outcome.FOUND, Outcome.FAILED
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.FOUND, ProbeOutcome.FAILED
     await mirror.pull(OLD)
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     assert await mirror.resolve() == OLD.root.digest
 
     mirror.server_outcome = None
@@ -239,19 +241,19 @@ async def test_a_removed_cache_does_not_make_blocked_probes_an_outage(start):
 
 async def test_a_removed_cache_does_not_keep_overruling_an_import(start):
     mirror = await start()
-    mirror.outcome, mirror.server_outcome = Outcome.FOUND, Outcome.DENIED
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.FOUND, ProbeOutcome.DENIED
     await mirror.add(OLD)
     assert await mirror.resolve() == 404
 
-    mirror.outcome, mirror.server_outcome = Outcome.DENIED, None
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.DENIED, None
     assert await mirror.resolve() == OLD.root.digest
 
 
 async def test_another_pods_pull_is_not_a_retry(start):
     mirror = await start()
-    mirror.outcome = Outcome.FOUND
+    mirror.outcome = ProbeOutcome.FOUND
     await mirror.pull(OLD)
-    mirror.outcome = Outcome.THROTTLED
+    mirror.outcome = ProbeOutcome.THROTTLED
 
     assert [await mirror.resolve(), await mirror.resolve()] == [404, 404]
     await mirror.request("GET", f"manifests/{NEW.root.digest}")
@@ -264,7 +266,7 @@ async def test_another_pods_pull_is_not_a_retry(start):
 async def test_a_manifest_stays_in_its_repository_and_a_layer_does_not(start):
     mirror = await start()
     await mirror.pull(OLD)
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     paths = f"manifests/{OLD.root.digest}", f"blobs/{OLD.root.digest}", f"blobs/{OLD.blobs[1].digest}"
 
     async def statuses(**options):
@@ -291,7 +293,7 @@ async def test_policies_replace_the_default(start, resolve, tags, while_up, in_o
     )
     await mirror.pull(OLD)
 
-    for mirror.outcome, is_served in ((Outcome.DENIED, while_up), (Outcome.FAILED, in_outage)):
+    for mirror.outcome, is_served in ((ProbeOutcome.DENIED, while_up), (ProbeOutcome.FAILED, in_outage)):
         assert await mirror.resolve() == (OLD.root.digest if is_served else 404)
 
 
@@ -316,7 +318,7 @@ async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(s
     await mirror.pull(NEW)
     await mirror.pull(OLD)
     await mirror.add(NEW, SOURCE)
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     assert await mirror.resolve() == OLD.root.digest
 
     await mirror.node.purge(NAME.tag_name)
@@ -326,7 +328,7 @@ async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(s
 async def test_tagging_an_image_during_an_outage_does_not_end_the_fallback(start):
     mirror = await start()
     await mirror.reach()
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     assert await mirror.resolve() == 503
     await mirror.add(OLD, SOURCE)
 
@@ -415,27 +417,27 @@ async def test_the_time_that_an_earlier_release_saved_for_a_tag_becomes_its_conf
 async def test_an_import_for_another_platform_is_not_served_even_in_an_outage(start):
     mirror = await start()
     await mirror.add(ARM)
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
 
     assert await mirror.resolve() == 503
 
 
 async def test_new_and_restarted_nodes_know_that_probes_are_blocked(start, tmp_path):
     first = await start("a", state_dir=tmp_path)
-    first.outcome = Outcome.FAILED
+    first.outcome = ProbeOutcome.FAILED
     await first.pull(OLD)
     first.node.scope.cancel()
     await until_true((tmp_path / "facts.json").exists)
 
     restarted, new = await start("a", state_dir=tmp_path), await start("b")
-    restarted.outcome = new.outcome = Outcome.FAILED
+    restarted.outcome = new.outcome = ProbeOutcome.FAILED
     assert await restarted.resolve() == 404
     await new.eventually_resolves(404)
 
-    new.outcome = Outcome.DENIED
+    new.outcome = ProbeOutcome.DENIED
     await new.reach()
     await wait_all_tasks_blocked()
-    new.outcome = Outcome.FAILED
+    new.outcome = ProbeOutcome.FAILED
     await new.eventually_resolves(OLD.root.digest)
 
 
@@ -446,12 +448,14 @@ async def test_a_damaged_state_file_is_ignored(start, tmp_path, content):
     assert await (await start(state_dir=tmp_path)).resolve() == 404
 
 
-@pytest.mark.parametrize(("before", "expected"), [(Outcome.FOUND, OLD.root.digest), (Outcome.FAILED, 404)])
+@pytest.mark.parametrize(
+    ("before", "expected"), [(ProbeOutcome.FOUND, OLD.root.digest), (ProbeOutcome.FAILED, 404)]
+)
 async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reached(start, before, expected):
     mirror = await start()
-    mirror.outcome, mirror.server_outcome = Outcome.FOUND, before
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.FOUND, before
     await mirror.pull(OLD)
-    mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.FAILED
+    mirror.outcome, mirror.server_outcome = ProbeOutcome.NOT_FOUND, ProbeOutcome.FAILED
 
     assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
 
@@ -460,7 +464,7 @@ async def test_a_pull_that_the_mirror_missed_is_not_rolled_back(start):
     mirror = await start()
     await mirror.pull(OLD)
     await mirror.add(NEW, SOURCE)
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
 
     assert await mirror.resolve() == NEW.root.digest
 
@@ -471,14 +475,14 @@ async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_h
     await mirror.add(NEW)
 
     assert await mirror.resolve() == 404
-    for mirror.outcome in (Outcome.NOT_FOUND, Outcome.FAILED):
+    for mirror.outcome in (ProbeOutcome.NOT_FOUND, ProbeOutcome.FAILED):
         assert await mirror.resolve() == NEW.root.digest
 
 
 async def test_newly_blocked_probes_are_no_outage_until_the_evidence_expires(start):
     mirror = await start()
     await mirror.reach()
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     await mirror.pull(OLD)
     assert [await mirror.resolve() for _ in range(3)] == [404] * 3
 
@@ -493,7 +497,7 @@ async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired
     rows = [[kind, NAME.registry, version, nothing] for kind, version in kinds.items()]
     (tmp_path / "facts.json").write_text(json.dumps({"facts": rows}))
     mirror = await start(state_dir=tmp_path)
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     await mirror.add(OLD, SOURCE)
     await wait_all_tasks_blocked()
 
@@ -527,7 +531,7 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
 
 async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(start):
     mirror = await start()
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
     await mirror.add(OLD, SOURCE)
 
     assert [await mirror.resolve() for _ in range(3)] == [503] * 3
@@ -542,7 +546,7 @@ async def test_a_maintenance_page_is_not_confirmed_as_the_tags_image(start):
     page = mirror.store.add_blob(b"<html>maintenance</html>")
     mirror.sources[page] = [SOURCE]
     await mirror.resolver.on_content(ImageChanged(NAME, page, mirror.clock()))
-    mirror.outcome = Outcome.FAILED
+    mirror.outcome = ProbeOutcome.FAILED
 
     assert await mirror.resolve() == OLD.root.digest
 
@@ -560,7 +564,7 @@ async def test_a_purge_withdraws_the_estimate_of_a_pull_that_the_mirror_missed(s
 @pytest.mark.parametrize(("is_signed", "expected"), [(False, 200), (True, 404)])
 async def test_podman_gets_a_signed_image_from_the_registry(start, is_signed, expected):
     mirror = await start()
-    mirror.outcome = Outcome.FOUND
+    mirror.outcome = ProbeOutcome.FOUND
     await mirror.pull(OLD)
     mirror.signatures = {f"{OLD.root.digest}.sig".replace(":", "-")} if is_signed else set()
 
@@ -573,7 +577,7 @@ async def test_an_anonymous_200_keeps_overruling_an_import(start):
     mirror = await start()
     await mirror.add(OLD)
 
-    for mirror.outcome in (Outcome.FOUND, Outcome.THROTTLED, Outcome.DENIED):
+    for mirror.outcome in (ProbeOutcome.FOUND, ProbeOutcome.THROTTLED, ProbeOutcome.DENIED):
         assert await mirror.resolve() == 404
 
 
@@ -636,7 +640,7 @@ async def declined(mirror, method, path, *, release="2.4.3", wanted=None):
     ("release", "may_redirect", "name", "download"),
     [("1.7.27", True, 404, SERVER), ("2.0.0", True, SERVER, SERVER), ("2.0.0", False, MESSAGE, 502)],
 )
-@pytest.mark.parametrize("outcome", [Outcome.DENIED, Outcome.FAILED])
+@pytest.mark.parametrize("outcome", [ProbeOutcome.DENIED, ProbeOutcome.FAILED])
 async def test_a_request_is_declined_with_the_response_that_hides_least(
     start, outcome, release, may_redirect, name, download
 ):
@@ -647,17 +651,19 @@ async def test_a_request_is_declined_with_the_response_that_hides_least(
     assert await declined(mirror, "GET", LAYER, release=release) == download
 
 
-@pytest.mark.parametrize(("outcome", "expected"), [(Outcome.FOUND, CACHE), (Outcome.UNREACHABLE, MESSAGE)])
+@pytest.mark.parametrize(
+    ("outcome", "expected"), [(ProbeOutcome.FOUND, CACHE), (ProbeOutcome.UNREACHABLE, MESSAGE)]
+)
 async def test_a_cache_is_neither_skipped_nor_waited_for_twice(start, outcome, expected):
     mirror = await start()
-    mirror.outcome, mirror.server_outcome = outcome, Outcome.DENIED
+    mirror.outcome, mirror.server_outcome = outcome, ProbeOutcome.DENIED
 
     assert await declined(mirror, "HEAD", "manifests/v1") == expected
 
 
 async def test_a_dead_registry_before_another_host_is_not_waited_for_twice(start):
     mirror = await start()
-    mirror.outcome, mirror.later_hosts = Outcome.UNREACHABLE, [CACHE]
+    mirror.outcome, mirror.later_hosts = ProbeOutcome.UNREACHABLE, [CACHE]
 
     assert await declined(mirror, "HEAD", "manifests/v1") == MESSAGE
 

@@ -12,7 +12,7 @@ from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.response import (
-    MAX_BODY_BYTES,
+    MAX_PEER_BODY_BYTES,
     PeerProtocolError,
     PeerRefusedError,
     PeerUnreachableError,
@@ -184,7 +184,7 @@ async def test_a_body_that_is_too_large_is_refused(endpoints: Endpoints, keyring
     b.server.route("/echo", echo)
 
     try:
-        status = (await a.client.call(b.peer, "POST", "/echo", body=bytes(MAX_BODY_BYTES + 1))).status
+        status = (await a.client.call(b.peer, "POST", "/echo", body=bytes(MAX_PEER_BODY_BYTES + 1))).status
     except PeerProtocolError as exc:  # with a key, a plaintext refusal is a protocol error
         assert keyring is not None
         status = 413 if "413" in exc.reason else 0

@@ -10,7 +10,7 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.credentials import Mismatch
 from spegel_gossip.net.wire.keyring import Keyring
-from spegel_gossip.net.wire.response import MAX_BODY_BYTES, PeerRefusedError, PeerUnreachableError
+from spegel_gossip.net.wire.response import MAX_PEER_BODY_BYTES, PeerRefusedError, PeerUnreachableError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.swim.address import Address
 
@@ -127,7 +127,7 @@ async def test_a_large_body_survives_the_first_contact_of_skewed_clocks(endpoint
     a = await endpoints.make("a", keyring)
     b = await endpoints.make("b", keyring, clock=lambda: time.time() + TWO_DAYS)
     b.server.route("/echo", echo)
-    body = bytes(MAX_BODY_BYTES // 2)
+    body = bytes(MAX_PEER_BODY_BYTES // 2)
 
     assert (await a.client.call(b.peer, "POST", "/echo", body=body)).body == body
 

@@ -4,21 +4,21 @@ from collections import Counter
 import pytest
 from rich.console import Console
 
-from spegel_gossip.cli.demo.cluster import REGISTRY
-from spegel_gossip.cli.demo.state import DemoState, NodeState, Step, StepState
+from spegel_gossip.cli.demo.cluster import REGISTRY_LABEL
+from spegel_gossip.cli.demo.state import DemoState, DemoStep, NodeState, StepState
 from spegel_gossip.cli.demo.view import draw, draw_steps
 
 
 def picture_of_a_pull(nodes: int = 6) -> DemoState:
     steps = [
-        Step("the first", StepState.PASSED, 10.0, 1.5, ["a check of the past"]),
-        Step("node-2 pulls", StepState.RUNNING, 11.5, 0.0, [f"check {n}" for n in range(5)]),
-        *(Step(f"step {number}") for number in range(3, 7)),
+        DemoStep("the first", StepState.PASSED, 10.0, 1.5, ["a check of the past"]),
+        DemoStep("node-2 pulls", StepState.RUNNING, 11.5, 0.0, [f"check {n}" for n in range(5)]),
+        *(DemoStep(f"step {number}") for number in range(3, 7)),
     ]
     picture = DemoState(steps=steps, size=240_000_000, running_nodes=nodes - 1, registry_state="serves")
     for number in range(1, nodes + 1):
         picture.nodes[f"node-{number}"] = NodeState(f"node-{number}", "alive", nodes - 1)
-    picture.nodes["node-1"].by_source = Counter({REGISTRY: 240_000_000})
+    picture.nodes["node-1"].by_source = Counter({REGISTRY_LABEL: 240_000_000})
     picture.nodes["node-2"].by_source = Counter({"node-5": 612, "node-3": 20_000_000, "node-1": 100_000_000})
     return picture
 
@@ -49,7 +49,7 @@ def test_no_cell_is_cut_off_or_wrapped(width: int) -> None:
     height = len(drawn(picture, width))
     picture.nodes["node-21"].state = "suspect"
     picture.nodes["node-21"].by_source = Counter(
-        dict.fromkeys((REGISTRY, *reversed(picture.nodes)), 1000000000)
+        dict.fromkeys((REGISTRY_LABEL, *reversed(picture.nodes)), 1000000000)
     )
 
     lines = drawn(picture, width)

@@ -2,14 +2,14 @@ import pytest
 from msgspec.structs import replace
 
 from fakes.reporting_members import held_image
-from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
+from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
 from spegel_gossip.oci.filters import ContentFilter
 
 AMD, ARM = held_image(1), held_image(1, platform="linux/arm64")
 
 
 def rows(*inventories, wanted=1, filters=()):
-    catalog = Catalog()
+    catalog = ClusterCatalog()
     for number, images in enumerate(inventories):
         catalog.add(images, node=f"n{number}", zone="")
     return sorted(catalog.rows(ContentFilter.make(filters), lambda _: wanted), key=lambda row: row["name"])

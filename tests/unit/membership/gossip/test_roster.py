@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.membership.gossip.roster import Roster
+from spegel_gossip.membership.gossip.roster import DiscoveryRoster
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
@@ -28,7 +28,7 @@ def member(state):
     ],
 )
 def test_a_dead_member_is_removed_only_if_discovery_has_dropped_it(lookups, is_removed):
-    roster = Roster()
+    roster = DiscoveryRoster()
     for state, listed in lookups:
         roster.update(listed, [member(state)])
 

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import random
 
-from spegel_gossip.net.wire.datagrams import MAX_SENDERS, WINDOW, ReplayGuard, ReplayWindow
+from spegel_gossip.net.wire.datagrams import MAX_SENDERS, REPLAY_WINDOW, ReplayGuard, ReplayWindow
 
 
 def test_each_counter_is_accepted_once_in_any_order() -> None:
-    counters = list(range(WINDOW))
+    counters = list(range(REPLAY_WINDOW))
     random.Random(1).shuffle(counters)
     window = ReplayWindow()
 
@@ -16,7 +16,7 @@ def test_each_counter_is_accepted_once_in_any_order() -> None:
 
 def test_a_counter_behind_the_window_is_refused() -> None:
     window = ReplayWindow()
-    window.accept(WINDOW)
+    window.accept(REPLAY_WINDOW)
 
     assert window.accept(1)
     assert not window.accept(0)
@@ -25,11 +25,11 @@ def test_a_counter_behind_the_window_is_refused() -> None:
 def test_replays_are_detected_after_a_jump_beyond_the_window() -> None:
     window = ReplayWindow()
     window.accept(5)
-    window.accept(5 + 10 * WINDOW)
+    window.accept(5 + 10 * REPLAY_WINDOW)
 
     assert not window.accept(5)
-    assert not window.accept(5 + 10 * WINDOW)
-    assert window.accept(4 + 10 * WINDOW)
+    assert not window.accept(5 + 10 * REPLAY_WINDOW)
+    assert window.accept(4 + 10 * REPLAY_WINDOW)
 
 
 def test_the_last_two_boots_are_accepted_in_any_order() -> None:

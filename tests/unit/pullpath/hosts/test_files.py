@@ -13,7 +13,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.pullpath.hosts import disk
 from spegel_gossip.pullpath.hosts.disk import ConcurrentChangeError, apply
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, show_hosts, write_hosts
-from spegel_gossip.pullpath.hosts.plan import HostsState, RemoveFile, Step, WriteFile
+from spegel_gossip.pullpath.hosts.plan import FileStep, HostsState, RemoveFile, WriteFile
 from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
@@ -427,7 +427,7 @@ def test_a_concurrent_unlocked_write_causes_a_retry(config: HostsConfig) -> None
     ],
 )
 def test_a_step_planned_for_outdated_content_is_not_applied(
-    step_in: Callable[[Path], Step], config: HostsConfig
+    step_in: Callable[[Path], FileStep], config: HostsConfig
 ) -> None:
     make(config.hosts_dir.first, {"docker.io/hosts.toml": THEIRS})
 

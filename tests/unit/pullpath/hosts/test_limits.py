@@ -5,7 +5,7 @@ import trio
 from spegel_gossip.pullpath.hosts import keeper
 from spegel_gossip.pullpath.hosts.disk import MAX_READ_BYTES
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
-from spegel_gossip.pullpath.hosts.plan import MAX_FILE_BYTES
+from spegel_gossip.pullpath.hosts.plan import MAX_EDITED_BYTES
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Level
@@ -19,7 +19,7 @@ def configure(directory, size):
 
 
 def test_a_file_that_our_block_takes_past_the_limit_is_restored(tmp_path):
-    file, config = configure(tmp_path, MAX_FILE_BYTES - 1)
+    file, config = configure(tmp_path, MAX_EDITED_BYTES - 1)
     before = file.read_bytes()
 
     _, entries = write_hosts(config)

@@ -157,7 +157,7 @@ def test_a_tombstone_survives_a_resync(shard: Shard) -> None:
 
 def test_tables_are_bounded(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shard_module, "MAX_RECORDS_PER_HOLDER", 3)
-    monkeypatch.setattr(shard_module, "MAX_HOLDERS", 2)
+    monkeypatch.setattr(shard_module, "MAX_RECORDED_HOLDERS", 2)
     advertise(shard, *(record(key, 1) for key in KEYS))
     assert (shard.counts()["complete"], shard.refused) == (3, len(KEYS) - 3)
     for name in ("x", "y", "z"):
