@@ -8,9 +8,9 @@ A version's spelling does not start a series: `v1.2`, `1.2-rc.3` and `1.2-21.g3f
 last two are *interim* builds, which are warmed only after one of their own kind.
 
 Each image that a node has gets one *successor*: the newest of the nearest newer images in its series. The
-*nearest* keep most of its tag (see `ImageRelease.lines`). *Newer* means built later, and without a lower version.
-Reproducible builds all claim one time, and then the higher version is newer, or else the image that reached
-the cluster later.
+*nearest* keep most of its tag (see `ImageRelease.lines`). *Newer* means built later, and without a lower
+version. Reproducible builds all claim one time, and then the higher version is newer, or else the image that
+reached the cluster later.
 
 A tag means the image that it was last pulled as, so a node also follows a tag that moves back.
 """
