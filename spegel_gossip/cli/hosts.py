@@ -13,12 +13,13 @@ import click
 from spegel_gossip.cli.output import json_option, print_json, print_line, print_table
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.pullpath.containerd_config.config_toml import node_root
 from spegel_gossip.pullpath.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
 from spegel_gossip.pullpath.hosts.link import LinkError, create_link, remove_links
 from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
+from spegel_gossip.pullpath.hosts.settling import Settling
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.util.findings import Level
+from spegel_gossip.util.node_files import node_root
 
 if TYPE_CHECKING:
     from spegel_gossip.pullpath.containerd_config.checks import Configuration
@@ -40,7 +41,8 @@ def hosts() -> None:
 @click.option(
     "--lenient",
     is_flag=True,
-    help="Exit with 0 even if a hosts.toml file or the --link symlink cannot be written.",
+    help="For a start-up script: exit with 0 even if a hosts.toml file or the --link symlink cannot be "
+    "written, and skip a folder that another program has just created.",
 )
 @click.option(
     "--link",
@@ -58,7 +60,7 @@ def write(lenient: bool, link: bool, **flags: object) -> None:
     config, configuration = _ask_containerd(values)
     is_complete = False
     with _tolerating_errors(lenient):
-        is_complete = _write_and_report(config)
+        is_complete = _write_and_report(config, is_unattended=lenient)
     if link:
         try:
             _link(address, config, configuration)
@@ -145,12 +147,15 @@ def _tolerating_errors(lenient: bool) -> Iterator[None]:
         print_line(exc, err=True)
 
 
-def _write_and_report(config: HostsConfig) -> bool:
+def _write_and_report(config: HostsConfig, *, is_unattended: bool) -> bool:
     """Write the mirror's hosts.toml entries, print the changes, and return whether all were written."""
-    changes, entries = write_hosts(config)
+    settling = Settling(is_first=True)
+    changes, entries = write_hosts(config, settling.is_busy) if is_unattended else write_hosts(config)
     _print_changes(config, changes)
     for entry in entries:
-        if entry.note:
+        if Path(entry.directory, entry.folder) in settling.waiting:
+            print_line(f"{entry.directory}/{entry.folder}: skipped, as another program is at work", err=True)
+        elif entry.note:
             print_line(f"{entry.directory}/{entry.folder}: {entry.note}", err=True)
     return all(entry.state is HostsState.CURRENT for entry in entries if entry.is_wanted)
 

@@ -21,6 +21,11 @@ def locate(path: Path) -> Path | None:
     return next((one for one in candidates if not _mount_points().isdisjoint([one, *one.parents])), None)
 
 
+def node_root(path: Path) -> Path:
+    """Return the prefix through which this process sees the directory that contains a path of the node."""
+    return NODE_ROOT if os.access(NODE_ROOT / path.parent.relative_to("/"), os.X_OK) else OWN_ROOT
+
+
 def is_in_pod() -> bool:
     return any(point.is_relative_to(NODE_ROOT) for point in _mount_points())
 

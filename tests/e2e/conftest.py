@@ -1,6 +1,7 @@
 """Shares one lab per test file and containerd version, and resets it before each test."""
 
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,8 @@ from lab.containerd import (
     ContainerdMissingError,
     containerd_build,
 )
+from lab.kubelet import enable_cri
+from lab.shipped import ShippedNode
 
 NODES = 3
 
@@ -108,6 +111,21 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
     shared_lab.end_nodes()
     # No test may contact the Kubernetes API server.
     assert shared_lab.network.packets_to_api_server() == 0
+
+
+@pytest.fixture
+def boot(lab):
+    """Start nodes of a platform, without their mirrors."""
+    with ExitStack() as stack:
+
+        def start(platform, count=3):
+            nodes = [ShippedNode(lab, host, platform) for host in lab.nodes[:count]]
+            for node in nodes:
+                stack.callback(node.delete)
+            enable_cri(nodes)
+            return nodes
+
+        yield start
 
 
 @pytest.fixture(scope="module")

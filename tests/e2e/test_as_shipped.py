@@ -3,8 +3,7 @@
 import random
 import shutil
 import ssl
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -17,7 +16,7 @@ from lab.kubelet import back_off, enable_cri, pull
 from lab.platforms import CERTS, DEPLOY, DISCARDS, DOCKER_CERTS, MIRROR, PLATFORMS, Platform, gke_file
 from lab.process import run, wait_until
 from lab.registry import HOST, PASSWORD, USER
-from lab.shipped import ShippedNode
+from lab.shipped import herd_copies
 from lab.stock_registry import SYSTEM_CAS
 
 IS_STOCK = True
@@ -32,40 +31,11 @@ def matrix(*values):
     return pytest.param(*values, marks=pytest.mark.matrix)
 
 
-@pytest.fixture
-def boot(lab):
-    """Start nodes of a platform, without their mirrors."""
-    with ExitStack() as stack:
-
-        def start(platform, count=3):
-            nodes = [ShippedNode(lab, host, platform) for host in lab.nodes[:count]]
-            for node in nodes:
-                stack.callback(node.delete)
-            enable_cri(nodes)
-            return nodes
-
-        yield start
-
-
 def push(lab, seed, repository="team/app"):
     """Point `latest` to a new image, and return the image's ID."""
     image = images.image(seed, [20_000])
     lab.registry.push(image, repository)
     return next(blob.digest for blob in image.blobs if "config" in blob.media_type)
-
-
-def herd_copies(lab, nodes, registry="docker.io", seed=1):
-    image = images.image(seed, [2 * images.MIB] * 2)
-    lab.registry.push(image, f"team/herd{seed}")
-    for node in nodes:
-        node.wait_settled()
-    lab.registry.forget()
-    with ThreadPoolExecutor() as pool:
-        errors = [
-            one.error for one in pool.map(lambda node: pull(node, f"{registry}/team/herd{seed}"), nodes)
-        ]
-    assert errors == [""] * len(nodes)
-    return round(lab.registry.blob_bytes(image) / sum(blob.size for blob in image.blobs), 1)
 
 
 def hold(node, name, login=None):

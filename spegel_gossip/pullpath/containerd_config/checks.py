@@ -118,6 +118,7 @@ def read_configuration(
     if release is None:
         return None
     written, text, target = None, None, config_toml.default_table(release)
+    files: config_toml.ConfigFiles = ()
     unseen = "its file was not found"
     try:
         if (found := config_toml.find_file(address, hosts_dirs)) is not None:
@@ -137,9 +138,10 @@ def read_configuration(
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
     if reported is None and exported is not None:
         # Only the files show whether containerd accepts a list as config_path, and its mirrors.
+        running = config_toml.from_files(release, files, discards=exported.discards_layers)
         reported = replace(
             exported,
-            accepts_path_list=exported.accepts_path_list or (written or exported).accepts_path_list,
+            accepts_path_list=running.accepts_path_list,
             mirrors=written.mirrors if written and not exported.config_path else {},
         )
         if written is None and reported.config_path and not config_toml.with_link(reported).directories:
@@ -293,10 +295,12 @@ def _config_change(
             f"config_path disables containerd's CRI plugin and makes the node NotReady. Then {remedy}"
         ), ""
     if known.link_target == hosts_dirs[0]:
-        remedy += (
-            "; `spegel-gossip hosts write --link` avoids the restart if the directory has no other "
-            "registry configuration"
+        link = (
+            "the chart value spegelGossip.containerdConfigPathLink=true"
+            if is_in_pod()
+            else "`spegel-gossip hosts write --link`"
         )
+        remedy += f"; {link} avoids the restart if the directory has no other registry configuration"
     preamble = f"{config_toml.version_line(configuration.release)}\n"
     text = configuration.text
     return remedy, "" if text is None else render_diff(target.file, text, edits, preamble=preamble)
@@ -389,6 +393,12 @@ class ConfigurationFollower:
             with trio.move_on_after(FIRST_READ_TIMEOUT):
                 await self.changed.wait()
         return search_path(self._configuration, hosts_dirs)
+
+    def path_to_link(self, hosts_dir: Path) -> str:
+        """Return the `config_path` list if containerd finds `hosts_dir` only through a link, or else ""."""
+        configuration = self._configuration
+        known = configuration.known if configuration and configuration.has_cri else None
+        return known.config_path if known and known.link_target == hosts_dir else ""
 
     @property
     def directories(self) -> Sequence[Path]:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate
+from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate, node_root
 from spegel_gossip.util.textfiles import decode_text, parse_toml
 
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
@@ -46,6 +46,10 @@ _WITH_DEFAULT_PATH: Final = (2, 2)
 _WITH_FORMAT_4: Final = (2, 3)
 _DEFAULT_PATH: Final = ":".join(map(str, DEFAULT_DIRECTORIES))
 _DEFAULT_DOWNLOADS: Final = 3
+
+_MIGRATED: Final = ("registry", "max_concurrent_downloads", "image_pull_with_sync_fs")
+_MIGRATED_WITH_RUNTIMES: Final = ("snapshotter", "disable_snapshot_annotations", "discard_unpacked_layers")
+"""The keys that containerd 2.x takes from the old `containerd` subtable, if that has a `runtimes` table."""
 
 _NAMES: Final = ("config.toml", "containerd.toml", "cri.toml")
 """The names of containerd's configuration file on a standard install, on MicroK8s and on Talos."""
@@ -159,14 +163,6 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
     return next(
         ((path, root) for root in roots for path in candidates if _under_root(path, root).is_file()), default
     )
-
-
-def node_root(path: Path) -> Path:
-    """Return the mount prefix through which this process can access a path on the host.
-
-    The prefix is `/host` if the path's parent directory is mounted there, and otherwise `/`.
-    """
-    return NODE_ROOT if os.access(_under_root(path.parent, NODE_ROOT), os.X_OK) else Path("/")
 
 
 def with_link(registries: RegistrySettings) -> RegistrySettings:
@@ -316,9 +312,12 @@ def from_exports(exports: Mapping[str, str]) -> RegistrySettings | None:
     )
 
 
-def from_files(release: Release, files: ConfigFiles) -> RegistrySettings:
-    """Return the registry settings that this containerd release derives from its configuration files."""
-    settings = _settings(release, files)
+def from_files(release: Release, files: ConfigFiles, *, discards: bool | None = None) -> RegistrySettings:
+    """Return the registry settings that this containerd release derives from its configuration files.
+
+    `discards` is the value of `discard_unpacked_layers` in the running containerd, which overrides the files.
+    """
+    settings = _settings(release, files) | ({} if discards is None else {"discard_unpacked_layers": discards})
     registry = _table(settings, "registry")
     switches = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
     default_path = "" if release < _WITH_DEFAULT_PATH or registry.get("mirrors") else _DEFAULT_PATH
@@ -384,13 +383,13 @@ def default_table(release: Release) -> PluginTable:
     return PluginTable(plugin=NEW_PLUGIN, file=file, note=note)
 
 
-def _settings(release: Release, files: ConfigFiles) -> Mapping[str, Any]:
+def _settings(release: Release, files: ConfigFiles) -> dict[str, Any]:
     """Merge the configuration files as containerd does, and return the CRI plugin's image settings."""
     groups = [[[table for _, _, table in kind] for kind in group] for group in _tables(release, files)]
     if release < _WITH_NEW_PLUGIN:
         # The last table replaces all earlier ones.
         return _flatten(next((table for _, old in groups for table in old[::-1] if table), {}))
-    return _merged(*(_merged(*new) | _flatten(_merged(*old)) for new, old in groups))
+    return _merged(*(_merged(*new) | _migrated(_merged(*old)) for new, old in groups))
 
 
 def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table], list[_Table]]]:
@@ -416,6 +415,15 @@ def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table]
 def _flatten(old_table: dict[str, Any]) -> dict[str, Any]:
     """Convert a 1.x CRI plugin table to the 2.x layout by hoisting the keys of its `containerd` subtable."""
     return old_table | _table(old_table, "containerd")
+
+
+def _migrated(old_table: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that containerd 2.x takes from a 1.x table. It ignores the others in silence."""
+    subtable = _table(old_table, "containerd")
+    keys = _MIGRATED_WITH_RUNTIMES if "runtimes" in subtable else ()
+    return {key: old_table[key] for key in _MIGRATED if key in old_table} | {
+        key: subtable[key] for key in keys if key in subtable
+    }
 
 
 def _version(document: Mapping[str, Any]) -> int:

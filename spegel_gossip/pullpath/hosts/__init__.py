@@ -5,6 +5,8 @@ plan       decides what to change, without I/O
 document   edits the text of one file
 disk       applies changes atomically
 keeper     repairs the files while the node runs
+watch      notices changes to them
+settling   leaves folders alone while another program is at work on them
 link       makes containerd 2.x read them without a restart
 checks     finds mistakes that make containerd bypass the mirror
 endpoints  lists the servers that containerd contacts for a registry

@@ -161,11 +161,21 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
     return (mark + text.encode(encoding) if text or created is None else b""), created
 
 
-def is_created_by_mirror(content: bytes) -> bool:
-    """Return whether this hosts.toml has only the mirror's entry, in a folder that the mirror created."""
+def is_created_by_mirror(content: bytes, *, with_folder: bool = True) -> bool:
+    """Return whether the mirror created this hosts.toml, and `with_folder` its folder too.
+
+    The result is False once anyone has added to the file.
+    """
     with suppress(UneditableFileError):
         text, created = _strip_block(_text(content))
-        return created is CreatedFor.FOLDER and not text.strip()
+        is_ours = created is CreatedFor.FOLDER or (created is CreatedFor.FILE and not with_folder)
+        return is_ours and not text.strip()
+    return False
+
+
+def is_first_host(content: bytes, mirror: str) -> bool:
+    with suppress(UneditableFileError):
+        return hosts_of(content)[:1] == [mirror]
     return False
 
 

@@ -8,7 +8,7 @@ import fcntl
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import dropwhile
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
-from spegel_gossip.pullpath.hosts.document import WantedMirror, mirror_url
+from spegel_gossip.pullpath.hosts.document import WantedMirror, is_first_host, mirror_url
 from spegel_gossip.pullpath.hosts.plan import (
     FileStep,
     Folder,
@@ -83,20 +83,30 @@ class Change:
     file: Path
     is_removed: bool
 
+    previous: bytes | None = field(default=None, compare=False, repr=False)
 
-def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
+    def adds(self, mirror: str) -> bool:
+        """Return whether containerd bypassed the URL `mirror` before this file was written."""
+        return not (self.is_removed or is_first_host(self.previous or b"", mirror))
+
+
+def write_hosts(
+    config: HostsConfig, is_busy: Callable[[Path, Folder | None], bool] = lambda _path, _folder: False
+) -> tuple[list[Change], list[HostsEntry]]:
     """Add the mirror to the hosts.toml files, and return the changes and each file's resulting state.
 
-    This call blocks and is idempotent.
+    This call blocks and is idempotent. A folder for which `is_busy` returns True is left as it is.
 
     Raises:
         ConfigError: the directory is missing or a file is not writable. Other files are still updated.
     """
+
+    def plan(seen: Mapping[Path, Folder]) -> list[Step]:
+        steps = plan_write(config.mirror_url, _wanted(config, directories, seen)[0], seen)
+        return [step for step in steps if not is_busy(step.folder, seen.get(step.folder))]
+
     with _locked(config.hosts_dir) as directories:
-        changes = _apply_plan(
-            directories,
-            lambda seen: plan_write(config.mirror_url, _wanted(config, directories, seen)[0], seen),
-        )
+        changes = _apply_plan(directories, plan)
         return changes, _describe_folders(config, directories)
 
 
@@ -199,7 +209,7 @@ def _apply_plan(
         for step in steps:
             try:
                 apply(step)
-                changes.append(Change(step.folder / HOSTS_FILE, isinstance(step, RemoveFile)))
+                changes.append(Change(step.folder / HOSTS_FILE, isinstance(step, RemoveFile), step.previous))
             except OSError as exc:
                 # One read-only folder must not block updates to the others.
                 failed[step.folder] = exc

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import errno
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import closing
-from dataclasses import replace
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
@@ -17,10 +16,12 @@ from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.pullpath.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.link import LinkError, create_link
 from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
-from spegel_gossip.util.findings import Check, Finding
-from spegel_gossip.util.inotify import Inotify, Mask
-from spegel_gossip.util.node_files import locate
+from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, remaining_grace
+from spegel_gossip.pullpath.hosts.watch import Watch
+from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.node_files import locate, node_root
 from spegel_gossip.util.resources import run_in_thread
 
 CHANGES = Counter(
@@ -39,14 +40,8 @@ BLOCKED = Gauge(
 
 log = structlog.get_logger(__name__)
 
-_FOLDER_EVENTS: Final = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
-_FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE
-
-POLL_INTERVAL: Final = 1.0
-"""Seconds between checks when inotify is unavailable."""
-
 CONFLICT_REPAIRS: Final = 5
-"""How many times in a row hosts.toml is restored before warning that another program keeps changing it."""
+"""How many times in a row one file is restored before warning that another program keeps changing it."""
 
 
 class Runtime(Protocol):
@@ -55,6 +50,16 @@ class Runtime(Protocol):
     changed: trio.Event
 
     async def search_path(self, hosts_dirs: Sequence[Path]) -> tuple[Path, ...]: ...
+
+    def path_to_link(self, hosts_dir: Path) -> str: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Repairs:
+    """How often in a row the mirror was added to one file."""
+
+    count: int = 0
+    last_at: float = 0.0
 
 
 class HostsKeeper:
@@ -72,6 +77,7 @@ class HostsKeeper:
         runtime: Runtime | None = None,
         *,
         remove_on_exit: bool = False,
+        keeps_link: bool = False,
         is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._config = config
@@ -79,17 +85,20 @@ class HostsKeeper:
         self._reconfigured = trio.Event()
         self._remove_on_exit = remove_on_exit
         self._is_paused = is_paused
+        self._keeps_link = keeps_link
         self._is_listed = True
+        self._is_first = True
+        self._has_directory = False
+        self._waiting: dict[Path, float] = {}
         self.on_listed: Callable[[float], None] = lambda _since: None
-        """Called with the time from which containerd should ask the mirror: infinity in a pause."""
+        """Called with the time from which containerd should ask the mirror: infinity while it cannot."""
 
         self._requested, self._updated = trio.Event(), trio.Event()
         self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
         self._logged: object = None
         self._watch_error = ""
-        self._repairs = 0
-        self._last_file = ""
+        self._repairs: dict[Path, _Repairs] = {}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
         """Add the mirror to the hosts.toml files, and restore it whenever it is removed, until cancelled.
@@ -121,7 +130,6 @@ class HostsKeeper:
         with closing(Watch()) as watch:
             await self._repair(watch)
             task_status.started()
-            repaired_at = trio.current_time()
             while True:
                 await self._wait(watch)
                 watch.drain()
@@ -129,43 +137,74 @@ class HostsKeeper:
                     updated, self._requested, self._updated = self._updated, trio.Event(), trio.Event()
                     await self._repair(watch)
                     updated.set()
-                elif await self._repair(watch):
-                    self._repairs += 1
-                    repaired_at = trio.current_time()
-                    if self._repairs == CONFLICT_REPAIRS:
-                        log.warning(
-                            "another program keeps removing the mirror from hosts.toml", file=self._last_file
-                        )
-                elif trio.current_time() - repaired_at >= self._config.recheck_interval:
-                    self._repairs = 0
+                else:
+                    self._count_repairs(await self._repair(watch))
+
+    def _count_repairs(self, files: Sequence[Path]) -> None:
+        now = trio.current_time()
+        for file in files:
+            self._repairs[file] = _Repairs(self._repairs.get(file, _Repairs()).count + 1, now)
+            if self._repairs[file].count == CONFLICT_REPAIRS:
+                log.warning("another program keeps removing the mirror from hosts.toml", file=str(file))
+        self._repairs = {
+            file: repairs
+            for file, repairs in self._repairs.items()
+            if now - repairs.last_at < self._config.recheck_interval
+        }
 
     async def _wait(self, watch: Watch) -> None:
         """Wait until a file or containerd's configuration changes, or a check is requested or due."""
+        repairs = max((one.count for one in self._repairs.values()), default=0)
+        due_in = min([self._config.recheck_interval, *self._waiting.values()])
 
         async def end_after(wait: Callable[[], Awaitable[None]]) -> None:
             await wait()
-            await trio.sleep(self._config.repair_delay(self._repairs))
+            await trio.sleep(self._config.repair_delay(repairs))
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(end_after, partial(watch.wait, self._config.recheck_interval))
+            nursery.start_soon(end_after, partial(watch.wait, due_in))
             nursery.start_soon(end_after, self._reconfigured.wait)
             await self._requested.wait()
             nursery.cancel_scope.cancel()
 
     async def _edit_files(self) -> list[Change]:
-        if is_listed := not self._is_paused():
-            changes, self._entries = await run_in_thread(write_hosts, self._config)
+        was_complete = self._is_listed and not self._waiting
+        settling = Settling(is_first=self._is_first)
+        self._is_listed, self._waiting = not self._is_paused(), {}
+        self._is_first = not self._is_listed
+        if self._is_listed:
+            changes, self._entries = await run_in_thread(self._write, settling)
+            self._waiting = settling.waiting
         else:
             changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
             self._entries = ()
-        if is_listed != self._is_listed:
-            self._is_listed = is_listed
-            self.on_listed(trio.current_time() if is_listed else math.inf)
+        if self._waiting or not self._is_listed:
+            self.on_listed(math.inf)
+        elif not was_complete or (not settling.is_first and self._repaired(changes)):
+            self.on_listed(trio.current_time())
         return changes
 
-    async def _repair(self, watch: Watch) -> bool:
-        """Bring every hosts.toml up to date, and return whether any file changed."""
+    def _write(self, settling: Settling) -> tuple[list[Change], list[HostsEntry]]:
+        """Bring the directory, its files and the link up to date. This call blocks."""
+        first = self._config.hosts_dir.first
+        with suppress(OSError):  # `write_hosts` reports it
+            if first.exists():
+                self._has_directory = True
+            elif self._has_directory and not remaining_grace(NEW_FOLDER_GRACE, first.parent):
+                first.mkdir()
+        written = write_hosts(self._config, settling.is_busy)
+        if self._keeps_link and self._runtime and (path := self._runtime.path_to_link(first)):
+            with suppress(LinkError):  # The check hosts-read reports the missing link.
+                if create_link(path, node_root(first)):
+                    log.info("linked containerd's config_path to the hosts directory", link=path)
+        return written
+
+    def _repaired(self, changes: Sequence[Change]) -> list[Path]:
+        return [change.file for change in changes if change.adds(self._config.mirror_url)]
+
+    async def _repair(self, watch: Watch) -> list[Path]:
+        """Bring every hosts.toml up to date, and return the files to which the mirror was added."""
         own = self._config.hosts_dir.directories
         if self._runtime is not None:
             self._config = replace(self._config, search_path=await self._runtime.search_path(own))
@@ -182,34 +221,35 @@ class HostsKeeper:
             if self._write_error != str(exc):
                 self._write_error = str(exc)
                 log.warning("hosts.toml cannot be written", reason=self._write_error)
-            return False
+            return []
         self._write_error = ""
         for change in changes:
             kind = "removed" if change.is_removed else "written"
             CHANGES.labels(kind).inc()
             log.info("updated the mirror's hosts.toml configuration", change=kind, file=str(change.file))
-            self._last_file = str(change.file)
         blocked = {f"{entry.directory}/{entry.folder}": entry.note for entry in self._blocked()}
         BLOCKED.set(len(blocked))
         if blocked and self._logged != blocked:
             log.warning("cannot edit hosts.toml; containerd is bypassing the mirror", folders=blocked)
         self._logged = blocked
-        return bool(changes)
+        return self._repaired(changes)
 
     def _blocked(self) -> list[HostsEntry]:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
 
     def findings(self) -> Iterator[Finding]:
         blocked = self._blocked()
+        contested = [str(file) for file, one in self._repairs.items() if one.count >= CONFLICT_REPAIRS]
         if self._write_error:
             summary, _, remedy = self._write_error.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
         elif not self._is_listed:
             yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while it is paused")
-        elif self._repairs >= CONFLICT_REPAIRS:
+        elif contested:
             yield Check.HOSTS_WRITTEN.warn(
-                f"another program keeps removing the mirror from {self._last_file}",
-                "stop that program, or run the mirror with --no-write-hosts",
+                f"another program keeps removing the mirror from {format_names(contested)}",
+                "stop that program, or have it list the mirror as the first host; the warning ends within "
+                "two minutes",
             )
         elif blocked:
             others = f" (and {len(blocked) - 1} more: see `spegel-gossip hosts show`)" if blocked[1:] else ""
@@ -223,51 +263,8 @@ class HostsKeeper:
                 "raise the sysctls fs.inotify.max_user_instances and fs.inotify.max_user_watches",
             )
         else:
-            count = sum(entry.is_wanted for entry in self._entries)
+            count = sum(entry.is_wanted and entry.state is HostsState.CURRENT for entry in self._entries)
             summary = f"mirror configured in {count} hosts.toml files under {self._config.hosts_dir}"
+            if names := format_names([path.name for path in self._waiting]):
+                summary += f"; {names} will follow within a minute of another program's last change"
             yield Check.HOSTS_WRITTEN.ok(summary)
-
-
-class Watch:
-    """Watches the directories that contain hosts.toml files, with inotify or else by polling."""
-
-    def __init__(self) -> None:
-        self._inotify: Inotify | None = None
-        self.error = ""
-        """The error that prevents the use of inotify, or an empty string while inotify works."""
-
-    def renew(self, directories: Sequence[Path]) -> None:
-        """Add inotify watches for these directories and their subdirectories. This call blocks."""
-        self.error = ""
-        for directory in directories:
-            try:
-                self._inotify = self._inotify or Inotify()
-                self._watch(self._inotify, directory)
-            except OSError as exc:
-                # A missing or unreadable directory is reported when the files are written.
-                if self._inotify is None or exc.errno in {errno.ENOSPC, errno.ENOMEM}:
-                    self.error = exc.strerror or str(exc)
-
-    def _watch(self, inotify: Inotify, directory: Path) -> None:
-        if not directory.exists():
-            inotify.watch(next(filter(Path.exists, directory.parents)), _FOLDER_EVENTS)
-        inotify.watch(directory, _FOLDER_EVENTS | Mask.MOVE_SELF)
-        for folder in directory.iterdir():
-            if folder.is_dir() and not folder.is_symlink():
-                inotify.watch(folder, _FILE_EVENTS)
-
-    async def wait(self, seconds: float) -> None:
-        """Wait for a file change, for at most `seconds`."""
-        with trio.move_on_after(min(seconds, POLL_INTERVAL) if self.error else seconds):
-            if self._inotify is None:
-                await trio.sleep_forever()
-            else:
-                await self._inotify.wait()
-
-    def drain(self) -> None:
-        while self._inotify is not None and any(True for _ in self._inotify.read()):
-            pass
-
-    def close(self) -> None:
-        if self._inotify is not None:
-            self._inotify.close()

@@ -31,6 +31,9 @@ class Platform:
     socket: str = "/run/containerd/containerd.sock"
     root: str = "/var/lib/containerd"
 
+    version: int = 0
+    """The `version` of containerd's file, or 0 for the release's own."""
+
 
 def gke_file(server, hosts):
     text = f"server = '{server}'\n" + "".join(f"[host.'{host}']\n" for host in hosts)

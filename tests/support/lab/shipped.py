@@ -11,17 +11,19 @@ import shlex
 import shutil
 import sys
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
 
 import yaml
 
+from lab import images
 from lab.absent import not_run
 from lab.containerd import TOOLS, Containerd
-from lab.kubelet import enable_cri
+from lab.kubelet import enable_cri, pull
 from lab.node import PROGRAM, Node
 from lab.platforms import DEPLOY
-from lab.process import Process, run
+from lab.process import CommandError, Process, run
 from lab.stock_registry import SYSTEM_CAS
 
 _OWN = ("/etc", "/var", "/run")
@@ -68,10 +70,11 @@ class _PlatformContainerd(Containerd):
     def begin_start(self):
         node, platform = self._node, self._node.platform
         self.root, self.socket = node.path(platform.root), node.path(platform.socket)
-        plugin = "io.containerd.grpc.v1.cri" if self.config_version == 2 else "io.containerd.cri.v1.images"
+        version = platform.version or self.config_version
+        plugin = "io.containerd.grpc.v1.cri" if version == 2 else "io.containerd.cri.v1.images"
         node.write(
             platform.config,
-            f'version = {self.config_version}\nroot = "{platform.root}"\n'
+            f'version = {version}\nroot = "{platform.root}"\n'
             # This plugin writes to /opt, which the node shares with the machine.
             'disabled_plugins = ["io.containerd.internal.v1.opt"]\n'
             f'[grpc]\naddress = "{platform.socket}"\n[plugins."{plugin}"]\n{platform.settings}\n'
@@ -126,9 +129,31 @@ class ShippedNode(Node):
         enable_cri([self])
 
     def start(self, *, seeds):
-        is_unit = (self.platform.shipped or "").startswith("systemd/")
-        *before, main = (self._unit if is_unit else self._pod)(tuple(sorted([self.address, *seeds])))
+        self.seeds = sorted([self.address, *seeds])
+        *before, main = (self._unit if self._is_unit else self._pod)(tuple(self.seeds))
         self._process = Process(_after(before, *main, *self.more_flags), log=self.log)
+
+    @property
+    def _is_unit(self):
+        return (self.platform.shipped or "").startswith("systemd/")
+
+    def restart_container(self):
+        """Wait for the mirror to exit, and start it as the kubelet does: without the init containers."""
+        self.process.wait()
+        *_, main = self._pod(tuple(self.seeds))
+        self._process = Process([*main, *self.more_flags], log=self.log)
+        self.wait_ready()
+
+    def doctor(self, *arguments):
+        """Run `doctor` with the view that the mirror has, and return its output."""
+        if self._is_unit:
+            argv = self.on_node(*_NO_CAPABILITIES, str(PROGRAM), "doctor", *arguments)
+        else:
+            *_, argv = self._pod(tuple(self.seeds), ["doctor", *arguments])
+        try:
+            return run(*argv)
+        except CommandError as error:
+            return error.output
 
     def delete(self):
         self.end()
@@ -158,7 +183,7 @@ class ShippedNode(Node):
                 "env", service["Environment"], *_NO_CAPABILITIES, str(PROGRAM), *line.split()[1:]
             )
 
-    def _pod(self, seeds):
+    def _pod(self, seeds, command=None):
         spec = _pod_spec(self.platform.shipped, seeds)
         assert spec["hostNetwork"]
         assert not spec.get("hostPID")
@@ -169,7 +194,7 @@ class ShippedNode(Node):
             if source.get("type") == "DirectoryOrCreate":
                 self.path(source["path"]).mkdir(parents=True, exist_ok=True)
         for container in [*spec.get("initContainers", []), *spec["containers"]]:
-            yield self._container(container, volumes)
+            yield self._container(container | {"args": command or container["args"]}, volumes)
 
     def _container(self, container, volumes):
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
@@ -201,3 +226,18 @@ class ShippedNode(Node):
         return self.namespace.argv(
             *_CLEAN, *environment, "unshare", "--pid", "--kill-child", "--mount-proc", *program
         )
+
+
+def herd_copies(lab, nodes, registry="docker.io", seed=1):
+    """Pull a new image on all nodes at once, and return how many copies the registry sent."""
+    image = images.image(seed, [2 * images.MIB] * 2)
+    lab.registry.push(image, f"team/herd{seed}")
+    for node in nodes:
+        node.wait_settled()
+    lab.registry.forget()
+    with ThreadPoolExecutor() as pool:
+        errors = [
+            one.error for one in pool.map(lambda node: pull(node, f"{registry}/team/herd{seed}"), nodes)
+        ]
+    assert errors == [""] * len(nodes)
+    return round(lab.registry.blob_bytes(image) / sum(blob.size for blob in image.blobs), 1)

@@ -1,3 +1,7 @@
+import os
+import shutil
+import time
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -5,6 +9,7 @@ import trio
 
 from spegel_gossip.pullpath.hosts.files import HostsConfig
 from spegel_gossip.pullpath.hosts.keeper import CONFLICT_REPAIRS, HostsKeeper
+from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, REMOVAL_GRACE
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Level
@@ -37,6 +42,7 @@ async def test_files_are_written_at_startup_and_restored_after_deletion(
     await nursery.start(HostsKeeper(config).run)
     assert file.exists()
     file.unlink()
+    age(file.parent)
 
     await wait_for(file)
 
@@ -63,6 +69,7 @@ async def test_a_directory_created_later_is_found(tmp_path: Path, nursery: trio.
 
     await nursery.start(HostsKeeper(config).run)
     hosts_dir.mkdir()
+    age(hosts_dir)
 
     await wait_for(hosts_dir / "_default" / "hosts.toml")
 
@@ -89,6 +96,7 @@ async def test_a_program_that_undoes_each_repair_is_reported(tmp_path: Path, nur
     keeper = HostsKeeper(config)
     theirs = tmp_path / "docker.io" / "hosts.toml"
     theirs.parent.mkdir()
+    theirs.write_text("# mine\n")
     await nursery.start(keeper.run)
 
     undone = 0
@@ -130,3 +138,95 @@ async def test_each_pause_restores_the_files_and_is_no_conflict(tmp_path, nurser
 
         assert (file.read_text() == original, is_there(tmp_path / "_default")) == (is_paused, not is_paused)
         assert [one.level for one in keeper.findings()] == [Level.OK]
+
+
+def age(*paths, seconds=NEW_FOLDER_GRACE):
+    for path in paths:
+        os.utime(path, (time.time() - seconds,) * 2)
+
+
+@pytest.fixture
+async def keeper(tmp_path, nursery):
+    running = HostsKeeper(HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR))
+    await nursery.start(running.run)
+    return running
+
+
+@pytest.mark.parametrize("name", [None, "ca.crt", "ca.pem", "hosts.toml"])
+async def test_a_new_folder_gets_the_mirror_only_once_it_has_settled(tmp_path, keeper, name):
+    (folder := tmp_path / "r.lab").mkdir()
+    files = [folder / name] if name else []
+    for file in files:
+        file.touch()
+
+    await keeper.update()
+    assert {file: file.read_text() for file in folder.iterdir()} == dict.fromkeys(files, "")
+    assert [one.level for one in keeper.findings()] == [Level.OK]
+
+    age(folder, *files)
+    await keeper.update()
+    assert str(MIRROR) in (folder / "hosts.toml").read_text()
+
+
+async def test_a_file_is_not_replaced_under_its_writer(tmp_path, keeper):
+    (file := tmp_path / "r.lab" / "hosts.toml").parent.mkdir()
+    with file.open("w", buffering=1) as writer:
+        writer.write('server = "https://r.lab"\n')
+        await keeper.update()
+        writer.write('ca = "/ca.pem"\n')
+
+    await keeper.update()
+
+    document = tomllib.loads(file.read_text())
+    assert (document["ca"], [*document["host"]]) == ("/ca.pem", [f"http://{MIRROR}"])
+
+
+async def test_a_removed_folder_is_left_to_its_remover_for_a_moment(tmp_path, keeper):
+    shutil.rmtree(tmp_path / "_default")
+    await keeper.update()
+    assert not is_there(tmp_path / "_default")
+
+    age(tmp_path, seconds=REMOVAL_GRACE - 0.2)
+    await keeper.update()
+    await wait_for(tmp_path / "_default" / "hosts.toml")
+
+
+async def test_a_removed_directory_is_created_again(tmp_path, nursery):
+    (directory := tmp_path / "certs.d").mkdir()
+    keeper = HostsKeeper(HostsConfig(hosts_dir=ConfigPath((directory,)), mirror=MIRROR))
+    await nursery.start(keeper.run)
+    shutil.rmtree(directory)
+    await keeper.update()
+    assert not is_there(directory)
+
+    age(tmp_path)
+    await keeper.update()
+
+    assert is_there(directory)
+
+
+async def test_at_the_start_only_an_empty_new_folder_is_left_alone(tmp_path, nursery):
+    for name in ("new.lab", "old.lab", "ca.lab"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "ca.lab" / "ca.crt").touch()
+    age(tmp_path / "old.lab")
+
+    await nursery.start(HostsKeeper(HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)).run)
+
+    written = {file.parent.name for file in await trio.Path(tmp_path).glob("*/hosts.toml")}
+    assert written == {"_default", "old.lab", "ca.lab"}
+
+
+@pytest.mark.parametrize("is_one_file", [False, True])
+async def test_writes_that_do_not_undo_a_repair_are_no_conflict(tmp_path, keeper, is_one_file):
+    """Either many files are each written once, or one file is appended to many times."""
+    for number in range(CONFLICT_REPAIRS + 3):
+        file = tmp_path / f"r{0 if is_one_file else number}.lab" / "hosts.toml"
+        file.parent.mkdir(exist_ok=True)
+        with file.open("a") as writer:
+            writer.write(f"# line {number}\n")
+        with trio.fail_after(10):
+            while not file.read_text().endswith("# <<< spegel-gossip\n"):  # noqa: ASYNC110 - a file has no event
+                await trio.sleep(EVERY_MILLISECOND)
+
+    assert [one.level for one in keeper.findings()] == [Level.OK]

@@ -2,7 +2,7 @@ import errno
 
 import trio
 
-from spegel_gossip.pullpath.hosts import keeper
+from spegel_gossip.pullpath.hosts import keeper, watch
 from spegel_gossip.pullpath.hosts.disk import MAX_READ_BYTES
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.pullpath.hosts.plan import MAX_EDITED_BYTES
@@ -39,7 +39,7 @@ async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, n
     def exhausted():
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(keeper, "Inotify", exhausted)
+    monkeypatch.setattr(watch, "Inotify", exhausted)
     file, config = configure(tmp_path, 10)
     running = keeper.HostsKeeper(config)
     await nursery.start(running.run)
