@@ -247,6 +247,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            # The node may lose the link, or begin to need it, while the pod runs.
+            - name: SPEGEL_GOSSIP_HOSTS_LINK
+              value: "true"
           ports:
             - name: peers-udp
               containerPort: 29501
@@ -296,7 +299,7 @@ spec:
               mountPath: "/run/containerd"
             - name: containerd-config
               mountPath: "/host/etc/containerd"
-              readOnly: true
+              readOnly: false
             - name: content
               mountPath: "/var/lib/containerd/io.containerd.content.v1.content"
               readOnly: true

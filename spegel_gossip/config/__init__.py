@@ -411,6 +411,11 @@ class NodeConfig:
         "overwrites the files.",
         has_negative=True,
     )
+    hosts_link: bool = setting.switch(
+        "hosts-link",
+        "With `--write-hosts`, also keep the symlink of `hosts write --link`, whenever containerd needs it.",
+        has_negative=True,
+    )
     remove_hosts_on_exit: bool = setting.switch(
         "remove-hosts-on-exit",
         "With `--write-hosts`, remove this mirror from the `hosts.toml` files when the node stops.",

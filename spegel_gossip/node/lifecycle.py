@@ -36,6 +36,7 @@ from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import make_early_pulls, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.node.mounts import MountWatch
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.status import StatusServers
 from spegel_gossip.node.storage import make_retention, settle_downloads
@@ -43,6 +44,7 @@ from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.pullpath.hosts.keeper import HostsKeeper
+from spegel_gossip.util.node_files import is_in_pod
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.systemd import notify_ready
 from spegel_gossip.version import __version__
@@ -142,12 +144,17 @@ async def start(
     await tasks.start("registry", parts.registry.run)
     if has_watchdog:
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
+    if is_in_pod():
+        mounts = MountWatch()
+        parts.diagnosis.add(mounts.findings, refresh=mounts.refresh)
+        tasks.start_soon("mounts", _stop_when_replaced, mounts, stopping)
     # Write hosts.toml after the registry endpoint is up, and before reporting ready.
     if config.write_hosts:
         keeper = HostsKeeper(
             _hosts_config(config),
             configuration,
             remove_on_exit=config.remove_hosts_on_exit,
+            keeps_link=config.hosts_link,
             is_paused=parts.declarations.is_paused,
         )
         parts.declarations.on_pause_changed = keeper.update
@@ -192,9 +199,18 @@ def _make_admin(
 
 
 async def _serve_admin(admin: AdminServer, config: NodeConfig, *, task_status: trio.TaskStatus[None]) -> None:
-    # A full disk may have had no room for the directory at startup.
-    await run_in_thread(partial(config.state_dir.mkdir, STATE_DIR_MODE, exist_ok=True))
-    await admin.run(task_status=task_status)
+    while True:
+        # The directory may have been removed, or a full disk may have had no room for it at startup.
+        await run_in_thread(partial(config.state_dir.mkdir, STATE_DIR_MODE, exist_ok=True))
+        await admin.run(task_status=task_status)
+        task_status = trio.TASK_STATUS_IGNORED
+
+
+async def _stop_when_replaced(mounts: MountWatch, stopping: trio.Event) -> None:
+    reason = await mounts.wait_replaced()
+    if not stopping.is_set():
+        log.warning("exiting, so that the kubelet restarts the mirror with new mounts", reason=reason)
+        signal.raise_signal(signal.SIGTERM)
 
 
 def _start_diagnostics(

@@ -49,6 +49,7 @@ TASKS: Final = {
     # Upkeep.
     "watchdog": Task("releases pulls if the event loop is stuck"),
     "hosts": Task("keeps the mirror in hosts.toml"),
+    "mounts": Task("restarts the mirror when the node replaces a mounted directory"),
     "verifier": Task("discards corrupt downloads"),
     "joiner": Task("contacts the seeds"),
     "member-cache": Task("saves the members' addresses"),

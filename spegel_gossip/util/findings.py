@@ -140,6 +140,9 @@ class Finding:
     diff: str = ""
     """The suggested fix as a unified diff, or "" if the fix is not an edit to a file."""
 
+    hides: tuple[Check, ...] = ()
+    """The checks whose results mislead while this problem lasts."""
+
     def __post_init__(self) -> None:
         if self.level is not Level.OK and not self.remedy:
             raise ValueError(
@@ -184,7 +187,8 @@ class Diagnosis:
         for source in self._sources:
             with self.guard():
                 found += source()
-        return in_order(found)
+        hidden = {check for finding in found for check in finding.hides}
+        return in_order(finding for finding in found if finding.check not in hidden)
 
 
 def in_order(findings: Iterable[Finding]) -> list[Finding]:

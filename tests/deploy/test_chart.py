@@ -249,7 +249,7 @@ def test_only_the_containers_that_manage_the_link_can_write_containerds_director
         }
 
     assert writers(render()) == set()
-    assert writers(render("--values=deploy/platforms/kubeadm.yaml")) == {"hosts", "cleanup"}
+    assert writers(render("--values=deploy/platforms/kubeadm.yaml")) == {"hosts", "mirror", "cleanup"}
 
 
 @pytest.mark.parametrize(

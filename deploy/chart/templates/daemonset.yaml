@@ -180,6 +180,11 @@ spec:
             {{- end }}
           env:
             {{- include "spegel-gossip.mirrorEnv" . | nindent 12 }}
+            {{- if $links }}
+            # The node may lose the link, or begin to need it, while the pod runs.
+            - name: SPEGEL_GOSSIP_HOSTS_LINK
+              value: "true"
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -225,7 +230,7 @@ spec:
           volumeMounts:
             - name: state
               mountPath: {{ $settings.persistence.hostPath | quote }}
-            {{- include "spegel-gossip.containerdMounts" (list . false) | nindent 12 }}
+            {{- include "spegel-gossip.containerdMounts" (list . $links) | nindent 12 }}
             - name: content
               mountPath: {{ $content | quote }}
               readOnly: true

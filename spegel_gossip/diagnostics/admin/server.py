@@ -50,6 +50,9 @@ HANDLER_TIMEOUT = 30.0
 
 UNLINK_TIMEOUT = 2.0
 
+SOCKET_CHECK_INTERVAL = 10.0
+"""Seconds between checks that the socket file still exists."""
+
 _Response = tuple[int, object, dict[str, str]]
 """Status, JSON body and extra headers."""
 
@@ -71,14 +74,19 @@ class AdminServer:
         self._routes = {"GET": snapshots, "POST": commands}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, then remove the socket file.
+        """Serve until cancelled, then remove the socket file. Return if another program removes it.
 
         Raises:
             ConfigError: the socket cannot be created; raised before the task reports that it started.
         """
         listener = await run_in_thread(listen_at, self._path)
         try:
-            await HttpServer(listener, self._serve, LIMITS).run(task_status=task_status)
+            async with trio.open_nursery() as nursery:
+                await nursery.start(HttpServer(listener, self._serve, LIMITS).run)
+                task_status.started()
+                while await run_in_thread(os.path.lexists, self._path, abandon_on_cancel=True):  # noqa: ASYNC110 - a file has no event
+                    await trio.sleep(SOCKET_CHECK_INTERVAL)
+                nursery.cancel_scope.cancel()
         finally:
             with trio.move_on_after(UNLINK_TIMEOUT, shield=True):
                 await run_in_thread(partial(self._path.unlink, missing_ok=True), abandon_on_cancel=True)
