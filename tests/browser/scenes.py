@@ -51,7 +51,19 @@ PROBLEMS = [
 ]
 PASSED = [{"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None}]
 FINISHED = PullProgress(
-    "registry.example/old:v1", "done", MB, (SourceProgress(REGISTRY, MB, MB, is_active=False),)
+    "registry.example/old:v1",
+    "done",
+    MB,
+    (SourceProgress(REGISTRY, MB, MB, is_active=False),),
+    60_000,
+    4_000,
+    4_200,
+)
+WARNINGS = tuple(
+    ReportedFinding(
+        check, "warn", f"the {check} check has a long title " * 3, "what the node saw", "the remedy"
+    )
+    for check in ("clock", "copies", "disk", "layers-kept", "peer-udp", "registry")
 )
 
 
@@ -110,13 +122,13 @@ async def start_members(scene: str, cluster: ReportingMembers) -> None:
         cluster.members[1].images, cluster.members[2].images = encode(images), encode(images[:-1])
 
 
-async def roll_out(cluster: ReportingMembers) -> None:
+async def roll_out(cluster: ReportingMembers, findings: tuple[ReportedFinding, ...]) -> None:
     began_at = time.monotonic()
     while True:
         for number, node in enumerate(cluster.members, start=1):
             pulls = (pull(number, time.monotonic() - began_at), FINISHED)
             traffic = NodeTraffic(node.name, 0, upstream=60 * MB, peers=420 * MB)
-            node.status = encode(StatusReport(traffic=(traffic,), pulls=pulls))
+            node.status = encode(StatusReport(findings, traffic=(traffic,), pulls=pulls))
         await trio.sleep(0.5)
 
 
@@ -165,8 +177,8 @@ async def run(scene: str, port: int) -> None:
                 dead_seed = stack.enter_context(socket.socket())
                 dead_seed.bind(("127.0.0.1", 0))
                 cluster.seeds = [Address(*dead_seed.getsockname())]
-            if scene in {"busy", "thousand"}:
-                nursery.start_soon(roll_out, cluster)
+            if scene in {"busy", "thousand", "warned"}:
+                nursery.start_soon(roll_out, cluster, WARNINGS if scene == "warned" else ())
             view = cluster.view(min_copies=2 if scene == "thousand" else 1)
             routes = {name: partial(take, name) for name in snapshots(scene, began_at)}
             routes |= {"cluster": view.page_overview, "cluster-images": view.page_images}

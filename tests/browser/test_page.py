@@ -136,6 +136,7 @@ def test_a_roll_out_is_drawn_live_with_a_row_for_each_node(stage: Stage) -> None
     assert [stage.text(id_) for id_ in ("down", "down-note")] == ["unknown", "none has been checked"]
     assert "single copy, on node-2" in stage.text("images")
     assert [stage.text(id_) for id_ in ("verdict", "healthy", "saved")] == ["healthy", "5 of 5", "2.1 GB"]
+    assert "5 of 5 nodes done in 4.2 s" in stage.text("rollouts")
     stage.browser.run("document.querySelector('#rollouts details:not([open]) summary').click()")
     before = stage.text("rollouts")
     wait_until(
@@ -143,6 +144,20 @@ def test_a_roll_out_is_drawn_live_with_a_row_for_each_node(stage: Stage) -> None
     )
     assert "done, 1.0 MB" in stage.text("rollouts"), "a finished roll-out stays expanded"
     assert stage.browser.console_messages() == []
+
+
+def test_running_transfers_stay_on_the_first_screen_beside_warnings(stage: Stage) -> None:
+    stage.show("warned")
+    stage.wait_for("rollouts", "% of 200.0 MB")
+    first_row_ends = "return document.querySelector('.pulls .row').getBoundingClientRect().bottom"
+
+    for width, height in ((1280, 640), (390, 844)):
+        stage.browser.emulate(width=width, height=height)
+        stage.picture(f"warned-{width}")
+        assert stage.browser.run(first_row_ends) < height
+    assert "the clock check" in stage.text("problems")
+    stage.browser.run("document.getElementById('expand').click()")
+    assert stage.text("problems").count("the remedy") == 6
 
 
 def test_the_members_add_up_to_the_nodes_and_commands_are_code(stage: Stage) -> None:
@@ -192,7 +207,7 @@ def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) ->
     assert stage.text("rows").count("runs 0.0.9") == 1
     assert stage.browser.run("return document.images.length") == 0
     headings = stage.browser.run("return [...document.querySelectorAll('h2')].map(one => one.innerText)")
-    assert headings[5:8] == ["Problems", "Is it faster?", "Roll-outs"]
+    assert headings[5:8] == ["Problems (2)", "Roll-outs", "Is it faster?"]
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])

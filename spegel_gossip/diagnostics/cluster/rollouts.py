@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from statistics import median
 from typing import Final
 
@@ -85,11 +85,20 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
         "nodes": len(pulls),
         "done": states["done"],
         "warm": states["warm"],
+        "seconds": _duration([pull for pull in pulls.values() if pull.state != "warm"]),
         "upstream": sent[REGISTRY],
         "peers": sent.total() - sent[REGISTRY],
         "tree": [row(name) for name in [REGISTRY] * (REGISTRY in sent) + holders[:MAX_SENDERS_SHOWN] + shown],
         "more": len(pulls) - len(shown),
     }
+
+
+def _duration(pulls: Sequence[PullProgress]) -> float | None:
+    """Use ages rather than times of day, because the nodes' clocks may differ."""
+    if not pulls or any(pull.state != "done" or pull.duration_ms is None for pull in pulls):
+        return None
+    last_end_age_ms = min(pull.age_ms - (pull.duration_ms or 0) for pull in pulls)
+    return (max(pull.age_ms for pull in pulls) - last_end_age_ms) / 1000
 
 
 def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:

@@ -160,6 +160,9 @@ class RolloutShape(TypedDict):
     warm: int
     """The number of nodes that have unpacked the image, but not pulled it."""
 
+    seconds: float | None
+    """The time from the start of the first pull to the end of the last, or null until all have ended."""
+
     upstream: int
     peers: int
     tree: list[TreeNodeShape]

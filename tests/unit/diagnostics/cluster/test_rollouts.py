@@ -40,6 +40,15 @@ def test_each_node_has_one_row_and_the_bytes_add_up():
         ("c", "warm", 0, 0, False),
     ]
     assert [shape[key] for key in ("nodes", "done", "warm", "upstream", "peers")] == [3, 1, 1, 500, 1400]
+    assert shape["seconds"] is None
+
+
+def test_a_finished_roll_out_lasts_from_the_first_start_to_the_last_end():
+    shape = build(
+        a=pull(10, began=100), b=pull(30, began=95), c=pull(2, began=90), d=PullProgress("app", "warm", 0, ())
+    )
+
+    assert shape["seconds"] == 35
 
 
 @pytest.mark.parametrize(
