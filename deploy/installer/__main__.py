@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from installer import CHART, RELEASE, step
-from installer.check import check_release
+from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster
 from installer.image import build_image, parse_repository, push_image
 from installer.nodes import (
@@ -118,6 +118,7 @@ def install(
     step("checking the cluster")
     check_release(cluster)
     step("spegel-gossip is installed")
+    print_next_steps(context)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,7 @@
-"""The installer's last step: the mirrors check the cluster."""
+"""The installer's last step: the mirrors check the cluster, and the user learns how to do that."""
 
+import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -8,10 +10,11 @@ from typing import Any
 
 import click
 
-from installer import RELEASE, Node, Pod, step
+from installer import RELEASE, ROOT, Node, Pod, step
 from installer.cluster import Cluster
 from installer.nodes import is_ready, unready_names
 from installer.pods import MIRROR_SELECTOR, doctor, node_of
+from spegel_gossip.cli.output import print_line
 
 CHECK_TIMEOUT = 45.0
 """Seconds to keep retrying a failed `helm test`.
@@ -38,6 +41,21 @@ def check_release(cluster: Cluster) -> None:
         raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")
     if done.returncode:
         step("the checks fail only for nodes that are not ready")
+
+
+def print_next_steps(context: str | None) -> None:
+    """Introduce the kubectl plugin. `context` is the one that the user chose, if any."""
+    if not shutil.which("kubectl-spegel_gossip"):
+        print_line("Install the kubectl plugin, with pipx or `uv tool`:")
+        print_line(f"  {shlex.join(['pipx', 'install', str(ROOT / 'plugin')])}")
+    print_line("Look at the mirror:")
+    flag = f" --context {shlex.quote(context)}" if context else ""
+    for command, purpose in (
+        ("doctor", "check every node"),
+        ("dashboard", "open the status page"),
+        ("why POD", "see where a pod's images came from"),
+    ):
+        print_line(f"  kubectl spegel-gossip {command + flag:<{len('dashboard' + flag)}}    # {purpose}")
 
 
 def _is_excused(cluster: Cluster) -> bool:

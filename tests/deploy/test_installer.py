@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from click.testing import CliRunner
 from deploy.test_chart import named
 from deploy.variants import VARIANTS
 from installer.__main__ import install
-from installer.check import fails_only_on_unready_nodes
+from installer.check import fails_only_on_unready_nodes, print_next_steps
 from installer.cluster import Cluster
 from installer.image import merge_archives, parse_repository
 from installer.nodes import (
@@ -120,6 +121,18 @@ def test_an_invalid_repository_is_rejected_before_anything_runs(given):
 def test_an_unreachable_node_is_named(capsys):
     assert supported_nodes([node(ready="Unknown")])
     assert "n1 is not ready" in capsys.readouterr().err
+
+
+def test_the_last_lines_install_the_plugin_and_keep_the_chosen_context(capsys, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+
+    print_next_steps("my lab")
+
+    lines = [
+        shlex.split(line, comments=True) for line in capsys.readouterr().out.splitlines() if line[0] == " "
+    ]
+    assert Path(lines[0][2], "pyproject.toml").exists()
+    assert lines[1] == ["kubectl", "spegel-gossip", "doctor", "--context", "my lab"]
 
 
 def test_missing_tools_are_named():
