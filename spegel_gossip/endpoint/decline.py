@@ -55,7 +55,15 @@ class _RedirectedName:
 
 
 class Decliner:
-    def __init__(self, next_hosts: NextHosts, is_responding: Callable[[str, RegistryEndpoint], bool]) -> None:
+    def __init__(
+        self,
+        next_hosts: NextHosts,
+        is_responding: Callable[[str, RegistryEndpoint], bool],
+        *,
+        on_download: Callable[..., None] = lambda **_: None,
+    ) -> None:
+        """`on_download` learns whether each declined download `is_redirected`, and so keeps its slot."""
+        self._on_download = on_download
         self._next_hosts = next_hosts
         self._is_responding = is_responding
         self._names: WeakKeyDictionary[Connection, _RedirectedName] = WeakKeyDictionary()
@@ -96,6 +104,7 @@ class Decliner:
             # All ranges of a split download would pass the mirror, and they cannot fall back if it stops.
             may_split = "range" in exchange.request.headers and self._is_split.get(repository_of(name), True)
             url = None if may_split else await self._next_url(name, exchange.request)
+            self._on_download(is_redirected=url is not None)
             return _bad_gateway(miss) if url is None else _redirect(miss, url)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")

@@ -193,7 +193,11 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         filters=config.content_filter,
         config=registry_config,
         resolver=resolver,
-        decliner=Decliner(partial(_next_hosts, pull_path), resolver.upstreams.is_responding),
+        decliner=Decliner(
+            partial(_next_hosts, pull_path),
+            resolver.upstreams.is_responding,
+            on_download=swarm.engine.slots.declined,
+        ),
         pump=pump,
         reach=reach if needs_reach else None,
         ledger=ledger,

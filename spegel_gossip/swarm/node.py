@@ -436,12 +436,17 @@ class SwarmNode:
         pull, slots = self.pulls.of(fetch), self.slots
         fetch.has_early_headers |= slots.needs_headers(fetch, now)
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
-        blocks_trial = pull.trial is not None and self.pulls.is_full and slots.blocks(fetch, pull.trial.lease)
+        is_full = self.pulls.is_full
+        blocks_trial = pull.trial is not None and is_full and slots.blocks(fetch, pull.trial.lease)
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
         must_free_slot = (blocks_trial and not can_step_aside) or self._blocks_other_pull(fetch)
         if pull.prefers_registry(fetch) or must_fetch_itself or must_free_slot:
             self._take_lease(fetch, now)
-        elif fetch.has_deal and can_step_aside and (blocks_trial or slots.is_in_the_way(fetch, now)):
+        elif (
+            fetch.has_deal
+            and can_step_aside
+            and (blocks_trial or slots.is_in_the_way(fetch, now, is_full=is_full))
+        ):
             self._finish(fetch, Ending.STEP_ASIDE)
         elif pull.is_impatient and not fetch.wants_pieces:
             fetch.wants_pieces = True

@@ -3,7 +3,8 @@
 containerd runs a few downloads at once, each in a *slot*. A redirected request keeps its slot. A lease joins
 the end of the queue if the mirror cannot redirect, or if the response had already begun. Two nodes would
 deadlock if each filled its slots with requests that wait for the other's leases. A response that ends early
-frees its slot, and containerd requests the rest later.
+frees its slot, and containerd requests the rest later. If that request fails, containerd drops its error and
+reports a short read. So a response ends early only for a lease that may really lack a slot.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ class Slots:
         """When a blob's request last stepped aside, and how many of its responses in a row were empty."""
 
         self.yields = 0
+        self._is_redirecting = False
+
+    def declined(self, *, is_redirected: bool) -> None:
+        """Record how the mirror has declined a download. It is likely to decline the next in the same way."""
+        self._is_redirecting = is_redirected
 
     def can_step_aside(self, fetch: Fetch) -> bool:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
@@ -53,10 +59,14 @@ class Slots:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and empty < MAX_EMPTY_RESPONSES + (fetch.start == 0)
 
-    def is_in_the_way(self, fetch: Fetch, now: float) -> bool:
-        """Return whether a request should end, because a lease is waiting for a slot here or on a peer."""
+    def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
+        """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
+
+        If the mirror's requests fill all slots (`is_full`), a redirected lease has lost its own to an error.
+        """
         overdue = (lease for lease in self.leases.values() if now >= lease.queued_at + QUEUE_TIMEOUT)
-        return _waits_for_queue(fetch, now) or any(self.blocks(fetch, lease) for lease in overdue)
+        queued = (lease for lease in overdue if is_full or not self._keeps_slot(lease))
+        return _waits_for_queue(fetch, now) or any(self.blocks(fetch, lease) for lease in queued)
 
     def blocks(self, fetch: Fetch, lease: Lease) -> bool:
         """A request that stepped aside after a lease was queued is behind that lease."""
@@ -70,7 +80,10 @@ class Slots:
     def is_queued(self, lease: Lease) -> bool:
         """Return whether a lease has no byte while containerd is busy with this node's other leases."""
         running = (other.is_unfinished and other.has_bytes for other in self.leases.values())
-        return not lease.has_bytes and any(running)
+        return not (lease.has_bytes or self._keeps_slot(lease)) and any(running)
+
+    def _keeps_slot(self, lease: Lease) -> bool:
+        return self._is_redirecting and not lease.fetch.has_begun
 
     def stepped_aside(self, fetch: Fetch, now: float) -> None:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))

@@ -104,6 +104,11 @@ class Fetch:
         return max(0, self.size - self.offset)
 
     @property
+    def has_begun(self) -> bool:
+        """Whether the request can no longer be declined, so that its response could only end early."""
+        return self.has_bytes or self.has_early_headers
+
+    @property
     def in_transit(self) -> int:
         """By how much healthy peers can trail: a piece on each link, and a write unless one has all bytes."""
         links = 0 if self.window is None else len(self.sources)

@@ -213,7 +213,12 @@ class _Pull:
     async def _download(self, ingest, path):
         buffer, empty_responses = _WriteBuffer(ingest, self._puller.use_disk), 0
         while (offset := buffer.offset) < ingest.total:
-            await self._read_from_first_host(path, buffer)
+            try:
+                await self._read_from_first_host(path, buffer)
+            except PullError as error:
+                if empty_responses:  # containerd drops the error of a request that resumes a response
+                    raise PullError(f"short read: expected {ingest.total} bytes but got {offset}") from error
+                raise
             # The end of a response that delivered bytes counts as the first empty read.
             empty_responses = empty_responses + 1 if buffer.offset == offset else 1
             if empty_responses > MAX_EMPTY_RESPONSES and buffer.offset < ingest.total:

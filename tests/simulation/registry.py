@@ -118,7 +118,10 @@ class RegistryModel:
         is_user = request.headers.get("authorization") in {LOGIN, "Bearer user"}
         kinds = {"all", match and match[2], "anonymous" if match and not is_user else None}
         faults = [
-            one for one, host in self.faults.items() if host in {None, client} and one.requests in kinds
+            one
+            for one, host in self.faults.items()
+            if host in {None, client} and one.requests in kinds
+            if one.layer is None or request.path.endswith(self._catalog.layer(one.layer)["digest"])
         ]
         if delay := self._settings.hesitation + sum(fault.delay for fault in faults):
             await trio.sleep(delay)

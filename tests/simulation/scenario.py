@@ -240,6 +240,8 @@ class RegistryFault(_Value):
     requests: Literal["all", "blobs", "manifests", "anonymous"] = "all"
     node: int | None = None
     """The only node that is affected."""
+    layer: Layer | None = None
+    """The only blob that is affected."""
     delay: float = 0
     registry: str = REGISTRY
 
