@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ from installer import CHART, RELEASE, step
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster
 from installer.image import build_image, parse_repository, push_image
+from installer.naming import name_options
 from installer.nodes import (
     ARCHITECTURES,
     PLATFORMS,
@@ -55,12 +55,11 @@ def install(
     timeout: float,
 ) -> None:
     """Install or upgrade spegel-gossip. scripts/install has the help for the options."""
-    if missing := [name for name in ("kubectl", "helm") if not shutil.which(name)]:
-        raise click.ClickException(f"not found in PATH: install {' and '.join(missing)}")
     cluster = Cluster.from_kubeconfig(context, namespace)
     step(str(cluster))
     all_nodes = cluster.nodes()
     kept_values = installed_values(cluster)
+    is_first = kept_values is None or is_trial(kept_values)
 
     with tempfile.TemporaryDirectory() as directory:
         installed, suggested = Path(directory, "installed.yaml"), Path(directory, "suggested.yaml")
@@ -92,6 +91,7 @@ def install(
         present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
         architectures = sorted({*arch, *present} & ARCHITECTURES)
         step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
+        chart += name_options(cluster, mirror, all_nodes, kept_values or {}, is_first=is_first)
         if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:
@@ -106,7 +106,7 @@ def install(
         cluster.delete_pods(f"--selector={COMMAND_LABEL}")
         chart.append(f"--set-string=image.repository={repository},image.tag={tag},image.digest=")
         ready = ready_nodes(nodes) if selected else []
-        if (kept_values is None or is_trial(kept_values)) and (first := trial_node(ready, mirror)):
+        if is_first and (first := trial_node(ready, mirror)):
             confined = [*chart, *confinement(first, mirror, is_only_node=len(selected) == 1)]
             try_on_one_node(cluster, confined, first, timeout)
             step("installing on all nodes")

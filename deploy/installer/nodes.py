@@ -29,8 +29,11 @@ PLATFORM_MARKERS = {
 The first match wins.
 """
 
+UNIT_LABEL = "spegel-gossip/systemd"
+"""Marks a node that runs the mirror as a systemd unit."""
+
 EXCLUDED_NODE_LABELS = {
-    "spegel-gossip/systemd": "true",
+    UNIT_LABEL: "true",
     "eks.amazonaws.com/compute-type": "fargate",
     "type": "virtual-kubelet",
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,11 +14,20 @@ from installer.cluster import Cluster, run
 from installer.pods import MIRROR_SELECTOR, doctor, run_pod
 from installer.release import render_mirror
 from installer.rollout import roll_out
+from spegel_gossip.util.findings import Check, Level
 
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 
 MARKER = "spegel-gossip/trial"
 """An annotation that marks the release's node selectors as temporary, in case the installer stops early."""
+
+_BYPASSES = {(Check.PAUSE, Level.WARN), (Check.HOSTS_READ, Level.FAIL)}
+"""The findings of a node whose pulls do not pass through the mirror."""
+
+_NO_PROOF = {
+    "level": Level.WARN,
+    "summary": "not proven that it asks the mirror, because `doctor` did not run",
+}
 
 _PULL = {"args": ["--version"], "imagePullPolicy": "Always"}
 """A container that starts only if the kubelet can pull the mirror's image, with its pull secrets."""
@@ -75,22 +85,28 @@ def confinement(node: Node, mirror: Pod, *, is_only_node: bool) -> list[str]:
 
 
 def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout: float) -> None:
-    """Install a confined chart. If that breaks the node's pulls, uninstall it and raise the reason."""
+    """Install a confined chart, and raise the reason if the other nodes must not follow.
+
+    A mirror that breaks the node's pulls is uninstalled. One that they bypass stays, for the next run to try.
+    """
     name, mirror = node["metadata"]["name"], render_mirror(cluster, chart)
     step(f"trying the mirror on {name} first")
     # After an interrupted trial, the mirror may already be the reason for which pulls fail.
     error_before = "" if cluster.items("pods", MIRROR_SELECTOR) else run_pod(cluster, mirror, name, _PULL)
     roll_out(cluster, chart, timeout)
-    proof = _prove_pulls(cluster, name)
-    if proof.get("level") == "fail":
+    findings = _examine(cluster, name)
+    proof = next((one for one in findings if one["check"] == Check.PULL), _NO_PROOF)
+    if proof["level"] == Level.FAIL:
         problem = proof["summary"]
+    elif bypass := next((one for one in findings if (one["check"], one["level"]) in _BYPASSES), None):
+        raise click.ClickException(_explain_bypass(cluster, name, bypass))
     elif error_before:
         step(f"not proven that {name} pulls images: even without the mirror, a test pod {error_before}")
         return
     elif error := run_pod(cluster, mirror, name, _PULL):
         problem = f"a test pod {error}"
     else:
-        step(f"{name} still pulls images" + (f": {proof['summary']}" if proof.get("level") == "ok" else ""))
+        step(f"{name} still pulls images: {proof['summary']}")
         return
     step(f"pulls fail on {name}, so the mirror is being removed")
     remedy = f"{problem}. Restore {name} as in docs/installation.md#uninstalling-without-helm"
@@ -104,10 +120,17 @@ def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout:
     )
 
 
-def _prove_pulls(cluster: Cluster, node: str) -> Mapping[str, str]:
-    """Return the result of `doctor --pull` on a node, which is empty if no mirror responds there."""
-    for pod in cluster.items("pods", MIRROR_SELECTOR, f"--field-selector=spec.nodeName={node}"):
-        for finding in doctor(cluster, pod, "--pull").get("findings", []):
-            if finding["check"] == "pull":
-                return dict(finding)
-    return {}
+def _examine(cluster: Cluster, node: str) -> list[Mapping[str, str]]:
+    """Return the findings of `doctor --pull` on a node, which are none if no mirror responds there."""
+    pods = cluster.items("pods", MIRROR_SELECTOR, f"--field-selector=spec.nodeName={node}")
+    return [finding for pod in pods for finding in doctor(cluster, pod, "--pull").get("findings", [])]
+
+
+def _explain_bypass(cluster: Cluster, node: str, finding: Mapping[str, str]) -> str:
+    remedy = finding["remedy"]
+    if finding["check"] == Check.PAUSE:
+        remedy = shlex.join([*cluster.kubectl_argv("exec", f"daemonset/{RELEASE}"), "--", RELEASE, "resume"])
+    return (
+        f"the trial proves nothing, because pulls on {node} bypass the mirror: {finding['summary']}\n"
+        f"No other node has the mirror yet. Do this, and then run the installer again:\n  {remedy}"
+    )

@@ -135,10 +135,17 @@ def test_the_last_lines_install_the_plugin_and_keep_the_chosen_context(capsys, m
     assert lines[1] == ["kubectl", "spegel-gossip", "doctor", "--context", "my lab"]
 
 
-def test_missing_tools_are_named():
-    result = CliRunner().invoke(install, ["registry.lab/mirror"], env={"PATH": ""})
+@pytest.mark.parametrize(
+    ("present", "missing"), [("", "kubectl and helm"), ("kubectl", "helm"), ("helm", "kubectl")]
+)
+def test_missing_tools_are_named_before_any_other_program_runs(tmp_path, present, missing):
+    for name in present.split():
+        (tmp_path / name).touch(0o755)
+    argv = [ROOT / "scripts" / "install", "registry.lab/mirror"]
 
-    assert (result.exit_code, "install kubectl and helm" in result.output) == (1, True)
+    done = subprocess.run(argv, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+
+    assert (done.returncode, done.stderr) == (1, f"Error: not found in PATH: install {missing}\n")
 
 
 def test_two_architectures_become_one_complete_image(tmp_path):
