@@ -241,10 +241,13 @@ def _start_diagnostics(
 async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
     if (taint := parts.config.startup_taint) is not None:
         watcher = TaintWatcher(taint, parts.config.startup_taint_timeout)
-        name = parts.config.node_name
-        listed = (lambda: parts.gossip.joiner.listed) if parts.config.discovers_all_nodes else None
         ranking = WatcherRanking(
-            name, parts.gossip.details, parts.peer_client, parts.peer_server, listed=listed
+            parts.config.node_name,
+            parts.gossip.details,
+            parts.peer_client,
+            parts.peer_server,
+            listed=lambda: parts.gossip.joiner.listed,
+            count_nodes=watcher.count_nodes,
         )
         tasks.start_soon("startup-taint", watcher.run, ranking)
         parts.diagnosis.add(watcher.findings)

@@ -8,15 +8,17 @@ their names, and the first ones that have `--startup-taint` watch. They need no 
 because a removal is idempotent, and its deadline follows from the Node's age.
 
 A mirror without peers would always rank first, and with the peer port closed that is every mirror. It
-therefore ranks the addresses that discovery lists instead.
+therefore ranks the addresses that its seeds list instead. Static seeds list only a few nodes, which may all
+be gone, so a mirror that is not listed draws lots for a turn.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -54,6 +56,9 @@ CANDIDATE_TIMEOUT: Final = 2.0
 RANK_INTERVAL: Final = 10.0
 """Seconds between rankings, and before the first, so that a starting node has found its peers."""
 
+TURN_DURATION: Final = 240.0
+"""Seconds for which a drawn lot holds."""
+
 SWEEP_INTERVAL: Final = 1.0
 MAX_RETRY_INTERVAL: Final = 15.0
 
@@ -67,6 +72,29 @@ STRANDED = Gauge(
 )
 
 
+class _Lottery:
+    """Gives turns to `WATCHERS` mirrors on average, without any exchange between them."""
+
+    def __init__(self, own_name: str, count_nodes: Callable[[], Awaitable[int]]) -> None:
+        self._own_name = own_name
+        self._count_nodes = count_nodes
+        self._fewest_nodes = inf
+        """Later Nodes do not lower the odds, because they may be the ones whose mirror cannot start."""
+
+        self._turn = 0
+        self._turn_ends_at = -inf
+
+    async def has_won(self) -> bool:
+        if trio.current_time() >= self._turn_ends_at:
+            self._turn, self._turn_ends_at = self._turn + 1, trio.current_time() + TURN_DURATION
+            try:
+                self._fewest_nodes = min(self._fewest_nodes, max(1, await self._count_nodes()))
+            except SpegelGossipError as exc:
+                log.warning("cannot count the Nodes, to share the watch for startup taints", reason=str(exc))
+        lot = name_hash(f"{self._own_name} {self._turn}")
+        return self._fewest_nodes < inf and lot % self._fewest_nodes < WATCHERS
+
+
 class WatcherRanking:
     """Decides whether this member is one of the watchers."""
 
@@ -77,9 +105,11 @@ class WatcherRanking:
         client: PeerClient,
         server: PeerServer,
         *,
-        listed: Callable[[], Sequence[Address]] | None = None,
+        listed: Callable[[], Sequence[Address]],
+        count_nodes: Callable[[], Awaitable[int]],
     ) -> None:
-        """`listed` returns the addresses of all mirrors, running or not. A static list cannot tell those."""
+        """`listed` returns the addresses of the latest seed lookup, whether or not a mirror runs there."""
+        self._lottery = _Lottery(own_name, count_nodes)
         self._listed = listed
         self._seniors: frozenset[Address] = frozenset()
         """The addresses that were listed when this mirror started."""
@@ -94,10 +124,11 @@ class WatcherRanking:
 
     async def is_watcher(self) -> bool:
         live = {name_hash(one.member.name): one for one in self._members() if one.member.is_live}
-        if self._listed is not None:
-            self._seniors = self._seniors or frozenset(self._listed())
-            if live.keys() == {self._own_hash}:
-                return self._leads(live[self._own_hash].member.record, self._listed())
+        self._seniors = self._seniors or frozenset(self._listed())
+        if live.keys() == {self._own_hash}:
+            listed, addresses = self._listed(), live[self._own_hash].member.record.addresses
+            own = next((one for one in addresses if one in listed), None)
+            return await self._lottery.has_won() if own is None else self._leads(own, listed)
         known, self._candidates, unreachable = self._candidates, {}, 0
         for detail in (live[rank] for rank in sorted(live) if rank < self._own_hash):
             record = detail.member.record
@@ -109,16 +140,15 @@ class WatcherRanking:
                 return False
         return True
 
-    def _leads(self, own: MemberRecord, listed: Sequence[Address]) -> bool:
+    def _leads(self, own: Address, listed: Sequence[Address]) -> bool:
         """Rank this mirror among its seniors. Later pods may be the very ones that cannot start.
 
         If the nodes came one by one, the number of watchers therefore grows with the logarithm of theirs.
         """
-        host = own.addresses[0].host
         # A dual-stack name lists each node twice.
-        rivals = (one.host for one in listed if one in self._seniors and (":" in one.host) == (":" in host))
-        ahead = (one for one in rivals if name_hash(one) < name_hash(host))
-        return bool(listed) and len(list(islice(ahead, WATCHERS))) < WATCHERS
+        rivals = (one for one in listed if one in self._seniors and (":" in one.host) == (":" in own.host))
+        ahead = (one for one in rivals if name_hash(str(one)) < name_hash(str(own)))
+        return len(list(islice(ahead, WATCHERS))) < WATCHERS
 
     async def _ask(self, detail: MemberDetail) -> bool:
         response = await self._client.call(Peer.of(detail), "GET", CANDIDATE_PATH, timeout=CANDIDATE_TIMEOUT)
@@ -174,6 +204,9 @@ class TaintWatcher:
                         await trio.sleep(RANK_INTERVAL)
                     nursery.cancel_scope.cancel()
                 self._watches = _Attempts()
+
+    async def count_nodes(self) -> int:
+        return await run_in_thread(lambda: self._connect(self._key).count_nodes(), abandon_on_cancel=True)
 
     async def watch(self) -> None:
         """Remove overdue taints, until cancelled."""

@@ -91,6 +91,17 @@ class StartupTaint:
         with self._request(path, patch=patch):
             return True
 
+    def count_nodes(self) -> int:
+        """Return the number of Nodes, at the cost of reading one.
+
+        Raises:
+            TaintError: the request failed.
+        """
+        with self._request("?limit=1") as response:
+            page = json.loads(response.read(MAX_NODE_BYTES))
+            remaining = page["metadata"]["remainingItemCount"] if page["metadata"].get("continue") else 0
+            return len(page["items"]) + int(remaining)
+
     def watch(self, *, node: str = "", duration: float = WATCH_DURATION) -> Iterator[NodeChanged]:
         """Yield the changes of all Nodes, or of one, for at most `duration` seconds.
 

@@ -12,11 +12,12 @@ from integration.membership.discovery import api_server as api
 from spegel_gossip.membership.discovery import taint_watcher
 from spegel_gossip.membership.discovery.taint_watcher import (
     MAX_UNREACHABLE,
+    TURN_DURATION,
     WATCHERS,
     TaintWatcher,
     WatcherRanking,
 )
-from spegel_gossip.membership.discovery.taints import StartupTaint
+from spegel_gossip.membership.discovery.taints import StartupTaint, TaintError
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member import MemberState
@@ -98,6 +99,18 @@ async def test_a_failing_watch_warns_until_it_recovers(server, watcher, nursery,
     assert "is on new" in finding(watcher).summary
 
 
+async def test_the_nodes_are_counted_by_reading_one(server, watcher):
+    first_page = {"metadata": {"continue": "more", "remainingItemCount": 499}, "items": [api.node("a")]}
+    server.node_lists = [api.body(first_page), api.node_list(api.node("a"))]
+
+    assert [await watcher.count_nodes() for _ in range(2)] == [500, 1]
+    assert server.asked == [("/api/v1/nodes", {"limit": ["1"]})] * 2
+
+
+async def no_api():
+    raise TaintError("timed out")
+
+
 async def test_three_of_the_members_with_the_setting_watch_and_others_replace_them():
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
@@ -108,7 +121,9 @@ async def test_three_of_the_members_with_the_setting_watch_and_others_replace_th
                 return [member.detail() for member in members.values()]
 
             rankings = {
-                one.name: WatcherRanking(one.name, details, one.client, one.server)
+                one.name: WatcherRanking(
+                    one.name, details, one.client, one.server, listed=list, count_nodes=no_api
+                )
                 for one in cluster.members[::2]
             }
             counts = []
@@ -135,13 +150,57 @@ class ClosedPort:
         raise WireError(peer.name, "timed out")
 
 
-def ranking_of(node, members, listed):
-    return WatcherRanking(node.name, lambda: members, ClosedPort(), ClosedPort(), listed=lambda: listed)
+def ranking_of(node, members, listed, count_nodes=no_api):
+    port = ClosedPort()
+    return WatcherRanking(
+        node.name, lambda: members, port, port, listed=lambda: listed, count_nodes=count_nodes
+    )
 
 
-@pytest.mark.parametrize(("listed", "watchers"), [(ADDRESSES, WATCHERS), ([], 0)], ids=["listed", "no DNS"])
-async def test_few_mirrors_watch_if_none_has_peers(listed, watchers):
-    assert sum([await ranking_of(one, [one.detail()], listed).is_watcher() for one in NODES]) == watchers
+ONE_HOST = [ReportingMember(f"n{n}", Address("10.0.0.1", 30_000 + n)) for n in range(20)]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "seeds", "watchers"),
+    [(NODES, 500, WATCHERS), (NODES, 6, WATCHERS), (NODES, 1, 1), (NODES, 0, 0), (ONE_HOST, 20, WATCHERS)],
+    ids=["DNS", "static seeds", "one seed", "no DNS and no API", "one host"],
+)
+async def test_few_listed_mirrors_watch_if_none_has_peers(nodes, seeds, watchers):
+    listed = [one.address for one in nodes[:seeds]]
+
+    assert sum([await ranking_of(one, [one.detail()], listed).is_watcher() for one in nodes]) == watchers
+
+
+@pytest.mark.parametrize("listed", [[Address("192.0.2.1", 29501)], []], ids=["the seed is gone", "no DNS"])
+async def test_mirrors_that_are_not_listed_take_turns(listed, autojump_clock):
+    counts, turns = [], []
+
+    async def count_nodes():
+        counts.append(len(NODES))
+        return len(NODES)
+
+    rankings = {one.name: ranking_of(one, [one.detail()], listed, count_nodes) for one in NODES}
+    for _ in range(40):
+        turns.append({name for name, ranking in rankings.items() if await ranking.is_watcher()})
+        await trio.sleep(TURN_DURATION / 2)
+
+    assert turns[::2] == turns[1::2]
+    assert len(counts) == 20 * len(NODES)
+    assert sum(map(len, turns)) / len(turns) == pytest.approx(WATCHERS, abs=1)
+    assert max(map(len, turns)) <= 3 * WATCHERS
+    assert len(set().union(*turns)) > 10 * WATCHERS
+
+
+async def test_a_lone_mirror_that_is_not_listed_keeps_watching_as_nodes_arrive(autojump_clock):
+    counts = [500, 500, 1]
+
+    async def count_nodes():
+        return counts.pop()
+
+    ranking = ranking_of(NODES[0], [NODES[0].detail()], [], count_nodes)
+    while counts:
+        assert await ranking.is_watcher()
+        await trio.sleep(TURN_DURATION)
 
 
 async def test_few_members_watch_if_only_udp_is_open():
