@@ -2,7 +2,7 @@
 
 inspected   the components that diagnostics read
 checks      readiness, and checks that span components
-pull_log    drives the pull ledger, and logs each pulled image
+pull_log    logs each pulled image
 mirror_use  whether the runtime uses the mirror, and why not
 pull_errors the cause of a failed prefetch
 pull_proof  the test pulls of `doctor --pull`

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -134,16 +133,23 @@ class RateMeter:
         return now - self.updated_at <= RATE_WINDOW
 
 
+class DownloadListener:
+    """Receives byte counts. The defaults do nothing."""
+
+    def on_received(self, peer: str, count: int) -> None:
+        """Handle bytes that a peer sent, whether or not the store writes them."""
+
+    def on_counted(self, kind: SourceKind, count: int) -> None:
+        """Handle bytes that were added to `Downloads.totals`."""
+
+
 class Downloads:
-    def __init__(self, on_counted: Callable[[SourceKind, int], None] = lambda _kind, _count: None) -> None:
-        self._on_counted = on_counted
+    def __init__(self, listener: DownloadListener | None = None) -> None:
+        self._listener = listener or DownloadListener()
         self._downloads: BoundedTable[Digest, DownloadRecord] = BoundedTable(MAX_DOWNLOADS)
         self._meters: BoundedTable[str, RateMeter] = BoundedTable(MAX_SOURCES)
         self.totals: Counter[SourceKind] = Counter()
         """The bytes counted since startup."""
-
-        self.on_received: list[Callable[[str, int], None]] = []
-        """Called with a peer's name and the bytes that it sent, whether or not the store writes them."""
 
     def get(self, digest: Digest) -> DownloadRecord | None:
         """Return the latest download of a blob, if the blob was requested."""
@@ -162,8 +168,7 @@ class Downloads:
         download = self._entry(digest)
         download.unwritten[peer, SourceKind.PARTIAL if is_partial else SourceKind.COMPLETE] += count
         self._name_senders(download, now)
-        for callback in self.on_received:
-            callback(peer, count)
+        self._listener.on_received(peer, count)
 
     def take_unwritten(self, digest: Digest, size: int) -> Counter[str]:
         """Forget a blob, and return up to `size` bytes that peers sent for it without a request, by peer."""
@@ -174,7 +179,7 @@ class Downloads:
 
     def add_to_totals(self, kind: SourceKind, count: int) -> None:
         self.totals[kind] += count
-        self._on_counted(kind, count)
+        self._listener.on_counted(kind, count)
 
     def failed(self, digest: Digest, peer: str, reason: str) -> None:
         failures = self._entry(digest).failures

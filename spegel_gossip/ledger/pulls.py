@@ -8,7 +8,7 @@ image is stored, its manifests show exactly which downloads were its own.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import dropwhile
@@ -25,6 +25,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.ledger.downloads import (
     REGISTRY,
     UNNAMED_PEER,
+    DownloadListener,
     DownloadRecord,
     Downloads,
     Relay,
@@ -164,19 +165,24 @@ class Bypass:
     pulled_at: float
 
 
+class LedgerListener(DownloadListener):
+    def on_pulled(self, name: Reference, pull: PullRecord, layers: int) -> None:
+        """Handle a finished pull and its number of new layers, once its byte counts are final."""
+
+
 class Ledger:
     """The pulls of the client that fills this node's store. Other clients' requests must not be recorded."""
 
-    def __init__(self, blobs: Container[Digest], partials: Container[Digest], downloads: Downloads) -> None:
+    def __init__(
+        self, blobs: Container[Digest], partials: Container[Digest], listener: LedgerListener
+    ) -> None:
         """`blobs` and `partials` are live views of the store."""
         self._blobs = blobs
         self._partials = partials
-        self.downloads = downloads
-        self.background = Downloads()
+        self._listener = listener
+        self.downloads = Downloads(listener)
+        self.background = Downloads(listener)
         """What peers send for warm images and spares. It counts as pulled once a pull uses the copy."""
-
-        self.on_pulled: list[Callable[[Reference, PullRecord, int], None]] = []
-        """Called with an image's name, its pull and its number of new layers, once these are final."""
 
         self.images: dict[Reference, Digest] = {}
         """The digest of each image in the store, even if some layers are missing."""
@@ -393,8 +399,7 @@ class Ledger:
         for pull in list(self._unsettled):
             if all(download.is_settled for download in pull.downloads.values()):
                 name, layers = self._unsettled.pop(pull)
-                for callback in self.on_pulled:
-                    callback(name, pull, layers)
+                self._listener.on_pulled(name, pull, layers)
 
     # -- queries --------------------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
-from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.rules import RegistryConfig
@@ -24,6 +23,7 @@ from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
+from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
@@ -39,6 +39,7 @@ from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import PeerSockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
+from spegel_gossip.node.ledger import LedgerListeners
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.resolution import (
     follow_configuration,
@@ -46,6 +47,7 @@ from spegel_gossip.node.resolution import (
     make_resolver,
     make_second_opinion,
 )
+from spegel_gossip.node.tasks import TaskFailures
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -88,6 +90,8 @@ class Parts(InspectedParts):
     peer_tls: PeerTls | None
     puller: ImagePuller
     seeds: Seeds
+    failures: TaskFailures
+    ledger_listeners: LedgerListeners
 
 
 class _Signal(Generic[_Value]):
@@ -145,7 +149,9 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     wrong_blobs = _Signal[Digest]()
     containerd = _make_containerd(config, machine, wrong_blobs)
     store: ContentStore = containerd or await open_layout(config, machine)
-    ledger = make_ledger(store)
+    failures = TaskFailures()
+    ledger_listeners = LedgerListeners(failures)
+    ledger = Ledger(store.blobs(), store.partials(), ledger_listeners)
 
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope
@@ -233,7 +239,11 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         seeds=membership.seeds,
         puller=make_puller(config, containerd, pull_path),
         reach=reach,
-        diagnosis=_make_diagnosis(membership, readiness.findings, fetcher.findings, resolver.findings),
+        failures=failures,
+        ledger_listeners=ledger_listeners,
+        diagnosis=_make_diagnosis(
+            failures, membership, readiness.findings, fetcher.findings, resolver.findings
+        ),
     )
 
 
@@ -377,12 +387,13 @@ def _make_readiness(config: NodeConfig, store: ContentStore, membership: _Member
     )
 
 
-def _make_diagnosis(membership: _Membership, *sources: FindingSource) -> Diagnosis:
-    diagnosis, gossip = Diagnosis(), membership.gossip
+def _make_diagnosis(failures: TaskFailures, membership: _Membership, *sources: FindingSource) -> Diagnosis:
+    diagnosis, gossip = Diagnosis(partial(failures.guard, "findings")), membership.gossip
     for source in (gossip.findings, *sources):
         diagnosis.add(source)
     # Until the node has joined, the readiness check reports these failures.
     diagnosis.add(lambda: membership.selector.findings() if gossip.has_reached_seed else ())
+    diagnosis.add(failures.findings)
     return diagnosis
 
 

@@ -42,7 +42,8 @@ class Reporter:
             pulls=self._pulls,
         )
         self._times = PullTimes(parts.clock.now)
-        parts.ledger.on_pulled.append(self._times.add)
+        parts.ledger_listeners.subscribe("traffic", self.traffic)
+        parts.ledger_listeners.subscribe("speed", self._times)
         parts.peer_server.route(TRAFFIC_PATH, self.traffic.serve)
 
     async def status(self) -> bytes:

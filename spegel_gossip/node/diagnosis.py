@@ -1,36 +1,35 @@
-"""Builds the pull log, which the `doctor` checks read."""
+"""Builds the observers of this node's pulls."""
 
 from __future__ import annotations
+
+from functools import partial
 
 from spegel_gossip.diagnostics.cluster.early_pulls import EarlyPulls
 from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.endpoint.resolve.decision import Origin
 from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.ledger import LedgerFeed
 from spegel_gossip.oci.digest import Digest
 
 
-def make_pull_log(parts: Parts) -> PullLog:
-    registries = {url.host for url in parts.config.mirror_registries}
-
-    async def is_pulled(image: ImageChanged) -> bool:
-        if image.is_spare or (registries and image.name.registry not in registries):
-            return False
-        return await parts.resolver.catalog.origin_in_store(image) is Origin.PULLED
-
-    async def has_complete_copy(digest: Digest) -> bool:
-        return bool((await parts.lookup.survey(digest)).holders)
-
-    return PullLog(
+def make_ledger_feed(parts: Parts) -> LedgerFeed:
+    return LedgerFeed(
         ledger=parts.ledger,
         store=parts.store,
-        is_pulled=is_pulled,
-        has_complete_copy=has_complete_copy,
+        is_pulled=partial(_is_pulled, parts),
         wall_clock=parts.machine.wall_clock,
     )
 
 
-def make_early_pulls(parts: Parts, pulls: PullLog) -> EarlyPulls | None:
+def make_pull_log(parts: Parts) -> PullLog:
+    async def has_complete_copy(digest: Digest) -> bool:
+        return bool((await parts.lookup.survey(digest)).holders)
+
+    return PullLog(ledger=parts.ledger, has_complete_copy=has_complete_copy)
+
+
+def make_early_pulls(parts: Parts) -> EarlyPulls | None:
     """Return None if containerd is not running, because it then cannot have pulled before the mirror."""
     if (store := parts.containerd) is None:
         return None
@@ -43,7 +42,14 @@ def make_early_pulls(parts: Parts, pulls: PullLog) -> EarlyPulls | None:
         store=store,
         booted_at=booted_at,
         stored_at=lambda digest: store.link.call(lambda service: service.blob_created_at(digest)),
-        is_pulled=pulls.is_pulled,
+        is_pulled=partial(_is_pulled, parts),
         members=parts.gossip.details,
         wall_clock=parts.machine.wall_clock,
     )
+
+
+async def _is_pulled(parts: Parts, image: ImageChanged) -> bool:
+    registries = {url.host for url in parts.config.mirror_registries}
+    if image.is_spare or (registries and image.name.registry not in registries):
+        return False
+    return await parts.resolver.catalog.origin_in_store(image) is Origin.PULLED

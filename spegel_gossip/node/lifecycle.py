@@ -33,7 +33,7 @@ from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.node.diagnosis import make_early_pulls, make_pull_log
+from spegel_gossip.node.diagnosis import make_early_pulls, make_ledger_feed, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.mounts import MountWatch
@@ -96,9 +96,7 @@ async def start(
     parts: Parts, stopping: trio.Event, nursery: trio.Nursery, *, has_watchdog: bool = False
 ) -> StatusServers:
     """Start all of the node's tasks in `nursery`. A watchdog needs a node with a process to itself."""
-    config, tasks = parts.config, Supervisor(nursery)
-    parts.diagnosis.add(tasks.findings)
-    parts.diagnosis.guard = partial(tasks.guard, "findings")
+    config, tasks = parts.config, Supervisor(nursery, parts.failures)
     configuration = parts.configuration
     use = (
         None
@@ -121,6 +119,7 @@ async def start(
     tasks.subscribe("directory", parts.lookup.on_content)
     tasks.subscribe("swarm", parts.swarm.on_content)
     tasks.subscribe("prefetch-jobs", prefetching.jobs.on_content)
+    tasks.subscribe("ledger", make_ledger_feed(parts).on_content)
     tasks.start_soon("prefetch-jobs", prefetching.jobs.run)
     tasks.start_soon("prefetch-campaigns", prefetching.campaigns.run)
     _start_diagnostics(parts, tasks, reporter, cluster, use)
@@ -222,13 +221,13 @@ def _start_diagnostics(
     tasks.start_soon("loop-lag", monitor_loop_lag, checks.record_stall)
     tasks.start_soon("findings", export_findings, parts.diagnosis.findings)
     pulls = make_pull_log(parts)
-    tasks.subscribe("pull-log", pulls.on_content)
+    parts.ledger_listeners.subscribe("pull-log", pulls)
     if use is not None:
         tasks.start_soon("pull-log", pulls.run)
         tasks.start_soon("mirror-use", use.run)
         parts.diagnosis.add(use.findings, refresh=use.refresh)
     # Saved totals show that a mirror has run here before, and has counted the early pulls.
-    if not reporter.traffic.own.version and (early := make_early_pulls(parts, pulls)) is not None:
+    if not reporter.traffic.own.version and (early := make_early_pulls(parts)) is not None:
         tasks.subscribe("early-pulls", early.on_content)
         tasks.start_soon("early-pulls", early.run)
         reporter.early_bytes = early.recent_bytes

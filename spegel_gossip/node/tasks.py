@@ -33,6 +33,23 @@ class Task:
     is_essential: bool = False
 
 
+DIAGNOSTIC_TASKS: Final = {
+    "admin": Task("serves the admin socket"),
+    "status": Task("serves the status page, the metrics and the health probes"),
+    "loop-lag": Task("measures event loop lag"),
+    "findings": Task("collects the health checks"),
+    "file-checks": Task("checks the state directory, the key file and the free space"),
+    "member-log": Task("logs changes of membership"),
+    "inbound-check": Task("checks that other members can reach this node"),
+    "pull-log": Task("logs pulls"),
+    "early-pulls": Task("counts the pulls from before the mirror ran"),
+    "mirror-use": Task("checks that containerd uses the mirror"),
+    "traffic": Task("saves and shares traffic totals"),
+    "cluster-view": Task("reports on the whole cluster"),
+    "speed": Task("exports how fast peers are beside the registry"),
+}
+"""The tasks that only listen. A pull behaves the same if they are dead or raise."""
+
 TASKS: Final = {
     # Without these, the node would resolve names from stale knowledge, or miss a purge.
     "store": Task("follows the content store", is_essential=True),
@@ -50,6 +67,8 @@ TASKS: Final = {
     "watchdog": Task("releases pulls if the event loop is stuck"),
     "hosts": Task("keeps the mirror in hosts.toml"),
     "mounts": Task("restarts the mirror when the node replaces a mounted directory"),
+    "containerd-config": Task("reads containerd's configuration"),
+    "ledger": Task("records pulls"),
     "verifier": Task("discards corrupt downloads"),
     "joiner": Task("contacts the seeds"),
     "member-cache": Task("saves the members' addresses"),
@@ -67,21 +86,7 @@ TASKS: Final = {
     "warmer": Task("warms images"),
     "prefetch-jobs": Task("pulls images for `prefetch`"),
     "prefetch-campaigns": Task("coordinates `prefetch`"),
-    # Diagnostics.
-    "admin": Task("serves the admin socket"),
-    "status": Task("serves the status page, the metrics and the health probes"),
-    "loop-lag": Task("measures event loop lag"),
-    "findings": Task("collects the health checks"),
-    "file-checks": Task("checks the state directory, the key file and the free space"),
-    "member-log": Task("logs changes of membership"),
-    "inbound-check": Task("checks that other members can reach this node"),
-    "pull-log": Task("records pulls"),
-    "early-pulls": Task("counts the pulls from before the mirror ran"),
-    "mirror-use": Task("checks that containerd uses the mirror"),
-    "containerd-config": Task("reads containerd's configuration"),
-    "traffic": Task("saves and shares traffic totals"),
-    "cluster-view": Task("reports on the whole cluster"),
-    "speed": Task("exports how fast peers are beside the registry"),
+    **DIAGNOSTIC_TASKS,
 }
 
 FAILURES = Counter(
@@ -96,7 +101,7 @@ MAX_RESTART_DELAY: Final = 60.0
 FAILURE_TTL: Final = 900.0
 """Seconds without a failure after which `doctor` stops warning about a task, and its backoff starts over."""
 
-Run = Callable[..., Awaitable[object]]
+TaskFunction = Callable[..., Awaitable[object]]
 
 
 @dataclass(slots=True)
@@ -106,18 +111,68 @@ class _Failures:
     failed_at: float = 0.0
 
 
+class TaskFailures:
+    """The recent exceptions of the optional tasks, and of code that runs on their behalf."""
+
+    def __init__(self) -> None:
+        self._failures: dict[str, _Failures] = {}
+
+    def count(self, name: str) -> int:
+        return self._failures[name].count
+
+    @contextmanager
+    def guard(self, name: str) -> Iterator[None]:
+        """Treat an exception in the block as a failure of the task `name`."""
+        try:
+            yield
+        except Exception as exc:  # noqa: BLE001 - logged or raised again
+            self.record(name, exc)
+
+    def findings(self) -> Iterator[Finding]:
+        for name, failures in self._failures.items():
+            if (age := trio.current_time() - failures.failed_at) < FAILURE_TTL:
+                yield Check.NODE.warn(
+                    f"the task {name}, which {TASKS[name].purpose}, has failed "
+                    f"{format_count(failures.count, 'time')} ({failures.error}); it restarts by itself",
+                    "unless the node is short of a resource, report a bug with the traceback from its log",
+                    age=age,
+                    cause=f"the task {name} has failed",
+                )
+
+    def record(self, name: str, exc: Exception) -> None:
+        """Count and log an exception of an optional task. That of an essential task is raised again."""
+        if TASKS[name].is_essential:
+            raise exc
+        now, failures = trio.current_time(), self._failures.get(name)
+        if failures is None or now - failures.failed_at >= FAILURE_TTL:
+            failures = self._failures[name] = _Failures()
+        first = first_of(exc) if isinstance(exc, ExceptionGroup) else exc
+        failures.count += 1
+        failures.error, failures.failed_at = f"{type(first).__name__}: {first}", now
+        FAILURES.labels(name).inc()
+        # A listener may fail on every event, so only failures 1, 2, 4, 8 and so on are logged.
+        if failures.count.bit_count() > 1:
+            return
+        if resource := missing_resource(exc):
+            log.warning("an optional task lacks a resource, and will restart", task=name, resource=resource)
+        else:
+            log.error(
+                "unhandled exception in an optional task", task=name, failures=failures.count, exc_info=exc
+            )
+
+
 class Supervisor:
     """Runs tasks, and passes the content store's events to them, under their names in `TASKS`."""
 
-    def __init__(self, nursery: trio.Nursery) -> None:
+    def __init__(self, nursery: trio.Nursery, failures: TaskFailures) -> None:
         self._nursery = nursery
         self._listeners: list[tuple[str, Emit]] = []
-        self._failures: dict[str, _Failures] = {}
+        self._failures = failures
 
-    def start_soon(self, name: str, run: Run, *args: object) -> None:
+    def start_soon(self, name: str, run: TaskFunction, *args: object) -> None:
         self._nursery.start_soon(self.supervise, name, run, *args, name=name)
 
-    async def start(self, name: str, run: Run, *args: object) -> None:
+    async def start(self, name: str, run: TaskFunction, *args: object) -> None:
         """Start a task that takes `task_status`, and wait until it has started or failed once.
 
         Raises:
@@ -142,7 +197,7 @@ class Supervisor:
         if refusals:
             raise refusals[0]
 
-    async def supervise(self, name: str, run: Run, *args: object) -> None:
+    async def supervise(self, name: str, run: TaskFunction, *args: object) -> None:
         """Run a task until it returns. An optional one is restarted after each exception."""
         if not TASKS[name].is_essential:
             FAILURES.labels(name)  # An alert sees the first increase only if the series began at zero.
@@ -150,10 +205,10 @@ class Supervisor:
             try:
                 await run(*args)
             except Exception as exc:  # noqa: BLE001 - logged or raised again
-                self._fail(name, exc)
+                self._failures.record(name, exc)
             else:
                 return
-            restarts = self._failures[name].count - 1
+            restarts = self._failures.count(name) - 1
             await trio.sleep(backoff(restarts, first=FIRST_RESTART_DELAY, longest=MAX_RESTART_DELAY))
 
     def subscribe(self, name: str, listener: Emit) -> None:
@@ -165,43 +220,4 @@ class Supervisor:
             try:
                 await listener(event)
             except Exception as exc:  # noqa: BLE001 - logged or raised again
-                self._fail(name, exc)
-
-    @contextmanager
-    def guard(self, name: str) -> Iterator[None]:
-        """Treat an exception in the block as a failure of the task `name`."""
-        try:
-            yield
-        except Exception as exc:  # noqa: BLE001 - logged or raised again
-            self._fail(name, exc)
-
-    def findings(self) -> Iterator[Finding]:
-        for name, failures in self._failures.items():
-            if (age := trio.current_time() - failures.failed_at) < FAILURE_TTL:
-                yield Check.NODE.warn(
-                    f"the task {name}, which {TASKS[name].purpose}, has failed "
-                    f"{format_count(failures.count, 'time')} ({failures.error}); it restarts by itself",
-                    "unless the node is short of a resource, report a bug with the traceback from its log",
-                    age=age,
-                    cause=f"the task {name} has failed",
-                )
-
-    def _fail(self, name: str, exc: Exception) -> None:
-        if TASKS[name].is_essential:
-            raise exc
-        now, failures = trio.current_time(), self._failures.get(name)
-        if failures is None or now - failures.failed_at >= FAILURE_TTL:
-            failures = self._failures[name] = _Failures()
-        first = first_of(exc) if isinstance(exc, ExceptionGroup) else exc
-        failures.count += 1
-        failures.error, failures.failed_at = f"{type(first).__name__}: {first}", now
-        FAILURES.labels(name).inc()
-        # A listener may fail on every event, so only failures 1, 2, 4, 8 and so on are logged.
-        if failures.count.bit_count() > 1:
-            return
-        if resource := missing_resource(exc):
-            log.warning("an optional task lacks a resource, and will restart", task=name, resource=resource)
-        else:
-            log.error(
-                "unhandled exception in an optional task", task=name, failures=failures.count, exc_info=exc
-            )
+                self._failures.record(name, exc)

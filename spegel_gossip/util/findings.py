@@ -160,9 +160,9 @@ _ORDER = list(Check)
 class Diagnosis:
     """Collects the health check results of all components."""
 
-    def __init__(self) -> None:
-        self.guard: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Surrounds each call of a source, so that one that raises need not hide the others."""
+    def __init__(self, guard: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
+        """`guard` surrounds each call of a source, so that one that raises need not hide the others."""
+        self._guard = guard
         self._sources: list[FindingSource] = []
         self._refreshers: list[Callable[[], Awaitable[None]]] = []
 
@@ -178,14 +178,14 @@ class Diagnosis:
     async def refresh(self) -> None:
         """Run the registered refresh callbacks, which update cached health check results."""
         for refresh in self._refreshers:
-            with self.guard():
+            with self._guard():
                 await refresh()
 
     def findings(self) -> list[Finding]:
         """Return the current health check results of all components, most severe first."""
         found: list[Finding] = []
         for source in self._sources:
-            with self.guard():
+            with self._guard():
                 found += source()
         hidden = {check for finding in found for check in finding.hides}
         return in_order(finding for finding in found if finding.check not in hidden)

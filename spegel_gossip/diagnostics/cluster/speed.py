@@ -20,7 +20,7 @@ from prometheus_client import Counter, Gauge, Histogram
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls, milliseconds
 from spegel_gossip.diagnostics.cluster.shapes import SpeedShape, TimedPullsShape
 from spegel_gossip.ledger.downloads import REGISTRY
-from spegel_gossip.ledger.pulls import MainSource, PullRecord
+from spegel_gossip.ledger.pulls import LedgerListener, MainSource, PullRecord
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import format_bytes, format_count
 
@@ -64,14 +64,14 @@ for _source in MainSource:
         PULL_BYTES.labels(_source, _size)
 
 
-class PullTimes:
+class PullTimes(LedgerListener):
     """The durations of this node's recent pulls."""
 
     def __init__(self, wall_clock: Callable[[], float]) -> None:
         self._wall_clock = wall_clock
         self._pulls: deque[tuple[float, TimedPulls]] = deque(maxlen=MAX_TIMED_PULLS)
 
-    def add(self, _name: Reference, pull: PullRecord, layers: int) -> None:
+    def on_pulled(self, name: Reference, pull: PullRecord, layers: int) -> None:  # noqa: ARG002
         if pull.stored_at is None or pull.root is None or not pull.is_timed or not (layers or pull.copied):
             return
         source, seconds = pull.main_source, pull.stored_at - pull.started_at

@@ -25,10 +25,11 @@ from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, PullProgress,
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.ledger.downloads import SourceKind
-from spegel_gossip.ledger.pulls import PULL_TTL, Ledger
+from spegel_gossip.ledger.pulls import PULL_TTL, Ledger, LedgerListener, PullRecord
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.durable import StateFile
@@ -77,7 +78,7 @@ class _WitnessedPull:
         return replace(self.pull, state="done" if self.pull.state == "done" else "stalled", age_ms=age_ms)
 
 
-class Traffic:
+class Traffic(LedgerListener):
     def __init__(
         self,
         node: str,
@@ -110,9 +111,6 @@ class Traffic:
         self._saved = self.copies()
         self._sent: dict[str, NodeTraffic] = {}
         self._is_due = trio.Event()
-        ledger.on_pulled.append(lambda *_: self._on_pulled())
-        for downloads in (ledger.downloads, ledger.background):
-            downloads.on_received.append(self._on_received)
 
     @property
     def own(self) -> NodeTraffic:
@@ -170,11 +168,11 @@ class Traffic:
             self._put_changes()
             await self._writer.flush_on_exit()
 
-    def _on_pulled(self) -> None:
+    def on_pulled(self, name: Reference, pull: PullRecord, layers: int) -> None:  # noqa: ARG002
         self._sent = {}  # The pull's state has changed, even if the totals have not.
         self._is_due.set()
 
-    def _on_received(self, peer: str, count: int) -> None:
+    def on_received(self, peer: str, count: int) -> None:
         if self._is_remote(peer):
             self._cross_zone += count
             CROSS_ZONE_BYTES.inc(count)

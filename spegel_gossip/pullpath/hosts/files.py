@@ -101,7 +101,7 @@ def write_hosts(
         ConfigError: the directory is missing or a file is not writable. Other files are still updated.
     """
 
-    def plan(seen: Mapping[Path, Folder]) -> list[Step]:
+    def plan(seen: Mapping[Path, Folder]) -> list[FileStep]:
         steps = plan_write(config.mirror_url, _wanted(config, directories, seen)[0], seen)
         return [step for step in steps if not is_busy(step.folder, seen.get(step.folder))]
 

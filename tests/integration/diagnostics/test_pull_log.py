@@ -157,7 +157,7 @@ async def test_layers_that_are_discarded_after_unpacking_are_counted(autojump_cl
     config, seen, unseen = V1.blobs
     await runtime.begin("v1", V1)
     await runtime.download(config, seen)
-    await runtime.log.on_content(BlobRemoved(digest_of(seen)))
+    await runtime.feed.on_content(BlobRemoved(digest_of(seen)))
     runtime.request("GET", f"blobs/{unseen.digest}")
 
     await runtime.record(":v1", V1)
@@ -208,7 +208,7 @@ async def test_imports_old_images_new_tags_and_shared_content_are_not_pulls(auto
 
 async def test_a_pull_that_began_before_a_slow_first_listing_is_not_a_bypass(autojump_clock, runtime):
     await runtime.add(V1.root)
-    await runtime.log.on_content(AvailabilityChanged(None))
+    await runtime.feed.on_content(AvailabilityChanged(None))
     await trio.sleep(30)
 
     await runtime.record(":v1", V1)
@@ -234,7 +234,7 @@ async def test_a_repeated_pull_and_a_removal_are_not_failures(autojump_clock, ru
     runtime.open(V2.blobs[1])
     assert await stalled_after(runtime, 60) == ["v2"]
 
-    await runtime.log.on_content(ImageRemoved(name("v1")))
+    await runtime.feed.on_content(ImageRemoved(name("v1")))
     assert await stalled_after(runtime, 60) == ["v2"]
 
 

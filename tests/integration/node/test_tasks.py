@@ -5,12 +5,13 @@ from prometheus_client import REGISTRY
 from spegel_gossip.endpoint.resolve.probe import ProbeOutcome
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.resolution import contain
-from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor
+from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor, TaskFailures
 from spegel_gossip.util.findings import Check, Diagnosis
 
 
 async def test_an_optional_task_restarts_with_backoff_and_is_reported_for_a_while(nursery, autojump_clock):
-    tasks, starts = Supervisor(nursery), []
+    failures = TaskFailures()
+    tasks, starts = Supervisor(nursery, failures), []
 
     def counted():
         return REGISTRY.get_sample_value("spegel_gossip_task_failures_total", {"task": "hosts"}) or 0
@@ -27,9 +28,9 @@ async def test_an_optional_task_restarts_with_backoff_and_is_reported_for_a_whil
 
     assert starts == [0, 1, 3, 7, 15, 31, 63, 123, 183]
     assert counted() - before == 8
-    assert ["KeyError: 'bug'" in one.summary for one in tasks.findings()] == [True]
+    assert ["KeyError: 'bug'" in one.summary for one in failures.findings()] == [True]
     await trio.sleep(FAILURE_TTL)
-    assert list(tasks.findings()) == []
+    assert list(failures.findings()) == []
 
 
 async def test_an_invalid_setting_stops_the_start(nursery):
@@ -37,17 +38,17 @@ async def test_an_invalid_setting_stops_the_start(nursery):
         raise ConfigError("--admin-socket")
 
     with pytest.raises(ConfigError):
-        await Supervisor(nursery).start("admin", run)
+        await Supervisor(nursery, TaskFailures()).start("admin", run)
 
 
 async def test_only_an_essential_listener_can_stop_the_stores_events(nursery):
-    tasks, calls = Supervisor(nursery), []
+    tasks, calls = Supervisor(nursery, TaskFailures()), []
 
     async def fail(event):
         calls.append(event)
         raise KeyError("bug")
 
-    for name in ("pull-log", "resolver", "warmer"):
+    for name in ("ledger", "resolver", "warmer"):
         tasks.subscribe(name, fail)
 
     with pytest.raises(KeyError):
@@ -55,10 +56,10 @@ async def test_only_an_essential_listener_can_stop_the_stores_events(nursery):
     assert calls == ["event"] * 2
 
 
-async def test_a_failing_health_check_does_not_hide_the_others(nursery):
-    tasks, diagnosis = Supervisor(nursery), Diagnosis()
-    diagnosis.guard = lambda: tasks.guard("findings")
-    for source in (lambda: 1 / 0, lambda: [Check.CLOCK.ok("fine")], tasks.findings):
+async def test_a_failing_health_check_does_not_hide_the_others():
+    failures = TaskFailures()
+    diagnosis = Diagnosis(lambda: failures.guard("findings"))
+    for source in (lambda: 1 / 0, lambda: [Check.CLOCK.ok("fine")], failures.findings):
         diagnosis.add(source)
 
     assert [one.check for one in diagnosis.findings()] == [Check.NODE, Check.CLOCK]

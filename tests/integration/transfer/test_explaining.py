@@ -12,10 +12,9 @@ from lab import images
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import DecisionShape, ExplainShape, PullShape
 from spegel_gossip.diagnostics.explain import Explainer
-from spegel_gossip.diagnostics.pull_log import make_ledger
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.routing import OPEN_PORTS, FetchLeasedError, NoHolderError
-from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.ledger.pulls import Ledger, LedgerListener
 from spegel_gossip.oci.digest import Digest
 
 BLOB, MIB = Digest.of(b"a blob that everybody wants"), 1 << 20
@@ -39,7 +38,7 @@ async def explain(
         store=store,
         lookup=node.lookup,
         gossip=SimpleNamespace(get=lambda _name: None, members=lambda: (), tcp_failure=lambda _name: None),
-        ledger=ledger or make_ledger(store),
+        ledger=ledger or Ledger(store.blobs(), store.partials(), LedgerListener()),
         declarations=SimpleNamespace(is_paused=lambda: False),
         fetcher=SimpleNamespace(fetch_manifest=fetch_manifest),
     )

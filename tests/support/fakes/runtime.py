@@ -3,8 +3,11 @@
 import trio
 
 from fakes.memory_store import MemoryStore
-from spegel_gossip.diagnostics.pull_log import PullLog, make_ledger
+from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, PartialChanged, PartialStatus
+from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.node.ledger import LedgerFeed, LedgerListeners
+from spegel_gossip.node.tasks import TaskFailures
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.request import parse_request_untrusted
@@ -16,18 +19,27 @@ def digest_of(blob) -> Digest:
     return Digest.parse(blob.digest)
 
 
+class RaisedFailures(TaskFailures):
+    """Lets a listener's exception fail the test."""
+
+    def record(self, name, exc):
+        raise exc
+
+
 class Runtime:
     """Pulls images of `lab.images` from the repository `APP`."""
 
     def __init__(self, store=None):
         self.store = store or MemoryStore()
-        self.ledger = make_ledger(self.store)
+        self.listeners = LedgerListeners(RaisedFailures())
+        self.ledger = Ledger(self.store.blobs(), self.store.partials(), self.listeners)
         self.surveys, self.is_complete_elsewhere = 0, False
-        self.log = PullLog(
+        self.log = PullLog(ledger=self.ledger, has_complete_copy=self._survey)
+        self.listeners.subscribe("pull-log", self.log)
+        self.feed = LedgerFeed(
             ledger=self.ledger,
             store=self.store,
             is_pulled=self._is_pulled,
-            has_complete_copy=self._survey,
             wall_clock=trio.current_time,
         )
         self._ingests = {}
@@ -61,7 +73,7 @@ class Runtime:
         self.ledger.close_relay(relay, blob.size - start, now)
 
     async def write(self, blob, offset):
-        await self.log.on_content(PartialChanged(digest_of(blob), PartialStatus(offset, blob.size)))
+        await self.feed.on_content(PartialChanged(digest_of(blob), PartialStatus(offset, blob.size)))
 
     async def add(self, blob):
         content = b"".join(blob.chunks())
@@ -70,7 +82,7 @@ class Runtime:
         else:
             ingest.write(content)
             ingest.commit()
-        await self.log.on_content(BlobAdded(digest_of(blob), blob.size))
+        await self.feed.on_content(BlobAdded(digest_of(blob), blob.size))
 
     async def download(self, *blobs, peer=None):
         for blob in blobs:
@@ -83,7 +95,7 @@ class Runtime:
         event = ImageChanged(
             Reference.parse(APP + suffix), digest_of(image.root), trio.current_time() - age, **flags
         )
-        await self.log.on_content(event)
+        await self.feed.on_content(event)
 
     async def pull(self, tag, image, *, peer=None):
         await self.begin(tag, image)

@@ -31,7 +31,7 @@ def times():
 @pytest.fixture
 async def runtime(times):
     runtime = Runtime()
-    runtime.ledger.on_pulled.append(times.add)
+    runtime.listeners.subscribe("speed", times)
     return runtime
 
 

@@ -29,7 +29,7 @@ PULL = IMAGE.root.size, SIZE, SIZE
 
 def traffic_of(node, runtime, state_dir, *, now_ms):
     """Return the totals of a node whose peer `b` is in another zone."""
-    return Traffic(
+    traffic = Traffic(
         node,
         runtime.ledger,
         state_dir,
@@ -37,6 +37,8 @@ def traffic_of(node, runtime, state_dir, *, now_ms):
         is_remote="b".__eq__,
         pulls=lambda: pull_progress(runtime.ledger, ContentFilter(), trio.current_time()),
     )
+    runtime.listeners.subscribe("traffic", traffic)
+    return traffic
 
 
 async def pull_and_stop(node, state_dir, *, now_ms=1, client=None, members=(), until=lambda: True):
