@@ -31,4 +31,4 @@ spegelGossip.prependExisting: *kept
 spegelGossip.registries: rename it to mirroredRegistries, or remove it to mirror all registries.
 spegelGossip.resolveLatestTag: remove it. The registry resolves tags unless it is down. To never resolve latest in the cluster, set spegelGossip.tagPolicies to [".*:latest=never"].
 spegelGossip.resolveTags: remove it. The registry resolves tags unless it is down. To never resolve them in the cluster, set spegelGossip.tagPolicies to [".*=never"].
-verticalPodAutoscaler: remove it, and set resources. Recommendations from an idle mirror are too low for a pull (docs/installation.md#resources).
+verticalPodAutoscaler: remove it, and set resources. Recommendations from an idle mirror are too low for a pull (docs/tasks/resources.md).

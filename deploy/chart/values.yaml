@@ -1,5 +1,5 @@
 # Values that also exist in Spegel's chart have the same name and meaning. spegel-values.yaml covers the others.
-# A null value selects the program's default, listed in docs/reference.md. An empty section keeps its defaults.
+# A null value selects the program's default, listed in docs/reference/settings.md. An empty section keeps its defaults.
 
 image:
   # -- No image is published under this name yet. scripts/install builds one and sets this value.
@@ -59,7 +59,7 @@ cluster:
     existingSecret: ""
     secretKey: key
   # -- Disable authentication: anyone who can reach the peer port is trusted. If existingSecret is also set, nodes accept
-  # both kinds of traffic, which allows a rolling migration (docs/operations.md).
+  # both kinds of traffic, which allows a rolling migration (docs/tasks/keys.md).
   plaintext: false
 
 discovery:
@@ -86,7 +86,7 @@ spegelGossip:
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
   # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|registry|cluster. The first match
-  # wins (docs/security.md).
+  # wins (docs/tasks/policies.md).
   resolvePolicies: []
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
   tagPolicies: []
@@ -101,7 +101,7 @@ spegelGossip:
   # in an upgrade removes the entries.
   containerdMirrorAdd: true
   # -- Make containerd 2.2 and later read hosts.toml with their default config_path, through a symbolic link. Mounts the
-  # parent of the hosts directory read-write (docs/installation.md#which-configuration-containerd-reads).
+  # parent of the hosts directory read-write (docs/reference/containerd.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them. On by default.
   keepLayers: null
@@ -109,7 +109,7 @@ spegelGossip:
   keepLayersBudget: null
   # -- Release kept layers and spare copies when free disk space falls below this, such as 20% or 10GiB.
   minFreeSpace: null
-  # -- Keep every image on at least this many nodes, by storing spare copies (docs/spares.md).
+  # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
   # -- Regular expressions that limit minCopies to matching images.
   minCopiesMatches: []
@@ -130,7 +130,7 @@ spegelGossip:
   # -- Additional arguments for `spegel-gossip run`.
   extraArgs: []
 
-# Keep workloads off a new node until its mirror is ready (docs/installation.md#the-startup-taint).
+# Keep workloads off a new node until its mirror is ready (docs/tasks/new-nodes.md#the-startup-taint).
 startupTaint:
   # -- Remove the taint once the mirror is ready. Grants `get`, `list`, `watch` and `patch` on Nodes. Your node pool must set the taint.
   enabled: false
@@ -158,12 +158,12 @@ cleanup:
   # -- The nodes to clean. Empty means every node that could have run the pod: Linux, not virtual, and without the systemd unit.
   nodeSelector: {}
   # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, for a node that has left its
-  # selection (docs/installation.md#cleaning-one-node).
+  # selection (docs/tasks/uninstall.md#cleaning-one-node).
   whileInstalled: false
 
 resources:
   requests:
-    # On a node whose CPUs are all busy, the mirror gets no more than this (docs/installation.md#resources).
+    # On a node whose CPUs are all busy, the mirror gets no more than this (docs/tasks/resources.md).
     cpu: 100m
     memory: 96Mi
   limits:

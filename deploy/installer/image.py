@@ -28,7 +28,7 @@ def build_image(architecture: str) -> Path:
     if archive.exists() and archive.stat().st_mtime > changed_at:
         step(f"{archive.relative_to(ROOT)} is up to date")
     else:
-        run(ROOT / "scripts" / "image", architecture, remedy="see docs/installation.md#building-the-image")
+        run(ROOT / "scripts" / "image", architecture, remedy="see docs/install/image.md")
     return archive
 
 

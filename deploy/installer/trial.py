@@ -109,7 +109,7 @@ def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout:
         step(f"{name} still pulls images: {proof['summary']}")
         return
     step(f"pulls fail on {name}, so the mirror is being removed")
-    remedy = f"{problem}. Restore {name} as in docs/installation.md#uninstalling-without-helm"
+    remedy = f"{problem}. Restore {name} as in docs/tasks/uninstall.md#uninstalling-without-helm"
     run(*cluster.helm_argv("uninstall", RELEASE), remedy=remedy, capture=True)
     error = run_pod(cluster, mirror, name, _PULL)
     outcome = f"a test pod still {error}" if error else "pulls work"

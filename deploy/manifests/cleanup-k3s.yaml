@@ -1,4 +1,4 @@
-# Rendered from deploy/chart by scripts/make manifests. Reverts the mirror's changes on every node (docs/installation.md#uninstall).
+# Rendered from deploy/chart by scripts/make manifests. Reverts the mirror's changes on every node (docs/tasks/uninstall.md).
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: v1

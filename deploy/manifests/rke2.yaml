@@ -1,4 +1,4 @@
-# Rendered from deploy/chart by scripts/make manifests. Replace the image with your own (docs/installation.md#without-helm),
+# Rendered from deploy/chart by scripts/make manifests. Replace the image with your own (docs/install/helm.md#without-helm),
 # and create the Secret first:
 #   kubectl create namespace spegel-gossip
 #   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key="$(openssl rand -base64 32)"

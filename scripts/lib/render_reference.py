@@ -1,6 +1,6 @@
-"""Renders the tables of docs/reference.md from the code.
+"""Renders the manual's reference tables from the code.
 
-Each table replaces the lines between `<!-- generated:NAME -->` and `<!-- end -->`. The rest of the page is
+Each table replaces the lines between `<!-- generated:NAME -->` and `<!-- end -->`. The rest of each page is
 edited directly. With `--check`, prints the difference instead, and exits with 1 if there is one.
 """
 
@@ -37,7 +37,7 @@ from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.introspection import SwimCounters
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "reference.md"
+PAGES = sorted((ROOT / "docs").rglob("*.md"))
 CHART = ROOT / "deploy" / "chart"
 METRIC_PREFIX = "spegel_gossip_"
 
@@ -283,19 +283,29 @@ TABLES = {
 }
 
 
-def main() -> int:
-    old = PAGE.read_text()
-    new = re.sub(
+def rendered(page: str) -> str:
+    return re.sub(
         r"(<!-- generated:(\w+) -->\n).*?(<!-- end -->)",
         lambda block: f"{block[1]}\n{TABLES[block[2]]()}\n\n{block[3]}",
-        old,
+        page,
         flags=re.DOTALL,
     )
-    if sys.argv[1:] == ["--check"]:
-        sys.stdout.write("\n".join(difflib.unified_diff(old.split("\n"), new.split("\n"), lineterm="", n=0)))
-        return int(old != new)
-    PAGE.write_text(new)
-    return 0
+
+
+def main() -> int:
+    is_stale = False
+    for page in PAGES:
+        old = page.read_text()
+        new = rendered(old)
+        if new == old:
+            continue
+        if sys.argv[1:] == ["--check"]:
+            is_stale = True
+            lines = old.splitlines(keepends=True), new.splitlines(keepends=True)
+            sys.stdout.writelines(difflib.unified_diff(*lines, page.name, page.name, n=0))
+        else:
+            page.write_text(new)
+    return int(is_stale)
 
 
 if __name__ == "__main__":

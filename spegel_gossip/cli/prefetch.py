@@ -21,7 +21,7 @@ POLL_INTERVAL: Final = 0.5
 _ENDED = ("done", "failed")
 _CREDENTIALS = (
     "the registry requires a login. Prefetch uses only the credentials in containerd's configuration, not "
-    "imagePullSecrets: see docs/operations.md#prefetching"
+    "imagePullSecrets: see docs/tasks/prefetch.md#private-images"
 )
 
 

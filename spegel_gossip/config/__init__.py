@@ -1,7 +1,7 @@
 """All node settings, with their types, defaults and help texts.
 
 Each field of `NodeConfig` defines a flag of `run`, an environment variable, a TOML key and a row of
-docs/reference.md. `cli/settings.py` reads the three sources. An invalid setting raises `ConfigError`
+docs/reference/settings.md. `cli/settings.py` reads the three sources. An invalid setting raises `ConfigError`
 before anything starts.
 """
 

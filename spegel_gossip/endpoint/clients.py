@@ -1,6 +1,7 @@
 """Classifies HTTP clients by their ability to fall back from the mirror to the upstream registry.
 
-A *sticky* client downloads a whole image from the host that served its first manifest. See docs/clients.md.
+A *sticky* client downloads a whole image from the host that served its first manifest.
+See docs/tasks/other-clients.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The model of the node's pull path, which the writer of hosts.toml, the prober and `doctor` share.
 
 A pod or a systemd unit sees less of a node than containerd does. What it cannot see is unknown, not absent:
-docs/architecture.md#the-nodes-pull-path lists each part's source and its safe side.
+docs/internals/resolving.md#the-nodes-pull-path lists each part's source and its safe side.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The swarm: the registry sends a blob once, and the nodes exchange it as it arrives.
 
 This package does no I/O. `transfer/` drives it on a node, and the tests drive it in a simulator. The rules
-and their reasons are in docs/architecture.md#the-swarm.
+and their reasons are in docs/internals/swarm.md.
 
     node      one member's state machine, which connects the rest
     messages  what members tell each other

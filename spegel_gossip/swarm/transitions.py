@@ -1,6 +1,6 @@
 """The states of a pull, and the reasons for which it changes them.
 
-docs/architecture.md#the-states-of-a-pull shows `TRANSITIONS`, and a test keeps the two equal.
+docs/internals/late-pulls.md#the-states-of-a-pull shows `TRANSITIONS`, and a test keeps the two equal.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ UPLOADS = Counter(
     ["outcome"],
 )
 
-# Kept because dashboards made for the first release may use this metric (docs/reference.md).
+# Kept because dashboards made for the first release may use this metric (docs/reference/compatibility.md).
 Counter("spegel_gossip_transfer_hedges", "Unused and always 0. Kept for existing dashboards.")
 
 HELD = Gauge(

@@ -10,8 +10,8 @@ from deploy.test_installer import check_rendered
 from deploy.test_values import SCHEMA
 
 SNIPPETS = {
-    f"{page.stem}-{number}": snippet
-    for page in sorted((ROOT / "docs").glob("*.md"))
+    f"{page.parent.name}-{page.stem}-{number}": snippet
+    for page in sorted((ROOT / "docs").rglob("*.md"))
     for number, snippet in enumerate(
         re.findall(r"^```yaml\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
     )

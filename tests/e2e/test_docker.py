@@ -1,4 +1,4 @@
-"""Docker with the containerd image store, set up as docs/clients.md describes."""
+"""Docker with the containerd image store, set up as docs/tasks/other-clients.md describes."""
 
 import json
 import re

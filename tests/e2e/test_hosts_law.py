@@ -102,7 +102,7 @@ def draw_file(rng, address, *, is_old):
 
 
 def draw_directory(rng, hosts, registry, address, *, is_old):
-    """Fill a hosts directory. It leaves out the exceptions in docs/operations.md#hoststoml."""
+    """Fill a hosts directory. It leaves out the exceptions in docs/reference/hosts-toml.md."""
     if rng.random() < 0.15:
         return
     folder = hosts / rng.choice(["_default", registry, f"{registry.replace(':', '_')}_"])

@@ -106,7 +106,7 @@ def test_every_layout_tries_the_mirror_and_then_its_original_hosts(
 ) -> None:
     node = lab.nodes[0]
     if listen == IPV6_LOOPBACK and node.containerd.build.version.startswith("1."):
-        # This containerd's TOML parser rejects brackets in table names (docs/operations.md#hoststoml).
+        # This containerd's TOML parser rejects brackets in table names (docs/reference/hosts-toml.md).
         return
     before = tree(certs)
     node.start("--write-hosts", f"--hosts-dir={certs}", f"--registry-listen={listen}", seeds=[])

@@ -1,10 +1,12 @@
 """The manual's `console` blocks show what the commands print. `scripts/make examples` rewrites them.
 
-Each `$ spegel-gossip ...` line, which may begin with `kubectl exec ... --`, runs on node-3 of this cluster:
+Each `$ kubectl spegel-gossip ...` line runs, without the plugin, on node-3 of this cluster:
 
     registry.lab/shop/api:v1, :v2, :v3   pulled by node-1 from the registry, then by node-2 and node-3
     registry.lab/shop/web:v7             on node-1 and node-2
     registry.lab/shop/cron:v1            on node-1 only
+
+The tutorial needs Kubernetes, and has a test of its own.
 """
 
 import os
@@ -22,9 +24,9 @@ from lab.process import WAIT_TIMEOUT
 CONTAINERD_VERSIONS = ANY
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.name != "tutorial.md"]
 BLOCK = re.compile(r"(?<=^```console\n).*?(?=^```$)", re.DOTALL | re.MULTILINE)
-COMMAND = re.compile(r"^(\$ (?:kubectl .* -- )?spegel-gossip (.*)\n)(?:(?!\$ ).*\n)*", re.MULTILINE)
+COMMAND = re.compile(r"^(\$ kubectl spegel-gossip (.*)\n)(?:(?!\$ ).*\n)*", re.MULTILINE)
 
 ZONES = ("zone-a", "zone-a", "zone-b")
 IMAGES = [("api", "v1", 3), ("api", "v2", 3), ("api", "v3", 3), ("web", "v7", 2), ("cron", "v1", 1)]
@@ -79,9 +81,14 @@ def output_of(node: Node, arguments: str) -> str:
     return printed
 
 
+def in_the_pod(arguments: str) -> str:
+    """Return the arguments that the plugin passes on."""
+    return "doctor --cluster" if arguments == "doctor" else arguments.removesuffix(" --node node-3")
+
+
 def with_real_output(page: str, node: Node) -> str:
     def run(command: re.Match[str]) -> str:
-        return command[1] + output_of(node, command[2])
+        return command[1] + output_of(node, in_the_pod(command[2]))
 
     return BLOCK.sub(lambda block: COMMAND.sub(run, block[0]), page)
 

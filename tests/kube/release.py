@@ -76,7 +76,7 @@ class Release:
         return self._cluster.helm("template", *self._chart(), key, *options)
 
     def leave_without_helm(self) -> None:
-        """Uninstall with kubectl alone, following docs/installation.md."""
+        """Uninstall with kubectl alone, following docs/tasks/uninstall.md."""
         cleanup = self.render("--show-only=templates/cleanup.yaml")
         everything = self.render("--no-hooks")
         where = ("-n", NAMESPACE)

@@ -25,7 +25,7 @@ PROVIDER_API = "credentialprovider.kubelet.k8s.io/v1"
 
 def test_the_key_is_replaced_with_kubectl(cluster, release):
     before, count = release.key().strip(), len(cluster.nodes)
-    functions = code_block("docs/operations.md", "set_keys()")
+    functions = code_block("docs/tasks/keys.md", "set_keys()")
     new = cluster.shell(f'{functions}\nset_keys "$old" "$new"; echo "$new"').split()[-1]
 
     def keys_on_all_pods():
@@ -54,7 +54,7 @@ def test_a_bundle_leaves_the_pod(cluster, release):
 
 def test_with_the_nodes_cas_a_repository_counts_as_public(cluster, release):
     values = cluster.directory / "ca.yaml"
-    values.write_text(code_block("docs/installation.md", "name: node-ca", language="yaml"))
+    values.write_text(code_block("docs/tasks/registries.md", "name: node-ca", language="yaml"))
     release.begin_upgrade("updateStrategy.rollingUpdate.maxUnavailable=100%", file=values)
     release.wait_ready(len(cluster.nodes))
     saved = cluster.server.machine.path(Path("/var/lib/spegel-gossip/facts.json"))

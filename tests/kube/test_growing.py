@@ -1,4 +1,4 @@
-"""A k3s that grows from one node to three and loses the first (docs/installation.md#k3s)."""
+"""A k3s that grows from one node to three and loses the first (docs/platforms/k3s.md)."""
 
 import shutil
 import time
@@ -32,7 +32,7 @@ def growing() -> Iterator[KubeCluster]:
 
 
 def exported(node: KubeNode, path: Path) -> Path:
-    """The images that a new node needs before its mirror runs (docs/installation.md#k3s)."""
+    """The images that a new node needs before its mirror runs (docs/platforms/k3s.md)."""
     inside = Path("/var/lib/rancher/node-images.tar")
     node.ctr("images", "export", "--local", str(inside), PAUSE_IMAGE, IMAGE)
     shutil.copy(node.machine.path(inside), path)

@@ -32,7 +32,7 @@ def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, req
     cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
     cluster.kubectl("create", "namespace", NAMESPACE)
     request.addfinalizer(lambda: cluster.kubectl("delete", "namespace", NAMESPACE))
-    cluster.shell(command("docs/installation.md", "create secret generic spegel-gossip-key"))
+    cluster.shell(command("docs/install/helm.md", "create secret generic spegel-gossip-key"))
     keepsakes = [node.machine.path(KEEPSAKE) for node in cluster.nodes]
     for keepsake in keepsakes:
         keepsake.parent.mkdir(exist_ok=True)

@@ -23,7 +23,7 @@ def installed(cluster):
     output = cluster.shell(command("README.md", "scripts/install"))
     assert "3 of 3 members checked" in output
     yield release
-    cluster.shell(code_block("docs/installation.md", "helm uninstall"))
+    cluster.shell(code_block("docs/tasks/uninstall.md", "helm uninstall"))
     assert release.changed_nodes() == []
     release.wait_gone()
 
@@ -41,12 +41,14 @@ def test_after_one_command_a_second_pull_costs_the_registry_no_blob(cluster, rel
 
 
 def test_doctor_checks_every_node(cluster, release):
-    assert "3 of 3 members checked" in cluster.shell(command("README.md", "doctor --cluster"))
+    assert "3 of 3 members checked" in cluster.shell(
+        command("docs/reference/commands.md", "doctor --cluster")
+    )
 
 
 def test_port_forwarding_opens_the_status_page(cluster, release, request):
     log = cluster.directory / "port-forward.log"
-    forward = Process(cluster.shell_argv(f"exec {command('README.md', 'port-forward')}"), log=log)
+    forward = Process(cluster.shell_argv(f"exec {command('docs/monitoring.md', 'port-forward')}"), log=log)
     request.addfinalizer(forward.stop)
     wait_until(lambda: "Forwarding from" in log.read_text(), what="kubectl to listen", logs=[log])
 
@@ -72,7 +74,7 @@ def failing_helm_test(cluster):
     """Return the output of `helm test`, which must fail."""
     try:
         with pytest.raises(CommandError) as error:
-            cluster.shell(command("docs/installation.md", "helm test"))
+            cluster.shell(command("docs/install/helm.md", "helm test"))
     finally:
         cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
     return error.value.output

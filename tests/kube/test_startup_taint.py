@@ -44,7 +44,9 @@ def test_the_first_workload_of_a_new_node_comes_from_its_peers(cluster, release,
     cluster.apply(scheduled_pod("pending", reference, labels={"pool": "new"}))
     cluster.registry.forget()
 
-    taints = yaml.safe_load(code_block("docs/installation.md", "node-taint:", language="yaml"))["node-taint"]
+    taints = yaml.safe_load(code_block("docs/tasks/new-nodes.md", "node-taint:", language="yaml"))[
+        "node-taint"
+    ]
     config = {"node-label": ["pool=new"], "node-taint": [*taints, "other=true:PreferNoSchedule"]}
     (new,) = cluster.add_nodes(config=config)
     request.addfinalizer(lambda: cluster.remove_node(new))

@@ -84,7 +84,7 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
         assert "_default/hosts.toml" in first.hosts_files()
         pull_new_image(cluster, first)
 
-        cluster.shell(code_block("docs/installation.md", "helm uninstall"))
+        cluster.shell(code_block("docs/tasks/uninstall.md", "helm uninstall"))
         assert release.changed_nodes() == []
         pull_new_image(cluster, *cluster.nodes)
 

@@ -9,7 +9,7 @@ from lab.images import MIB
 
 pytestmark = pytest.mark.matrix
 
-PAGE = "docs/installation.md"
+PAGE = "docs/tasks/tls.md"
 
 
 def test_layers_come_from_peers_after_an_upgrade_to_tls(cluster, release):

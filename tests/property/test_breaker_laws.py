@@ -194,7 +194,7 @@ def run(pulls, *, is_public=False):
 
 
 def is_exception(record, earlier, *, is_public):
-    """The cases in which the cluster may resolve a name although the registry works. See docs/security.md."""
+    """When the cluster may resolve a name although the registry works (docs/reference/name-resolution.md)."""
     pull = record.pull
 
     def within(seconds, predicate):

@@ -115,7 +115,7 @@ class _Judge:
             rule, circumstance, f"n{pull.node} pulls {pull.name} at {pull.at:g} s: {text}", self._position
         )
 
-    # Rule 1: the image that the registry gives, apart from the exceptions in docs/security.md.
+    # Rule 1: the registry's image, apart from the exceptions in docs/reference/name-resolution.md.
 
     def _wrong(self):
         attempt = self._attempts[-1]

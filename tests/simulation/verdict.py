@@ -11,7 +11,7 @@ COSTLY, CRASHED = "extra copies", "crashed"
 RULES = WRONG, FAILED, LATE, NO_COVER, COSTLY, CRASHED
 
 EXCEPTIONS = EXCEPTED, EXCEPTED_COST = "late by a known exception", "extra copies by a known exception"
-"""Over a limit, for a cause that docs/architecture.md admits. These are counted, but fail no search."""
+"""Over a limit, for a cause that docs/internals/late-pulls.md admits. Counted, but fails no search."""
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "deploy").rglob("*.md")])
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *(ROOT / "deploy").rglob("*.md")])
 
 
 def without_code(text: str) -> str:
@@ -45,10 +46,10 @@ def test_every_referenced_document_exists():
         found
         for file in files
         for found in re.findall(
-            r"\bdocs/([a-z0-9_-]+\.(?:md|svg))(#[a-z0-9-]+)?", file.read_text(errors="ignore")
+            r"(?:\bdocs|\{DOCS\})/([a-z0-9_/-]+\.(?:md|svg))(#[a-z0-9-]+)?", file.read_text(errors="ignore")
         )
     }
-    pages = {name: ROOT / "docs" / name for name, _ in named}
+    pages = {name: DOCS / name for name, _ in named}
     assert [name for name, page in pages.items() if not page.exists()] == []
     assert [
         (name, anchor) for name, anchor in named if anchor and anchor[1:] not in anchors(pages[name])
@@ -56,11 +57,22 @@ def test_every_referenced_document_exists():
     assert len(named) > 10
 
 
+def test_the_index_lists_every_page():
+    listed = {
+        link.partition("#")[0]
+        for index in ("README.md", "architecture.md")
+        for link in re.findall(r"\]\(([^)\s]+)\)", (DOCS / index).read_text())
+    }
+    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
+    assert pages - listed - {"README.md"} == set()
+
+
 def test_architecture_names_every_package_and_only_existing_files():
-    page = (ROOT / "docs" / "architecture.md").read_text()
+    page = (DOCS / "architecture.md").read_text()
     packages = [entry.parent.name for entry in (ROOT / "spegel_gossip").glob("*/__init__.py")]
     assert [name for name in packages if f"`{name}/`" not in page] == []
-    files = re.findall(r"`(?!tests/)((?:[a-z_]+/)+[a-z_]+\.py)`", page)
+    internals = "".join(one.read_text() for one in (DOCS / "internals").glob("*.md"))
+    files = re.findall(r"`(?!tests/)((?:[a-z_]+/)+[a-z_]+\.py)`", page + internals)
     assert [name for name in files if not (ROOT / "spegel_gossip" / name).exists()] == []
     assert len(files) > 5
 

@@ -25,7 +25,7 @@
 {{- $problems = append $problems (printf "spegelGossip.%s: there is no such value. Correct its name, or remove it." $name) }}
 {{- end }}
 {{- end }}
-{{- $guide := empty $problems | ternary "" " (docs/installation.md#from-spegel)" }}
+{{- $guide := empty $problems | ternary "" " (docs/install/from-spegel.md)" }}
 {{- $settings := $values.spegelGossip }}
 {{- $ports := list (int .Values.service.registry.port) (int .Values.service.router.port) (int .Values.service.metrics.port) }}
 {{- if ne (len (uniq $ports)) 3 }}

@@ -13,7 +13,7 @@ render() {
     file=$1
     shift
     {
-        echo "# Rendered from deploy/chart by scripts/make manifests. Replace the image with your own (docs/installation.md#without-helm),"
+        echo "# Rendered from deploy/chart by scripts/make manifests. Replace the image with your own (docs/install/helm.md#without-helm),"
         echo "# and create the Secret first:"
         echo "#   kubectl create namespace spegel-gossip"
         echo "#   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key=\"\$(openssl rand -base64 32)\""
@@ -29,7 +29,7 @@ cleanup() {
     file=$1
     shift
     {
-        echo "# Rendered from deploy/chart by scripts/make manifests. Reverts the mirror's changes on every node (docs/installation.md#uninstall)."
+        echo "# Rendered from deploy/chart by scripts/make manifests. Reverts the mirror's changes on every node (docs/tasks/uninstall.md)."
         "$helm" template spegel-gossip deploy/chart --namespace spegel-gossip --show-only templates/cleanup.yaml \
             --set cluster.key.existingSecret=spegel-gossip-key "$@"
     } >"$target/$file"

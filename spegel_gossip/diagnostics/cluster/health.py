@@ -69,7 +69,7 @@ class HealthSummary:
         summary = f"new nodes pulled {early / 1e6:,.0f} MB from registries before their mirrors ran"
         remedy = (
             "hold workloads back with the startup taint (startupTaint.enabled), or start the mirror before "
-            f"the kubelet: {DOCS}/installation.md#new-nodes"
+            f"the kubelet: {DOCS}/tasks/new-nodes.md"
         )
         for name in new:
             self.add(name, [ReportedFinding("new-nodes", level, "", summary, remedy)])

@@ -1,4 +1,4 @@
-"""Each rule of docs/architecture.md is left out in turn, and the case that it exists for must get worse."""
+"""Each rule of docs/internals is left out in turn, and the case that it exists for must get worse."""
 
 import math
 from functools import partial

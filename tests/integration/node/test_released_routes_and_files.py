@@ -1,4 +1,4 @@
-"""A running node serves the routes and reads the files of earlier releases (docs/reference.md)."""
+"""A node serves the routes and reads the files of earlier releases (docs/reference/compatibility.md)."""
 
 import http.client
 import json
@@ -113,7 +113,7 @@ async def test_released_peer_routes_exist(node, path):
 def test_released_and_documented_metrics_are_exported(node):
     with node.asked(node.status, "/metrics") as response:
         told = set(re.findall(r"^# TYPE (\w+)", response.read().decode(), re.MULTILINE))
-    documents = "".join(page.read_text() for page in (TESTS.parent / "docs").glob("*.md"))
+    documents = "".join(page.read_text() for page in (TESTS.parent / "docs").rglob("*.md"))
     assert sorted(set(RELEASED["exposed"]) - told) == []
     assert set(re.findall(r"\bspegel_gossip_[a-z_]+", documents)) - told == set()
 

@@ -1,4 +1,4 @@
-"""Boots a node on which systemd starts the mirror and then k3s (docs/installation.md#before-the-kubelet).
+"""Boots a node on which systemd starts the mirror and then k3s (docs/tasks/new-nodes.md#before-the-kubelet).
 
 systemd runs as root's user manager, because as PID 1 it would change kernel settings of the host. The unit
 is unmodified, and its ordering, readiness and sandbox work the same way.

@@ -3,7 +3,7 @@ from pathlib import Path
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.transitions import TRANSITIONS, Decision, Reason
 
-DESIGN = Path(__file__).parents[3] / "docs" / "architecture.md"
+DESIGN = Path(__file__).parents[3] / "docs" / "internals" / "late-pulls.md"
 
 
 def test_the_design_page_shows_the_table():

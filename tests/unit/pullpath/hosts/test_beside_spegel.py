@@ -1,4 +1,4 @@
-"""Migration from Spegel as in docs/installation.md, against a model of Spegel's changes to certs.d."""
+"""Migration from Spegel as in docs/install/from-spegel.md, against a model of Spegel's changes to certs.d."""
 
 import shutil
 from pathlib import Path
