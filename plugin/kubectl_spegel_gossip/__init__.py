@@ -3,8 +3,9 @@
 It imports nothing from `spegel_gossip`, and relies only on that program's public commands and JSON keys.
 
 main        the command group, exit codes and tab completion
+commands    every command, with its flags and its help
 options     the flags that choose a cluster, a release and a node
-forwarded   the commands that run in the pod unchanged
+target      what those flags select
 doctor      `doctor`, with the state of the mirror's pods added
 pod_checks  why a node has no working mirror pod
 why         `why POD`

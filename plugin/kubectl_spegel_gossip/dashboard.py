@@ -12,41 +12,26 @@ import os
 import socket
 import sys
 import time
+import webbrowser
 from contextlib import suppress
 from typing import Final
 
 import click
 
 from kubectl_spegel_gossip.in_pod import FIRST_CONNECTION, Connections, in_background
-from kubectl_spegel_gossip.options import Command, Target
 from kubectl_spegel_gossip.output import print_line
 from kubectl_spegel_gossip.session import Session, open_session
+from kubectl_spegel_gossip.target import Target
 
-DEFAULT_PORT: Final = 29502
 POLL_INTERVAL: Final = 0.02
 """Seconds between checks for a new connection."""
 
 RETRY_INTERVAL: Final = 2.0
 
 
-@click.command("dashboard", cls=Command, examples=["dashboard", "dashboard --node node-3 --no-open"])
-@click.option(
-    "--port",
-    type=click.IntRange(0, 65535),
-    metavar="PORT",
-    help=f"The port on this machine.  [default: {DEFAULT_PORT}, or a free one]",
-)
-@click.option(
-    "--open/--no-open", "opens", default=True, help="Open a browser, if run at a desktop's terminal."
-)
-@click.pass_context
-def dashboard(ctx: click.Context, port: int | None, opens: bool) -> None:
-    """Open the status page.
-
-    The page is served on 127.0.0.1 until Ctrl-C. If the mirror's pod goes away, another one takes over.
-    """
-    target, has_started, reported = Target.of(ctx), False, ""
-    with _listen(port) as listener:
+def dashboard(target: Target, *, port: int | None, default_port: int, opens: bool) -> None:
+    has_started, reported = False, ""
+    with _listen(port, default_port) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         while True:
             try:
@@ -65,20 +50,17 @@ def dashboard(ctx: click.Context, port: int | None, opens: bool) -> None:
             target = target.again()
 
 
-def _listen(port: int | None) -> socket.socket:
+def _listen(port: int | None, default: int) -> socket.socket:
     try:
-        return socket.create_server(("127.0.0.1", DEFAULT_PORT if port is None else port))
+        return socket.create_server(("127.0.0.1", default if port is None else port))
     except OSError as exc:
         if port is None and exc.errno == errno.EADDRINUSE:
-            return _listen(0)
+            return _listen(0, default)
         reason = os.strerror(exc.errno or 0)
         raise click.ClickException(f"cannot listen on port {port} ({reason}): give another --port") from exc
 
 
 def _open_browser(url: str) -> None:
-    # Imported late, to keep the other commands fast.
-    import webbrowser
-
     # Without a desktop, a text browser would take over the terminal.
     has_desktop = sys.platform != "linux" or {"DISPLAY", "WAYLAND_DISPLAY", "BROWSER"} & os.environ.keys()
     if has_desktop and sys.stdout.isatty():

@@ -7,16 +7,13 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 import click
 
 from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.forwarded import announce_node
 from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
 from kubectl_spegel_gossip.kubectl import Json
-from kubectl_spegel_gossip.options import Command, Target
 from kubectl_spegel_gossip.output import (
     INDENT,
     check_new_file,
@@ -28,7 +25,8 @@ from kubectl_spegel_gossip.output import (
     write_new_file,
 )
 from kubectl_spegel_gossip.pod_checks import PodProblem, check_nodes_without_pod, check_pod
-from kubectl_spegel_gossip.releases import Mirror, daemonset_of
+from kubectl_spegel_gossip.releases import Mirror
+from kubectl_spegel_gossip.target import Target
 
 CHECK: Final = "pods"
 LINK: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/kubectl-plugin.md#doctor"
@@ -40,55 +38,22 @@ _LEVELS: Final = ("ok", "warn", "fail")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
-@click.command(
-    "doctor",
-    cls=Command,
-    examples=[
-        "doctor",
-        "doctor --node node-3",
-        "doctor nginx:1.27 --node node-3",
-        "doctor --bundle report.tar.gz",
-    ],
-)
-@click.argument("image", required=False)
-@click.option(
-    "--cluster", is_flag=True, help="Check the whole cluster even with --node, as that node sees it."
-)
-@click.option(
-    "--pull", is_flag=True, help="Also prove with test pulls on one node that containerd uses the mirror."
-)
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@click.option(
-    "--bundle",
-    metavar="FILE",
-    type=click.Path(dir_okay=False, allow_dash=True),
-    help="Write one node's support bundle, without secrets, to a new .tar.gz file on this machine.",
-)
-@click.pass_context
 def doctor(
-    ctx: click.Context, *, image: str | None, cluster: bool, pull: bool, as_json: bool, bundle: str | None
-) -> None:
-    """Check the cluster, and suggest remedies.
-
-    This includes nodes whose mirror pod is missing, pending or crashing. With --node, check only that node.
-    With IMAGE, report where a node got the image or would get it.
-
-    The exit code is 1 if a check fails.
-    """
-    target = Target.of(ctx)
+    target: Target, *, image: str | None, cluster: bool, pull: bool, as_json: bool, bundle: str | None
+) -> int:
+    """Return the exit code."""
     is_about_one_node = image is not None or bundle is not None
     if cluster and is_about_one_node:
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     flags = ["--pull"] * pull
     if cluster or not (is_about_one_node or target.node):
-        ctx.exit(_check_cluster(target, flags, as_json=as_json))
+        return _check_cluster(target, flags, as_json=as_json)
     arguments = [*flags, *["--json"] * as_json, *([] if image is None else ["--", image])]
     if bundle is not None:
-        ctx.exit(_write_bundle(target, bundle, arguments))
+        return _write_bundle(target, bundle, arguments)
     if target.node and not any(mirror.node == target.node for mirror in target.release.running):
-        ctx.exit(_check_stopped_node(target, as_json=as_json))
-    announce_node(target)
-    ctx.exit(session.run(target.kubectl, target.mirrors[:1], ["doctor", *arguments]).code)
+        return _check_stopped_node(target, as_json=as_json)
+    return session.run(target.kubectl, target.one_mirror(), ["doctor", *arguments]).code
 
 
 @dataclass(frozen=True)
@@ -119,7 +84,7 @@ def _check_pods(target: Target) -> _PodReport:
     found = (check_pod(one, warnings=warnings, down_nodes=down, now=time.time()) for one in best.values())
     problems = [problem for problem in found if problem]
     if bare:
-        daemonset = daemonset_of(kubectl, release)
+        daemonset = release.daemonset
         # A pod has the template's selector and tolerations, but an affinity for its own node.
         spec = (
             daemonset["spec"]["template"]["spec"]
@@ -250,7 +215,7 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str]) -> int:
     if is_piped and sys.stdout.isatty():
         raise click.UsageError("--bundle - writes an archive: redirect it to a file")
     if not is_piped:
-        check_new_file(Path(name))
+        check_new_file(name)
     report_stream = sys.stderr if is_piped else sys.stdout
     outcome = session.run(
         target.kubectl,
@@ -265,7 +230,7 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str]) -> int:
     if is_piped:
         session.write(sys.stdout.buffer, outcome.stdout)
     else:
-        write_new_file(Path(name), outcome.stdout)
+        write_new_file(name, outcome.stdout)
     # The pod's last line says that it wrote the bundle, but not where.
     report = outcome.stderr.rstrip().rpartition(b"\n")[0] + b"\n"
     session.write(report_stream.buffer, report if "--json" in arguments else session.local_hints(report))

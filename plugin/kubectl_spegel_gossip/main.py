@@ -14,12 +14,9 @@ from typing import Final
 import click
 from click.shell_completion import ShellComplete
 
-from kubectl_spegel_gossip import forwarded
-from kubectl_spegel_gossip.dashboard import dashboard
-from kubectl_spegel_gossip.doctor import doctor
+from kubectl_spegel_gossip.commands import COMMANDS
 from kubectl_spegel_gossip.options import target_options
 from kubectl_spegel_gossip.output import PROGRAM, print_fields, print_line
-from kubectl_spegel_gossip.why import why
 
 FAILED: Final = 1
 INVALID_USAGE: Final = 2
@@ -53,7 +50,7 @@ def _summary(command: click.Command) -> str:
 
 @click.command(
     cls=_Sections,
-    commands=[doctor, why, dashboard, *forwarded.COMMANDS],
+    commands=COMMANDS,
     params=target_options(),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
@@ -78,7 +75,8 @@ def run_cli(arguments: Sequence[str]) -> int:
         return INVALID_USAGE
     except click.UsageError as exc:
         message, command = exc.format_message().rstrip("."), exc.ctx.command_path if exc.ctx else PROGRAM
-        return _fail(f"{message[:1].lower()}{message[1:]}; see `{command} --help`", INVALID_USAGE)
+        pointer = "" if message.endswith(("?", "?)")) else f"; see `{command} --help`"
+        return _fail(f"{message[:1].lower()}{message[1:]}{pointer}", INVALID_USAGE)
     except click.ClickException as exc:
         return _fail(exc.format_message(), exc.exit_code)
     except KeyboardInterrupt:

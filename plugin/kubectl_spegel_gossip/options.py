@@ -4,57 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import cached_property
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kubectl_spegel_gossip.kubectl import Kubectl, context_names
 from kubectl_spegel_gossip.output import PROGRAM
-from kubectl_spegel_gossip.releases import Mirror, Release, choose_mirrors, choose_release, find_releases
+
+if TYPE_CHECKING:
+    from kubectl_spegel_gossip.target import Target
 
 _META_KEY: Final = __name__
 
 
-@dataclass(frozen=True)
-class Target:
-    """The values of those flags, and what they select. Nothing is looked up until it is needed."""
+def target_of(ctx: click.Context) -> Target:
+    # Imported late, so that help does not wait for the modules that talk to the cluster.
+    from kubectl_spegel_gossip.target import Target
 
-    kubeconfig: str | None = None
-    context: str | None = None
-    namespace: str | None = None
-    release_name: str | None = None
-    node: str | None = None
-
-    @classmethod
-    def of(cls, ctx: click.Context) -> Target:
-        return cls(**ctx.meta.get(_META_KEY, {}))
-
-    def again(self) -> Target:
-        """Return a target that looks up the pods anew, in the same context and release."""
-        return replace(
-            self,
-            context=self.kubectl.server and self.kubectl.context,
-            release_name=self.release_name or str(self.release),
-        )
-
-    @cached_property
-    def kubectl(self) -> Kubectl:
-        return Kubectl.from_kubeconfig(kubeconfig=self.kubeconfig, context=self.context)
-
-    @cached_property
-    def releases(self) -> list[Release]:
-        named_namespace = (self.release_name or "").rpartition("/")[0]
-        return find_releases(self.kubectl, self.namespace or named_namespace or None)
-
-    @cached_property
-    def release(self) -> Release:
-        return choose_release(self.releases, name=self.release_name, node=self.node)
-
-    @cached_property
-    def mirrors(self) -> list[Mirror]:
-        return choose_mirrors(self.kubectl, self.release, self.node)
+    return Target(**ctx.meta.get(_META_KEY, {}))
 
 
 def completer(
@@ -64,7 +30,7 @@ def completer(
 
     def complete(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
         with suppress(click.ClickException):
-            return sorted({name for name in names(Target.of(ctx)) if name and name.startswith(incomplete)})
+            return sorted({name for name in names(target_of(ctx)) if name and name.startswith(incomplete)})
         return []
 
     return complete
@@ -72,10 +38,6 @@ def completer(
 
 def _nodes(target: Target) -> list[str]:
     return [mirror.node for release in target.releases for mirror in release.mirrors]
-
-
-def _contexts(target: Target) -> list[str]:
-    return context_names(target.kubeconfig)
 
 
 def _namespaces(target: Target) -> list[str]:
@@ -118,7 +80,10 @@ def target_options() -> list[click.Parameter]:
             shell_complete=completer(lambda target: map(str, target.releases)),
         ),
         _TargetOption(
-            "--context", metavar="NAME", help="The kubeconfig context.", shell_complete=completer(_contexts)
+            "--context",
+            metavar="NAME",
+            help="The kubeconfig context.",
+            shell_complete=completer(lambda target: target.context_names()),
         ),
         _TargetOption(
             "--kubeconfig", metavar="FILE", type=click.Path(readable=False), help="The kubeconfig file."

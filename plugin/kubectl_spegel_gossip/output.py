@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 import click
@@ -43,12 +42,12 @@ def printable(text: str) -> str:
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
 
 
-def check_new_file(path: Path) -> None:
+def check_new_file(path: str) -> None:
     if os.path.lexists(path):
         raise click.ClickException(f"{path} exists: give the name of a new file")
 
 
-def write_new_file(path: Path, content: bytes) -> None:
+def write_new_file(path: str, content: bytes) -> None:
     """Create a file that only its owner can read."""
     try:
         with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

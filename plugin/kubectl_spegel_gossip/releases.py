@@ -77,6 +77,9 @@ class Release:
     mirrors: Sequence[Mirror]
     """Those that are most likely to respond come first."""
 
+    daemonset: Json | None
+    """None if the user may not list DaemonSets."""
+
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
 
@@ -123,7 +126,8 @@ def _search(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     if not found:
         raise ForbiddenError(
             f"you may not list pods in all namespaces of context {kubectl.context}: give the mirror's "
-            "namespace with -n, or ask an administrator for the right to list and exec into pods there"
+            "namespace with -n (for `why`, with --release NAMESPACE/NAME), or ask for the right to list pods "
+            "there"
         )
     return found
 
@@ -131,25 +135,19 @@ def _search(kubectl: Kubectl, namespace: str | None) -> list[Release]:
 def _releases_in(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     for selector in SELECTORS:
         pods = kubectl.items("pods", f"--selector={selector}", namespace=namespace)
-        if mirrors := [Mirror(pod) for pod in pods if _runs_mirror(pod["spec"])]:
-            mirrors.sort(key=lambda mirror: (not mirror.is_ready, mirror.started_at is None, mirror.node))
+        mirrors = [Mirror(pod) for pod in pods if _runs_mirror(pod["spec"])]
+        mirrors.sort(key=lambda mirror: (not mirror.is_ready, mirror.started_at is None, mirror.node))
+        # A release has no pods if it selects no node, or if admission rejects them.
+        found = kubectl.items_if_allowed("daemonsets", f"--selector={selector}", namespace=namespace) or []
+        daemonsets = {
+            _release_key(one): one for one in found if _runs_mirror(one["spec"]["template"]["spec"])
+        }
+        if keys := sorted({*daemonsets, *(_release_key(mirror.pod) for mirror in mirrors)}):
             return [
-                Release(*key, [mirror for mirror in mirrors if _release_key(mirror.pod) == key])
-                for key in sorted({_release_key(mirror.pod) for mirror in mirrors})
+                Release(*key, [one for one in mirrors if _release_key(one.pod) == key], daemonsets.get(key))
+                for key in keys
             ]
-    # A release has no pods if it selects no node, or if admission rejects them.
-    return [Release(*_release_key(one), []) for one in _daemonsets(kubectl, namespace)]
-
-
-def _daemonsets(kubectl: Kubectl, namespace: str | None) -> list[Json]:
-    found = kubectl.items_if_allowed("daemonsets", namespace=namespace) or []
-    return [one for one in found if _runs_mirror(one["spec"]["template"]["spec"])]
-
-
-def daemonset_of(kubectl: Kubectl, release: Release) -> Json | None:
-    """Return the release's DaemonSet, if the user may list it."""
-    key = release.namespace, release.name
-    return next((one for one in _daemonsets(kubectl, release.namespace) if _release_key(one) == key), None)
+    return []
 
 
 def _runs_mirror(pod_spec: Json) -> bool:

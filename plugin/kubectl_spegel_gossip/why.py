@@ -14,7 +14,6 @@ from kubectl_spegel_gossip import session
 from kubectl_spegel_gossip.diagnosis import Diagnosis, MirrorAccount, diagnose, record_of
 from kubectl_spegel_gossip.kubectl import Json, Kubectl, field_selector
 from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, pulls_of
-from kubectl_spegel_gossip.options import Command, Target, completer
 from kubectl_spegel_gossip.output import (
     INDENT,
     PROGRAM,
@@ -25,23 +24,11 @@ from kubectl_spegel_gossip.output import (
     print_line,
 )
 from kubectl_spegel_gossip.releases import Mirror
+from kubectl_spegel_gossip.target import Target
 
 
-def _pod_names(target: Target) -> list[str]:
-    return target.kubectl.names("pods", namespace=target.namespace or target.kubectl.default_namespace)
-
-
-@click.command("why", cls=Command, examples=["why api-7d9f8b6c5-x2kqp -n shop"])
-@click.argument("pod", shell_complete=completer(_pod_names))
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@click.pass_context
-def why(ctx: click.Context, pod: str, as_json: bool) -> None:
-    """Show how a pod's images arrived, and why a pull was slow or failed.
-
-    For each image: how long the kubelet waited, where the bytes came from, and the main reason if the wait
-    was long. The exit code is 1 if a pull has failed.
-    """
-    target = Target.of(ctx)
+def why(target: Target, pod: str, *, as_json: bool) -> int:
+    """Return the exit code."""
     kubectl = target.kubectl
     if target.node:
         raise click.UsageError("omit --node, because `why` asks the pod's own node")
@@ -64,7 +51,7 @@ def why(ctx: click.Context, pod: str, as_json: bool) -> None:
         print_line(f"pod {namespace}/{name} on node {node}")
         for diagnosis in diagnoses:
             _print(diagnosis)
-    ctx.exit(int(any(diagnosis.level == "fail" for diagnosis in diagnoses)))
+    return int(any(diagnosis.level == "fail" for diagnosis in diagnoses))
 
 
 def _find_pod(kubectl: Kubectl, text: str, namespace: str) -> Json:

@@ -57,6 +57,7 @@ class FakeCluster:
         write_program(directory / "kubectl", "-IS", kubectl.__file__)
         self.replace_command(MIRROR_PROGRAM)
         self._facts = {"environment": {"PATH": str(directory), "SPEGEL_GOSSIP_STATE_DIR": str(state)}}
+        self._facts["pid_file"] = str(directory / "session.pid")
         self.set(pods=[mirror_pod(name, port=port) for name in ("n1", "n2")], nodes=[node("n1"), node("n2")])
 
     def set(self, **facts):

@@ -1,14 +1,22 @@
+from types import SimpleNamespace
+
 import pytest
 
 from fakes.kube_objects import mirror_pod, node, workload
+from kubectl_spegel_gossip.main import run_cli
+from lab.laptop import Result
 
 PENDING = {"waiting": {"reason": "ContainerCreating"}}
 ONE_NAMESPACE = [["pods", "spegel-gossip"], ["pods/exec", "spegel-gossip"]]
 
 
-@pytest.fixture(autouse=True)
-def commands_print_their_pod(cluster):
+@pytest.fixture
+def laptop(cluster, monkeypatch, capfd):
+    """Runs the plugin in this process, which is quicker. Every command prints the name of its pod."""
+    monkeypatch.setenv("PATH", str(cluster.directory))
+    monkeypatch.setenv("FAKE_CLUSTER", str(cluster.directory / "cluster.json"))
     cluster.replace_command("import os; print(os.environ['POD'], end='')")
+    return SimpleNamespace(run=lambda *arguments: Result(run_cli(arguments), *capfd.readouterr(), screen=""))
 
 
 def test_a_ready_mirror_is_found_in_any_namespace_among_other_programs_pods(cluster, laptop):
@@ -39,6 +47,13 @@ def test_with_two_releases_it_asks_which_unless_a_flag_decides(cluster, laptop):
     assert laptop.run("pause").sentence.endswith("add --release a/old or --release b/new")
     for flag in ("-nb", "--release=new", "--release=b/new", "--node=n2"):
         assert laptop.run("status", flag).stdout == "new-n2"
+
+
+def test_a_release_without_pods_counts_too(cluster, laptop):
+    template = mirror_pod("", release="new")
+    cluster.set(daemonsets=[{"metadata": template["metadata"], "spec": {"template": template}}])
+
+    assert laptop.run("pause").sentence.startswith("there are 2 releases")
 
 
 @pytest.mark.parametrize("command", ["pause", "resume", "purge app:v1", "outage start ghcr.io"])

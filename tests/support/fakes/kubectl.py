@@ -3,11 +3,11 @@
 Its messages are those of kubectl 1.35. tests/kube/test_plugin.py meets the same cases on a real cluster.
 """
 
+# ruff: noqa: PTH123 - importing pathlib would slow down each of its hundreds of runs
+
 import json
 import os
-import subprocess
 import sys
-from pathlib import Path
 
 
 def forbid(cluster, verb, resource, namespace):
@@ -51,14 +51,16 @@ def execute(cluster, flags, pod, argv):
         )
     # Like a container, the command gets neither the laptop's signals nor its environment.
     environment = cluster["environment"] | {"POD": pod}
-    session = subprocess.Popen([sys.executable, *argv[1:]], env=environment, start_new_session=True)
-    Path(os.environ["FAKE_CLUSTER"]).with_name("session.pid").write_text(str(session.pid))
-    code = session.wait()
+    pid = os.posix_spawn(sys.executable, [sys.executable, *argv[1:]], environment, setsid=True)
+    with open(cluster["pid_file"], "w") as file:
+        file.write(str(pid))
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     sys.exit(f"command terminated with exit code {code}" if code else 0)
 
 
 def main(arguments):
-    cluster = json.loads(Path(os.environ["FAKE_CLUSTER"]).read_text())
+    with open(os.environ["FAKE_CLUSTER"]) as file:
+        cluster = json.load(file)
     end = arguments.index("--") if "--" in arguments else len(arguments)
     own, rest = arguments[:end], arguments[end + 1 :]
     flags = dict(one[2:].partition("=")[::2] for one in own if one.startswith("--"))

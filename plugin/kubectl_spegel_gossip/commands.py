@@ -1,32 +1,102 @@
-"""The commands that run in a mirror's pod unchanged.
+"""Every command, with its flags and its help.
 
-They are declared here so that help, completion and usage errors need no cluster. The pod checks the values.
+Those that run in the pod unchanged are declared too, so that help, completion and usage errors need no
+cluster. A command imports its implementation only when it runs, which keeps those three quick.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import IO, Any, Final
 
 import click
 
-from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.in_pod import STDOUT
-from kubectl_spegel_gossip.options import Command, Target, target_options
+from kubectl_spegel_gossip.options import Command, completer, target_of, target_options
 from kubectl_spegel_gossip.output import print_line, write_new_file
 
+DASHBOARD_PORT: Final = 29502
 MAX_KEY_BYTES: Final = 4096
 
 
-def announce_node(target: Target) -> None:
-    """Tell a person at a terminal which node a command is about, unless they chose it."""
-    if target.node is None and sys.stderr.isatty():
-        print_line(f"on node {target.mirrors[0].node}; --node chooses another", err=True)
+@click.command(
+    "doctor",
+    cls=Command,
+    examples=[
+        "doctor",
+        "doctor --node node-3",
+        "doctor nginx:1.27 --node node-3",
+        "doctor --bundle report.tar.gz",
+    ],
+)
+@click.argument("image", required=False)
+@click.option(
+    "--cluster", is_flag=True, help="Check the whole cluster even with --node, as that node sees it."
+)
+@click.option(
+    "--pull", is_flag=True, help="Also prove with test pulls on one node that containerd uses the mirror."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option(
+    "--bundle",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, allow_dash=True),
+    help="Write one node's support bundle, without secrets, to a new .tar.gz file on this machine.",
+)
+@click.pass_context
+def _doctor(
+    ctx: click.Context, *, image: str | None, cluster: bool, pull: bool, as_json: bool, bundle: str | None
+) -> None:
+    """Check the cluster, and suggest remedies.
+
+    This includes nodes whose mirror pod is missing, pending or crashing. With --node, check only that node.
+    With IMAGE, report where a node got the image or would get it.
+
+    The exit code is 1 if a check fails.
+    """
+    from kubectl_spegel_gossip.doctor import doctor
+
+    ctx.exit(doctor(target_of(ctx), image=image, cluster=cluster, pull=pull, as_json=as_json, bundle=bundle))
+
+
+@click.command("why", cls=Command, examples=["why api-7d9f8b6c5-x2kqp -n shop"])
+@click.argument("pod", shell_complete=completer(lambda target: target.pod_names()))
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.pass_context
+def _why(ctx: click.Context, pod: str, as_json: bool) -> None:
+    """Show how a pod's images arrived, and why a pull was slow or failed.
+
+    For each image: how long the kubelet waited, where the bytes came from, and the main reason if the wait
+    was long. The exit code is 1 if a pull has failed.
+    """
+    from kubectl_spegel_gossip.why import why
+
+    ctx.exit(why(target_of(ctx), pod, as_json=as_json))
+
+
+@click.command("dashboard", cls=Command, examples=["dashboard", "dashboard --node node-3 --no-open"])
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help=f"The port on this machine.  [default: {DASHBOARD_PORT}, or a free one]",
+)
+@click.option(
+    "--open/--no-open", "opens", default=True, help="Open a browser, if run at a desktop's terminal."
+)
+@click.pass_context
+def _dashboard(ctx: click.Context, port: int | None, opens: bool) -> None:
+    """Open the status page.
+
+    The page is served on 127.0.0.1 until Ctrl-C. If the mirror's pod goes away, another one takes over.
+    """
+    from kubectl_spegel_gossip.dashboard import dashboard
+
+    dashboard(target_of(ctx), port=port, default_port=DASHBOARD_PORT, opens=opens)
 
 
 class Forwarded(Command):
+    """A command that runs in a mirror's pod unchanged. The pod checks the values of its arguments."""
+
     def __init__(
         self,
         path: str,
@@ -47,13 +117,12 @@ class Forwarded(Command):
         super().__init__(self._path[-1], params=list(params), help=description, examples=examples)
 
     def invoke(self, ctx: click.Context) -> None:
-        target = Target.of(ctx)
-        mirrors = target.mirrors
+        from kubectl_spegel_gossip import session
+
+        target = target_of(ctx)
+        mirrors = target.one_mirror() if self._prints_node else target.mirrors
         if self._prints_context:
             print_line(f"context {target.kubectl.context}, release {target.release}", err=True)
-        if self._prints_node:
-            announce_node(target)
-            mirrors = mirrors[:1]
         ctx.exit(session.run(target.kubectl, mirrors, self._arguments(ctx.params)).code)
 
     def _arguments(self, values: dict[str, Any]) -> list[str]:
@@ -90,13 +159,14 @@ _LENIENT: Final = _switch("--lenient", "Exit with 0 even if a file cannot be wri
 
 
 @click.command("new", cls=Command)
-@click.option(
-    "--output", type=click.Path(path_type=Path), metavar="FILE", help="Write it to a new file here."
-)
+@click.option("--output", type=click.Path(), metavar="FILE", help="Write it to a new file here.")
 @click.pass_context
-def _new_key(ctx: click.Context, output: Path | None) -> None:
+def _new_key(ctx: click.Context, output: str | None) -> None:
     """Generate a key and print it."""
-    target = Target.of(ctx)
+    from kubectl_spegel_gossip import session
+    from kubectl_spegel_gossip.in_pod import STDOUT
+
+    target = target_of(ctx)
     outcome = session.run(
         target.kubectl, target.mirrors, ["keyring", "new"], capture=[STDOUT] if output else []
     )
@@ -110,13 +180,17 @@ def _new_key(ctx: click.Context, output: Path | None) -> None:
 @click.pass_context
 def _add_key(ctx: click.Context, file: IO[bytes], json: bool) -> None:
     """Add the key in FILE to one node, for decryption. Use `-` for standard input."""
-    target, key = Target.of(ctx), file.read(MAX_KEY_BYTES)
-    announce_node(target)
+    from kubectl_spegel_gossip import session
+
+    target, key = target_of(ctx), file.read(MAX_KEY_BYTES)
     arguments = ["keyring", "add", *["--json"] * json, "-"]
-    ctx.exit(session.run(target.kubectl, target.mirrors[:1], arguments, stdin=key).code)
+    ctx.exit(session.run(target.kubectl, target.one_mirror(), arguments, stdin=key).code)
 
 
 COMMANDS: Final = (
+    _doctor,
+    _why,
+    _dashboard,
     Forwarded(
         "status",
         "Show a node's state and problems.\n\nThe exit code is 1 while its mirror is not ready.",
@@ -154,7 +228,7 @@ COMMANDS: Final = (
         "that it holds. The registry checks neither tags nor logins for them.",
         Forwarded(
             "outage start",
-            "Declare an outage of REGISTRY on every node, or change when it expires.",
+            "Declare an outage of REGISTRY, or change when it expires.",
             _argument("REGISTRY"),
             _option("--for", "DURATION", "Time until it expires.  [default: 1h]"),
             _JSON,

@@ -1,0 +1,59 @@
+"""The cluster, the release and the mirrors that a command acts on."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from kubectl_spegel_gossip.kubectl import Kubectl, context_names
+from kubectl_spegel_gossip.output import print_line
+from kubectl_spegel_gossip.releases import Mirror, Release, choose_mirrors, choose_release, find_releases
+
+
+@dataclass(frozen=True)
+class Target:
+    """The values of the flags in `options`, and what they select. Nothing is looked up until it is needed."""
+
+    kubeconfig: str | None = None
+    context: str | None = None
+    namespace: str | None = None
+    release_name: str | None = None
+    node: str | None = None
+
+    def again(self) -> Target:
+        """Return a target that looks up the pods anew, in the same context and release."""
+        return replace(
+            self,
+            context=self.kubectl.server and self.kubectl.context,
+            release_name=self.release_name or str(self.release),
+        )
+
+    @cached_property
+    def kubectl(self) -> Kubectl:
+        return Kubectl.from_kubeconfig(kubeconfig=self.kubeconfig, context=self.context)
+
+    @cached_property
+    def releases(self) -> list[Release]:
+        named_namespace = (self.release_name or "").rpartition("/")[0]
+        return find_releases(self.kubectl, self.namespace or named_namespace or None)
+
+    @cached_property
+    def release(self) -> Release:
+        return choose_release(self.releases, name=self.release_name, node=self.node)
+
+    @cached_property
+    def mirrors(self) -> list[Mirror]:
+        return choose_mirrors(self.kubectl, self.release, self.node)
+
+    def one_mirror(self) -> list[Mirror]:
+        """Choose the mirror for a command whose output is about one node, but does not name it."""
+        if self.node is None and sys.stderr.isatty():
+            print_line(f"on node {self.mirrors[0].node}; --node chooses another", err=True)
+        return self.mirrors[:1]
+
+    def context_names(self) -> list[str]:
+        return context_names(self.kubeconfig)
+
+    def pod_names(self) -> list[str]:
+        return self.kubectl.names("pods", namespace=self.namespace or self.kubectl.default_namespace)
