@@ -51,7 +51,7 @@ service:
     port: 29503
 
 cluster:
-  # -- Clusters that share a network need different names or different keys.
+  # -- Clusters that share a network need different names or different keys. scripts/install names a new one.
   name: null
   key:
     # -- An existing Secret with the cluster keys under `secretKey`. Required when rendering without cluster access
