@@ -22,6 +22,8 @@ jobs:
     steps:
       - run: chmod 1777 /tmp # apt drops its privileges, and fails unless /tmp is world-writable
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests run the previous release
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" # the runner's user owns it
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -203,6 +203,10 @@ class Release:
         """The result of `doctor --cluster` on a node."""
         return self._admin(node, "/cluster/findings")
 
+    def status(self, node: KubeNode) -> dict[str, Any]:
+        """The result of `status` on a node, which is empty while its mirror does not answer."""
+        return self._admin(node, "/status")
+
     def alive(self, node: KubeNode) -> int:
         """How many members a node counts as alive; 0 while it does not answer."""
         members = self._admin(node, "/members").get("members", [])

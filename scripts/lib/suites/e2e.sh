@@ -12,6 +12,12 @@ sh scripts/make containerd 2.4.3 || {
 }
 sh scripts/make k3s-resolver || say "the containerd of k3s: not run"
 sh scripts/make helm || say "the chart's mounts: not run"
+if [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" = false ]; then
+    sh scripts/make previous
+else
+    say "mixed releases: not run, because this checkout has no history"
+    export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} --ignore=tests/e2e/test_mixed_releases.py"
+fi
 if [ $# -gt 0 ]; then
     files=tests/e2e
     for argument; do

@@ -13,6 +13,7 @@ sh scripts/make k3s
 sh scripts/make spegel
 ensure_venv
 sh scripts/image
+sh scripts/make previous image
 say "testing the image, and the chart on k3s"
 case "${1:-}" in
 "" | -*) set -- -m "not matrix" tests/image tests/kube "$@" ;;

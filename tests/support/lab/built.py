@@ -1,4 +1,4 @@
-"""The container image that scripts/image has written."""
+"""What the scripts have built: the container image, and the previous release."""
 
 import platform
 from pathlib import Path
@@ -6,7 +6,9 @@ from pathlib import Path
 from lab.absent import not_run
 from spegel_gossip.version import __version__
 
-_DIST = Path(__file__).resolve().parents[3] / "dist"
+_ROOT = Path(__file__).resolve().parents[3]
+_DIST = _ROOT / "dist"
+_PREVIOUS = _ROOT / ".tools" / "previous"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -16,3 +18,18 @@ def image_archive() -> Path:
     if not path.exists():
         not_run(f"there is no {path}: scripts/image builds it")
     return path
+
+
+def previous_release() -> Path:
+    """Return the previous release's source tree, with its package in `site`, or call `not_run`."""
+    if not (_PREVIOUS / ".commit").exists():
+        not_run(f"there is no {_PREVIOUS}: scripts/make previous exports it")
+    return _PREVIOUS
+
+
+def previous_image_archive() -> Path:
+    """Return the previous release's OCI archive, or call `not_run`."""
+    archives = sorted(previous_release().glob("dist/*.tar"))
+    if not archives:
+        not_run(f"there is no image in {_PREVIOUS}: scripts/make previous image builds it")
+    return archives[0]
