@@ -137,7 +137,7 @@ def typed_default(option: click.Option) -> str:
 
 
 def flags() -> str:
-    """The flags other than settings. Commands that share a flag share its row."""
+    """The flags other than settings. Commands that share a flag share its entry."""
     shared = {"--config", "--json", *(f"--{setting.flag}" for setting in SETTINGS.values())}
     users: dict[tuple[str, str], list[str]] = {}
     for name, command in all_commands():
@@ -146,17 +146,19 @@ def flags() -> str:
                 flag = " ".join(filter(None, ["/".join(option.opts + option.secondary_opts), option.metavar]))
                 default = f" Default: `{typed_default(option)}`." if option.show_default is True else ""
                 users.setdefault((flag, f"{option.help}{default}"), []).append(name)
-    rows = [(quoted(names), f"`{flag}`", text) for (flag, text), names in users.items()]
-    return table(("command", "flag", "meaning"), rows)
+    sections: dict[str, list[str]] = {}
+    for (flag, text), names in users.items():
+        sections.setdefault(quoted(names), []).append(f"- `{flag}`: {' '.join(text.split())}")
+    return "\n\n".join("\n".join([f"### {title}", "", *items]) for title, items in sections.items())
 
 
 def settings() -> str:
-    rows = []
+    sections = []
     for name, setting in SETTINGS.items():
         flag = f"--{'[no-]' * setting.has_negative}{setting.flag} {setting.metavar}".strip()
         default = setting.default_text or f"`{format_default(default_of(name))}`"
-        rows.append((f"`{flag}{'…' * setting.is_many}`", default, setting.help))
-    return table(("setting", "default", "meaning"), rows)
+        sections.append(f"### `{flag}{'…' * setting.is_many}`\n\n{setting.help}\n\nDefault: {default}.")
+    return "\n\n".join(sections)
 
 
 def all_metrics() -> Iterator[tuple[str, str, Sequence[str], str]]:
@@ -242,19 +244,16 @@ def values_file() -> dict:
 
 
 def chart_values() -> str:
-    def leaves(values: dict, path: str = "") -> Iterator[str]:
+    def rows(values: dict, path: str = "") -> Iterator[tuple[str, str]]:
         for key, value in values.items():
             if isinstance(value, dict) and value:
-                yield from leaves(value, f"{path}{key}.")
-            elif value in (None, "", [], {}) or (isinstance(value, list) and isinstance(value[0], dict)):
-                yield f"{path}{key}"
+                yield from rows(value, f"{path}{key}.")
+            elif value in (None, "", [], {}):
+                yield f"`{path}{key}`", "not set"
             else:
-                yield f"{path}{key}={value if isinstance(value, str) else json.dumps(value)}"
+                yield f"`{path}{key}`", f"`{value if isinstance(value, str) else json.dumps(value)}`"
 
-    groups = {key: value for key, value in values_file().items() if isinstance(value, dict) and value}
-    single = {key: value for key, value in values_file().items() if key not in groups}
-    rows = [(f"`{key}`", quoted(leaves(value))) for key, value in groups.items()]
-    return table(("section", "values"), [("top level", quoted(leaves(single))), *rows])
+    return table(("value", "default"), rows(values_file()))
 
 
 def ports() -> str:
