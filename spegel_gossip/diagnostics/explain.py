@@ -70,12 +70,14 @@ class _ImagePart:
 
 
 class Explainer:
-    def __init__(self, parts: InspectedParts, use: MirrorUse | None) -> None:
+    def __init__(
+        self, parts: InspectedParts, use: MirrorUse | None, warm_state: Callable[[Digest], str] | None = None
+    ) -> None:
+        """`warm_state` returns the value of `ExplainShape.warm` for an image, or an empty string."""
         self._parts = parts
         self._ledger = parts.ledger
         self._use = use
-        self.warm_state: Callable[[Digest], str] = lambda _root: ""
-        """Returns the value of `ExplainShape.warm` for an image, or an empty string."""
+        self._warm_state = warm_state
         self._tags = Tags(store=parts.store, router=parts.lookup)
 
     async def explain(self, query: Mapping[str, str]) -> ExplainShape:
@@ -107,7 +109,7 @@ class Explainer:
                 if self._use is not None:
                     shape["containerd"] = self._parts.store.availability().version
                     shape["discards_layers"] = self._use.may_discard()
-            if warm := self.warm_state(root):
+            if self._warm_state and (warm := self._warm_state(root)):
                 shape["warm"] = warm
         shape["summary"] = summarize(shape)
         return shape

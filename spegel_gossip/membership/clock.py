@@ -20,10 +20,12 @@ REFRESH_INTERVAL: Final = 0.5
 
 
 class ClusterClock:
-    def __init__(self, wall_clock: Callable[[], float]) -> None:
+    def __init__(
+        self, wall_clock: Callable[[], float], members: Callable[[], Sequence[MemberDetail]]
+    ) -> None:
+        """`members` includes this node."""
         self.local = wall_clock
-        self.members: Callable[[], Sequence[MemberDetail]] = tuple
-        """Returns the members, including this node. Set it once gossip exists."""
+        self._members = members
         self._offset = 0
         self._refreshed_at = -math.inf
 
@@ -34,7 +36,7 @@ class ClusterClock:
     def offset(self) -> int:
         """Return the seconds to add to a time on this node's wall clock."""
         if (now := trio.current_time()) - self._refreshed_at >= REFRESH_INTERVAL:
-            self._offset, self._refreshed_at = _median_offset(self.members()), now
+            self._offset, self._refreshed_at = _median_offset(self._members()), now
         return self._offset
 
 

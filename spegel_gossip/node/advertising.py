@@ -62,12 +62,16 @@ class AddressSelector:
         port: int,
         seeds: Seeds,
         *,
+        members: Callable[[], Sequence[Address]],
         on_change: Callable[[tuple[Address, ...]], None],
         source_towards: Callable[[str], str | None] = source_address,
     ) -> None:
-        """`on_change` is called whenever this node's addresses change after `start`."""
-        self.members: Callable[[], Sequence[Address]] = tuple
-        """Returns the other members' addresses. A cluster's first node has no seeds, and uses these."""
+        """`on_change` is called whenever this node's addresses change after `start`.
+
+        `members` returns the other members' addresses. A cluster's first node has no seeds, and uses these.
+        `start` does not call it.
+        """
+        self._members = members
         self._configured = config.advertise_address
         self._bound_host = config.peer_listen.host
         self._port = port
@@ -103,7 +107,7 @@ class AddressSelector:
         """Look up the seeds, and choose this node's addresses again from the routes to them."""
         seeds = await self._seeds()
         try:
-            addresses = self._choose(seeds or self.members())
+            addresses = self._choose(seeds or self._members())
         except ConfigError as exc:
             # This is fatal only at startup. Now transfers may be running, and the network may recover.
             if not self._problem:

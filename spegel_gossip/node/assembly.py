@@ -5,11 +5,10 @@ from __future__ import annotations
 import ipaddress
 import random
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, TypeVar
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
@@ -47,6 +46,8 @@ from spegel_gossip.node.resolution import (
     make_resolver,
     make_second_opinion,
 )
+from spegel_gossip.node.signals import AsyncSignal, Signal
+from spegel_gossip.node.storage import make_retention
 from spegel_gossip.node.tasks import TaskFailures
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
@@ -56,6 +57,7 @@ from spegel_gossip.pullpath.containerd_config.checks import ConfigurationFollowe
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
@@ -69,8 +71,6 @@ from spegel_gossip.util.findings import Diagnosis, FindingSource
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.version import __version__
 
-_Value = TypeVar("_Value")
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts(InspectedParts):
@@ -81,6 +81,7 @@ class Parts(InspectedParts):
     """The same object as `store`, or None on a node that serves an image layout."""
 
     configuration: ConfigurationFollower | None
+    retention: LayerRetention | None
     pull_path: PullPath
     status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
@@ -92,20 +93,9 @@ class Parts(InspectedParts):
     seeds: Seeds
     failures: TaskFailures
     ledger_listeners: LedgerListeners
-
-
-class _Signal(Generic[_Value]):
-    """A callback whose receivers are connected later, because they are built from its sender."""
-
-    def __init__(self) -> None:
-        self._receivers: list[Callable[[_Value], object]] = []
-
-    def connect(self, receiver: Callable[[_Value], object]) -> None:
-        self._receivers.append(receiver)
-
-    def __call__(self, value: _Value) -> None:
-        for receiver in self._receivers:
-            receiver(value)
+    pause_changed: AsyncSignal[[]]
+    space_needed: AsyncSignal[[int]]
+    """Asks the spares to make room for a pull of this many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +117,8 @@ class _Membership:
     cache: MemberCache
     gossip: Gossip
     clock: ClusterClock
-    events: _Signal[MembershipEvent]
-    moved: _Signal[tuple[Address, ...]]
+    events: Signal[[MembershipEvent]]
+    moved: Signal[[tuple[Address, ...]]]
 
 
 async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts:
@@ -146,7 +136,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     wire, gossip, clock = membership.wire, membership.gossip, membership.clock
     stack.callback(wire.client.close)
 
-    wrong_blobs = _Signal[Digest]()
+    wrong_blobs = Signal[[Digest]]()
     containerd = _make_containerd(config, machine, wrong_blobs)
     store: ContentStore = containerd or await open_layout(config, machine)
     failures = TaskFailures()
@@ -156,9 +146,15 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope
     indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
-    declarations, lookup = _make_routing(config, machine, membership, indexer if needs_reach else None)
+    pause_changed = AsyncSignal[[]]()
+    declarations, lookup = _make_routing(
+        config, machine, membership, indexer if needs_reach else None, pause_changed
+    )
 
     configuration = None if containerd is None else follow_configuration(config, containerd)
+    retention, space_needed = None, AsyncSignal[[int]]()
+    if containerd is not None and configuration is not None:
+        retention = make_retention(config, containerd, lookup, configuration.may_discard, space_needed)
     pull_path = make_pull_path(config, configuration)
     opinion = make_second_opinion(config, pull_path, containerd, lookup)
     registry_config = _registry_config(config)
@@ -217,6 +213,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         machine=machine,
         containerd=containerd,
         configuration=configuration,
+        retention=retention,
         pull_path=pull_path,
         status_listeners=status_listeners,
         store=store,
@@ -241,6 +238,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         reach=reach,
         failures=failures,
         ledger_listeners=ledger_listeners,
+        pause_changed=pause_changed,
+        space_needed=space_needed,
         diagnosis=_make_diagnosis(
             failures, membership, readiness.findings, fetcher.findings, resolver.findings
         ),
@@ -248,11 +247,14 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
 
 
 async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSockets) -> _Membership:
-    events, moved = _Signal[MembershipEvent](), _Signal[tuple[Address, ...]]()
+    events, moved = Signal[[MembershipEvent]](), Signal[[tuple[Address, ...]]]()
+    listed = Signal[[Sequence[Address]]]()
     cache = MemberCache(config.state_dir)
     hints = [Address.make(host, peers.port) for host in config.seed_hints]
-    seeds = Seeds(_seed_sources(config, peers.port, machine.rng), hints=hints)
-    selector = AddressSelector(config, peers.port, seeds, on_change=moved)
+    seeds = Seeds(_seed_sources(config, peers.port, machine.rng), hints=hints, on_listed=listed)
+    selector = AddressSelector(
+        config, peers.port, seeds, members=lambda: gossip.addresses_of_others(), on_change=moved
+    )
     record = MemberRecord(
         name=config.node_name,
         boot=cache.next_boot(machine.wall_clock()),
@@ -261,7 +263,7 @@ async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSock
         version=__version__,
     )
     wire = _make_wire(config, machine, peers, record)
-    gossip = Gossip(
+    gossip: Gossip = Gossip(
         record,
         SwimConfig(),
         machine.rng,
@@ -276,19 +278,16 @@ async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSock
         on_event=events,
         clock=machine.wall_clock,
     )
-    selector.members = gossip.addresses_of_others
     moved.connect(lambda addresses: gossip.change_record(replace(gossip.own.record, addresses=addresses)))
     if config.discovers_all_nodes:
-        seeds.on_listed = lambda addresses: gossip.roster.update(addresses, gossip.members())
-    clock = ClusterClock(machine.wall_clock)
-    clock.members = gossip.details
+        listed.connect(lambda addresses: gossip.roster.update(addresses, gossip.members()))
     return _Membership(
         wire=wire,
         seeds=seeds,
         selector=selector,
         cache=cache,
         gossip=gossip,
-        clock=clock,
+        clock=ClusterClock(machine.wall_clock, gossip.details),
         events=events,
         moved=moved,
     )
@@ -322,9 +321,13 @@ def _make_containerd(
 
 
 def _make_routing(
-    config: NodeConfig, machine: Machine, membership: _Membership, indexer: ImageIndexer | None
+    config: NodeConfig,
+    machine: Machine,
+    membership: _Membership,
+    indexer: ImageIndexer | None,
+    pause_changed: AsyncSignal[[]],
 ) -> tuple[Declarations, Lookup]:
-    wire, gossip, purged = membership.wire, membership.gossip, _Signal[str]()
+    wire, gossip, purged = membership.wire, membership.gossip, Signal[[str]]()
     declarations = Declarations(
         node=config.node_name,
         cluster=config.cluster_name,
@@ -333,6 +336,7 @@ def _make_routing(
         server=wire.server,
         members=gossip.details,
         on_purged=purged,
+        on_pause_changed=pause_changed,
         keyring=lambda: wire.credentials.keyring,
         clock=membership.clock,
         rng=machine.rng,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import trio
 
@@ -19,7 +19,9 @@ from spegel_gossip.diagnostics.cluster.speed import PullTimes
 from spegel_gossip.diagnostics.cluster.traffic import TRAFFIC_PATH, Traffic
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.diagnosis import make_early_pulls
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2
@@ -29,10 +31,9 @@ REFRESH_TIMEOUT = 2.2
 class Reporter:
     """Produces the health, pull progress and image reports that other nodes request from this node."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, spares: Callable[[], Iterable[Image]]) -> None:
         self._parts = parts
-        self.inventory = ImageInventory(parts.store, parts.config.content_filter)
-        self.early_bytes: Callable[[], int] = lambda: 0
+        self.inventory = ImageInventory(parts.store, parts.config.content_filter, spares)
         self.traffic = Traffic(
             parts.config.node_name,
             parts.ledger,
@@ -41,6 +42,8 @@ class Reporter:
             is_remote=self._is_remote,
             pulls=self._pulls,
         )
+        # Saved totals show that a mirror has run here before, and has counted the early pulls.
+        self.early_pulls = None if self.traffic.own.version else make_early_pulls(parts)
         self._times = PullTimes(parts.clock.now)
         parts.ledger_listeners.subscribe("traffic", self.traffic)
         parts.ledger_listeners.subscribe("speed", self._times)
@@ -60,7 +63,7 @@ class Reporter:
             timed_pulls=self._times.report(now),
             witnessed_pulls=self.traffic.orphaned_pulls(live, now),
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
-            early_bytes=self.early_bytes(),
+            early_bytes=0 if self.early_pulls is None else self.early_pulls.recent_bytes(),
         )
         return encode(report)
 

@@ -33,13 +33,13 @@ from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.node.diagnosis import make_early_pulls, make_ledger_feed, make_pull_log
+from spegel_gossip.node.diagnosis import make_ledger_feed, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.mounts import MountWatch
-from spegel_gossip.node.spares import start_spares
+from spegel_gossip.node.spares import Spares
 from spegel_gossip.node.status import StatusServers
-from spegel_gossip.node.storage import make_retention, settle_downloads
+from spegel_gossip.node.storage import settle_downloads
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
@@ -103,9 +103,10 @@ async def start(
         if configuration is None
         else MirrorUse(config, configuration, parts.pull_path, parts.ledger, parts.declarations.is_paused)
     )
-    reporter = Reporter(parts)
+    spares = None if parts.retention is None else Spares(parts, parts.retention)
+    reporter = Reporter(parts, tuple if spares is None else spares.images)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
-    explainer = Explainer(parts, use)
+    explainer = Explainer(parts, use, None if spares is None else spares.warming.state)
     cluster = make_cluster_view(parts, reporter)
     snapshots = views.by_name() | {"explain": explainer.explain}
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
@@ -127,12 +128,13 @@ async def start(
         tasks.start_soon("containerd-config", configuration.run)
         tasks.start_soon("verifier", parts.containerd.verifier.run)
         parts.registry.before_resolve = partial(settle_downloads, parts.containerd, parts.resolver)
-        retention = make_retention(config, parts.containerd, parts.lookup, configuration.may_discard)
+    if (retention := parts.retention) is not None:
         parts.registry.before_blob = retention.protect
         tasks.subscribe("retention", retention.on_content)
         tasks.start_soon("retention", retention.run)
         parts.diagnosis.add(retention.findings)
-        start_spares(parts, retention, reporter.inventory, explainer, tasks)
+    if spares is not None:
+        spares.start(tasks)
     tasks.start_soon("store", parts.store.run, tasks.emit)
     tasks.start_soon("resolver", parts.resolver.run)
     await _join_cluster(parts, tasks)
@@ -155,9 +157,9 @@ async def start(
             remove_on_exit=config.remove_hosts_on_exit,
             keeps_link=config.hosts_link,
             is_paused=parts.declarations.is_paused,
+            on_listed=parts.ledger.mirror_listed,
         )
-        parts.declarations.on_pause_changed = keeper.update
-        keeper.on_listed = parts.ledger.mirror_listed
+        parts.pause_changed.connect(keeper.update)
         await tasks.start("hosts", _keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
     parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)
@@ -226,11 +228,9 @@ def _start_diagnostics(
         tasks.start_soon("pull-log", pulls.run)
         tasks.start_soon("mirror-use", use.run)
         parts.diagnosis.add(use.findings, refresh=use.refresh)
-    # Saved totals show that a mirror has run here before, and has counted the early pulls.
-    if not reporter.traffic.own.version and (early := make_early_pulls(parts)) is not None:
+    if (early := reporter.early_pulls) is not None:
         tasks.subscribe("early-pulls", early.on_content)
         tasks.start_soon("early-pulls", early.run)
-        reporter.early_bytes = early.recent_bytes
     tasks.subscribe("cluster-view", reporter.inventory.on_content)
     tasks.start_soon("cluster-view", cluster.run)
     tasks.start_soon("speed", cluster.export_speed, parts.clock.now)

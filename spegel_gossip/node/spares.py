@@ -8,14 +8,13 @@ from functools import partial
 import structlog
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
-from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.storage import holds_spares
 from spegel_gossip.node.tasks import Supervisor
-from spegel_gossip.node.warming import make_grantee, start_warming
+from spegel_gossip.node.warming import Warming, make_grantee
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.grants import Grantee
@@ -36,24 +35,33 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 
-def start_spares(
-    parts: Parts,
-    retention: LayerRetention,
-    inventory: ImageInventory,
-    explainer: Explainer,
-    tasks: Supervisor,
-) -> None:
-    config, cluster = parts.config, _Cluster(parts)
-    grantee = make_grantee(parts)
-    receiver = _make_receiver(parts, retention, cluster, grantee)
-    start_warming(parts, receiver, grantee, explainer, tasks)
-    if config.min_copies == 1 or not config.warms_images:
-        tasks.start_soon("spare-cleanup", _remove_leftovers, retention.store, config)
-    if config.min_copies > 1 or config.warms_images:
-        retention.release_spares = receiver.give_way
-        inventory.spares = lambda: [local.image for local in receiver.store.images.values()]
-        tasks.subscribe("spare-receiver", receiver.on_content)
-    if config.min_copies > 1:
+class Spares:
+    def __init__(self, parts: Parts, retention: LayerRetention) -> None:
+        self._parts = parts
+        self._retention = retention
+        self._cluster = _Cluster(parts)
+        grantee = make_grantee(parts)
+        self._receiver = _make_receiver(parts, retention, self._cluster, grantee)
+        self.warming = Warming(parts, self._receiver, grantee)
+
+    def images(self) -> list[Image]:
+        """Return the local images, including spares and warm images, if this node holds such copies."""
+        held = self._receiver.store.images.values() if holds_spares(self._parts.config) else ()
+        return [local.image for local in held]
+
+    def start(self, tasks: Supervisor) -> None:
+        config = self._parts.config
+        self.warming.start(tasks)
+        if config.min_copies == 1 or not config.warms_images:
+            tasks.start_soon("spare-cleanup", _remove_leftovers, self._retention.store, config)
+        if holds_spares(config):
+            self._parts.space_needed.connect(self._receiver.give_way)
+            tasks.subscribe("spare-receiver", self._receiver.on_content)
+        if config.min_copies > 1:
+            self._start_replication(tasks)
+
+    def _start_replication(self, tasks: Supervisor) -> None:
+        parts, config, cluster, receiver = self._parts, self._parts.config, self._cluster, self._receiver
         replicator = Replicator(
             node=config.node_name,
             store=receiver.store,

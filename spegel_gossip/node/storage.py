@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from spegel_gossip.config import NodeConfig
@@ -15,8 +15,16 @@ from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 
+def holds_spares(config: NodeConfig) -> bool:
+    return config.min_copies > 1 or config.warms_images
+
+
 def make_retention(
-    config: NodeConfig, store: ContainerdStore, router: Router, may_discard: Callable[[], bool]
+    config: NodeConfig,
+    store: ContainerdStore,
+    router: Router,
+    may_discard: Callable[[], bool],
+    release_spares: Callable[[int], Awaitable[None]],
 ) -> LayerRetention:
     return LayerRetention(
         store=store,
@@ -26,6 +34,7 @@ def make_retention(
         filters=config.content_filter,
         may_discard=may_discard,
         find_holders=partial(_holders, router),
+        release_spares=release_spares if holds_spares(config) else None,
     )
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 
-from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.signals import Signal
 from spegel_gossip.node.tasks import Supervisor
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.replication.spares.grants import GRANT_PATH, Grantee, Grantor
-from spegel_gossip.replication.spares.latest import LATEST_PATH, LatestImages
+from spegel_gossip.replication.spares.latest import LATEST_PATH, ImageReport, LatestImages
 from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.warmer import Warmer
 
@@ -25,40 +26,48 @@ def make_grantee(parts: Parts) -> Grantee:
     return Grantee(router=parts.lookup, ask=ask)
 
 
-def start_warming(
-    parts: Parts, receiver: SpareReceiver, grantee: Grantee, explainer: Explainer, tasks: Supervisor
-) -> None:
-    config, filters = parts.config, parts.config.content_filter
-    latest = LatestImages(
-        store=receiver.store,
-        facts=parts.lookup.facts,
-        platform=str(parts.resolver.catalog.platform),
-        is_shared=filters.allows_image,
-        wall_clock=parts.machine.wall_clock,
-        rng=parts.machine.rng,
-        peers=lambda: {one.name for one in parts.gossip.members() if one.is_live} - {config.node_name},
-        call=partial(_call, parts),
-    )
-    parts.peer_server.route(LATEST_PATH, latest.serve)
-    parts.peer_server.route(GRANT_PATH, Grantor(parts.store.blobs()).serve, method="POST")
-    tasks.subscribe("warm-announcer", latest.on_content)
-    tasks.start_soon("warm-announcer", latest.run_announcer)
-    if not config.warms_images:
-        return
-    warmer = Warmer(
-        store=receiver.store,
-        room=receiver.room,
-        receiver=receiver,
-        latest=latest,
-        grantee=grantee,
-        is_wanted=config.warms,
-        unmatched=config.unmatched_warm_patterns,
-    )
-    latest.on_heard = warmer.hear
-    explainer.warm_state = warmer.state
-    parts.diagnosis.add(warmer.findings)
-    tasks.start_soon("warmer", warmer.run)
-    tasks.subscribe("warmer", warmer.on_content)
+class Warming:
+    def __init__(self, parts: Parts, receiver: SpareReceiver, grantee: Grantee) -> None:
+        config, heard = parts.config, Signal[[ImageReport]]()
+        self._parts = parts
+        self._latest = LatestImages(
+            store=receiver.store,
+            facts=parts.lookup.facts,
+            platform=str(parts.resolver.catalog.platform),
+            is_shared=config.content_filter.allows_image,
+            wall_clock=parts.machine.wall_clock,
+            rng=parts.machine.rng,
+            peers=lambda: {one.name for one in parts.gossip.members() if one.is_live} - {config.node_name},
+            call=partial(_call, parts),
+            on_heard=heard,
+        )
+        self._warmer: Warmer | None = None
+        if config.warms_images:
+            self._warmer = Warmer(
+                store=receiver.store,
+                room=receiver.room,
+                receiver=receiver,
+                latest=self._latest,
+                grantee=grantee,
+                is_wanted=config.warms,
+                unmatched=config.unmatched_warm_patterns,
+            )
+            heard.connect(self._warmer.hear)
+
+    def state(self, root: Digest) -> str:
+        """Return how far an image has been warmed, or an empty string."""
+        return "" if self._warmer is None else self._warmer.state(root)
+
+    def start(self, tasks: Supervisor) -> None:
+        parts, latest = self._parts, self._latest
+        parts.peer_server.route(LATEST_PATH, latest.serve)
+        parts.peer_server.route(GRANT_PATH, Grantor(parts.store.blobs()).serve, method="POST")
+        tasks.subscribe("warm-announcer", latest.on_content)
+        tasks.start_soon("warm-announcer", latest.run_announcer)
+        if (warmer := self._warmer) is not None:
+            parts.diagnosis.add(warmer.findings)
+            tasks.start_soon("warmer", warmer.run)
+            tasks.subscribe("warmer", warmer.on_content)
 
 
 async def _call(parts: Parts, name: str, body: bytes | None) -> bytes | None:

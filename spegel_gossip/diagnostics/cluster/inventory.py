@@ -60,13 +60,15 @@ class _Contents:
 
 
 class ImageInventory:
-    def __init__(self, store: ContentStore, filters: ContentFilter) -> None:
+    def __init__(
+        self, store: ContentStore, filters: ContentFilter, spares: Callable[[], Iterable[Image]] = tuple
+    ) -> None:
+        """`spares` returns more images to list, each of which may be another version of a local tag."""
         self._store = store
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
-        self.spares: Callable[[], Iterable[Image]] = tuple
-        """Returns more images to list: a spare or a warm image may be another version of a local tag."""
+        self.spares = spares
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:

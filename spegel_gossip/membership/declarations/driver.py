@@ -89,19 +89,19 @@ class Declarations:
         keyring: Callable[[], Keyring | None],
         clock: ClusterClock,
         rng: random.Random,
+        on_pause_changed: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
         """Load the saved declarations. `members` includes this node.
 
         `on_purged` is called with the tag of each new purge, and of each saved one when `run` starts.
+        `on_pause_changed` is awaited before this node acknowledges a pause or its end.
         """
         self._node = node
         self._cluster = cluster
         self._client = client
         self._members = members
         self._on_purged = on_purged
-        self.on_pause_changed: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """Awaited before this node acknowledges a pause or its end."""
-
+        self._on_pause_changed = on_pause_changed
         self._keyring = keyring
         self._clock = clock
         self._rng = rng
@@ -271,7 +271,7 @@ class Declarations:
             nursery.start_soon(self._save)
             if any(one.topic == PAUSE for one in new):
                 with trio.move_on_after(SAVE_TIMEOUT):
-                    await self.on_pause_changed()
+                    await self._on_pause_changed()
 
     async def _save(self) -> None:
         self._put_state()

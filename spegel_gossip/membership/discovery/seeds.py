@@ -117,16 +117,24 @@ class NamedSeeds:
 class Seeds:
     """Queries all seed sources concurrently. Failures are not fatal, because a node also works alone."""
 
-    def __init__(self, sources: Sequence[SeedSource], *, hints: Sequence[Address] = ()) -> None:
-        """`hints` are addresses of nodes that may be gone, so no lookup returns them."""
+    def __init__(
+        self,
+        sources: Sequence[SeedSource],
+        *,
+        hints: Sequence[Address] = (),
+        on_listed: Callable[[Sequence[Address]], None] = lambda _addresses: None,
+    ) -> None:
+        """`hints` are addresses of nodes that may be gone, so no lookup returns them.
+
+        `on_listed` is called with the result of each lookup that all sources have answered.
+        """
         self._hints = tuple(hints)
         self._answers: dict[str, Sequence[Address]] = {}
         self._answered_at: dict[str, float] = {}
         self._sources = tuple(sources)
         self._failures: dict[str, str] = {}
         self._timeouts = dict.fromkeys((source.name for source in self._sources), INITIAL_TIMEOUT)
-        self.on_listed: Callable[[Sequence[Address]], None] = lambda _addresses: None
-        """Called with the result of each lookup that all sources have answered."""
+        self._on_listed = on_listed
 
     @property
     def failures(self) -> dict[str, str]:
@@ -151,7 +159,7 @@ class Seeds:
         unique = tuple(dict.fromkeys(addresses))
         SEEDS.set(len(unique))
         if len(found) == len(self._timeouts):
-            self.on_listed(unique)
+            self._on_listed(unique)
         return unique
 
     async def _query(self, source: SeedSource, found: dict[str, Sequence[Address]]) -> None:

@@ -79,7 +79,10 @@ class HostsKeeper:
         remove_on_exit: bool = False,
         keeps_link: bool = False,
         is_paused: Callable[[], bool] = lambda: False,
+        on_listed: Callable[[float], None] = lambda _since: None,
     ) -> None:
+        """`on_listed` gets the time from which containerd should ask the mirror: infinity in a pause."""
+        self._on_listed = on_listed
         self._config = config
         self._runtime = runtime
         self._reconfigured = trio.Event()
@@ -90,9 +93,6 @@ class HostsKeeper:
         self._is_first = True
         self._has_directory = False
         self._waiting: dict[Path, float] = {}
-        self.on_listed: Callable[[float], None] = lambda _since: None
-        """Called with the time from which containerd should ask the mirror: infinity while it cannot."""
-
         self._requested, self._updated = trio.Event(), trio.Event()
         self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
@@ -180,9 +180,9 @@ class HostsKeeper:
             changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
             self._entries = ()
         if self._waiting or not self._is_listed:
-            self.on_listed(math.inf)
+            self._on_listed(math.inf)
         elif not was_complete or (not settling.is_first and self._repaired(changes)):
-            self.on_listed(trio.current_time())
+            self._on_listed(trio.current_time())
         return changes
 
     def _write(self, settling: Settling) -> tuple[list[Change], list[HostsEntry]]:

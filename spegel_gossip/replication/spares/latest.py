@@ -92,7 +92,7 @@ class LatestImages:
     call: Callable[[str, bytes | None], Awaitable[bytes | None]]
     """Posts a body to the named member, or gets its latest images. Returns None if the request fails."""
 
-    on_heard: Callable[[ImageReport], None] = lambda _report: None
+    on_heard: Callable[[ImageReport], None]
 
     def __post_init__(self) -> None:
         self._started_at = self.wall_clock()

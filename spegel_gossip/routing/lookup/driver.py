@@ -43,7 +43,6 @@ class DirectoryDriver:
         self._directory = directory
         self._transport = transport
         self._set_note = set_note
-        transport.on_queued = self.wake
         self._client = client
         self.on_swarm_message: Callable[[bytes, str], bytes | None] = lambda _body, _sender: None
         """Takes a swarm message and its sender, and returns the response, if any."""

@@ -37,13 +37,14 @@ class FactTable:
         query: Callable[[PackedKey], Awaitable[tuple[KeyResult, object]]],
         purge_of: PurgeOf,
         wake_driver: Callable[[], None],
+        on_confirmation: Callable[[str], None],
     ) -> None:
+        """`on_confirmation` is called with an image name whose `CONFIRMED` fact has changed on this node."""
         self._directory = directory
         self._query = query
         self._purge_of = purge_of
         self._wake_driver = wake_driver
-        self.on_confirmation: Callable[[str], None] = lambda _name: None
-        """Called with an image name whose `CONFIRMED` fact has changed on this node."""
+        self._on_confirmation = on_confirmation
         self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
         self.state_file = SavedTable(
             state_dir and state_dir / FILE_NAME,
@@ -111,7 +112,7 @@ class FactTable:
 
     def _note_change(self, key: FactKey) -> None:
         if key.kind is FactKind.CONFIRMED:
-            self.on_confirmation(key.subject)
+            self._on_confirmation(key.subject)
         self._wake_driver()
         if key.kind.is_durable:
             self.state_file.changed()

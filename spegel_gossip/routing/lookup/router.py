@@ -126,20 +126,28 @@ class Lookup:
             spread_interval=spread_interval,
             purge_of=purge_of,
         )
-        self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
+        self._transport = Transport(
+            record.addresses,
+            datagrams,
+            client,
+            is_udp_blocked=is_udp_blocked,
+            wake_driver=lambda: self._driver.wake(),
+        )
         self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
         self._finder = DirectoryClient(self.directory, self._transport, rng)
-        self._driver = DirectoryDriver(self.directory, self._transport, self._finder, set_note)
+        self._driver: DirectoryDriver = DirectoryDriver(
+            self.directory, self._transport, self._finder, set_note
+        )
         self.facts = FactTable(
             self.directory,
             state_dir,
             query=self._finder.query,
             purge_of=purge_of,
             wake_driver=self._driver.wake,
+            on_confirmation=lambda name: self._tags.refresh(name),
         )
-        self._tags = TagAdvertiser(self.directory, self.facts, purge_of=purge_of)
-        self.facts.on_confirmation = self._tags.refresh
+        self._tags: TagAdvertiser = TagAdvertiser(self.directory, self.facts, purge_of=purge_of)
         self.saved_tags = read_saved_tags(state_dir)
         self._sizes: dict[Digest, int] = {}
         """The stored blobs, if filters decide which of them are advertised."""

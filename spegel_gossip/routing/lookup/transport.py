@@ -44,6 +44,7 @@ class Transport:
         client: PeerClient,
         *,
         is_udp_blocked: Callable[[str], bool],
+        wake_driver: Callable[[], None],
     ) -> None:
         """`own` are this node's addresses, which determine the usable address families."""
         self._is_udp_blocked = is_udp_blocked
@@ -54,7 +55,7 @@ class Transport:
         self._last_address: dict[str, Address] = {}
         self._tcp_only_until: dict[str, float] = {}
         self.streams: deque[Outgoing] = deque(maxlen=MAX_WAITING)
-        self.on_queued: Callable[[], None] = lambda: None
+        self._wake_driver = wake_driver
 
     def set_own_addresses(self, own: tuple[Address, ...]) -> None:
         self._has_v6 = any(":" in address.host for address in own)
@@ -91,7 +92,7 @@ class Transport:
         is_long = len(message.body) > self._datagrams.max_body
         if message.by_stream or is_long or self._is_tcp_only(message.to, now):
             self.streams.append(message)
-            self.on_queued()
+            self._wake_driver()
         else:
             self.reply(message.body, to=self._address(peer), target=message.to)
 

@@ -57,10 +57,10 @@ class Node:
             NodeConfig(plaintext=True, advertise_address=given),
             PORT,
             Seeds(sources),
+            members=lambda: self.members,
             on_change=lambda addresses: self.told.append([one.host for one in addresses]),
             source_towards=self._source_towards,
         )
-        self._advertising.members = lambda: self.members
 
     async def start(self) -> list[str]:
         return [one.host for one in await self._advertising.start()]

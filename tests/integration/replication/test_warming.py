@@ -55,6 +55,7 @@ class Node:
             rng=random.Random(self.name),
             peers=lambda: self.cluster.nodes.keys() - {self.name},
             call=partial(self.cluster.call, sender=self.name),
+            on_heard=lambda report: self.config.warms_images and self.warmer.hear(report),
         )
         self.room = Room(self)
         self.warmer = Warmer(
@@ -73,7 +74,6 @@ class Node:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.latest.run_announcer)
                 if self.config.warms_images:
-                    self.latest.on_heard = self.warmer.hear
                     nursery.start_soon(self.warmer.run)
 
     def doctor(self):

@@ -10,10 +10,8 @@ from spegel_gossip.swim.member import Member, MemberState
 def reading(own, others):
     """Return the cluster's time on a node, given the members' wall clocks. None is an unmeasured member."""
     member = make_detail(Member(make_record("n"), MemberState.ALIVE, 1))
-    clock = ClusterClock(lambda: own)
     offsets = [None, *(None if other is None else other - own for other in others)]
-    clock.members = lambda: [replace(member, clock_offset=offset) for offset in offsets]
-    return clock.now()
+    return ClusterClock(lambda: own, lambda: [replace(member, clock_offset=one) for one in offsets]).now()
 
 
 @pytest.mark.parametrize(
@@ -35,6 +33,5 @@ async def test_dead_members_have_no_vote():
     alive, dead = (
         make_detail(Member(make_record("n"), state, 1)) for state in (MemberState.ALIVE, MemberState.DEAD)
     )
-    clock = ClusterClock(lambda: 0)
-    clock.members = lambda: [replace(alive, clock_offset=None), *[replace(dead, clock_offset=-3_600)] * 4]
-    assert clock.now() == 0
+    members = [replace(alive, clock_offset=None), *[replace(dead, clock_offset=-3_600)] * 4]
+    assert ClusterClock(lambda: 0, lambda: members).now() == 0

@@ -66,10 +66,8 @@ async def test_a_filtered_tag_is_not_reported_under_its_digest_either():
 async def test_a_spare_of_another_version_of_a_tag_is_reported_too():
     older = images.image(5)
     versions = [named(":latest"), named(":latest", older)]
-    inventory = ImageInventory(store_of(IMAGE, older), ContentFilter())
-    inventory.spares = lambda: [
-        SimpleNamespace(name=one.name, root=one, is_warm=one is versions[1]) for one in versions
-    ]
+    spares = [SimpleNamespace(name=one.name, root=one, is_warm=one is versions[1]) for one in versions]
+    inventory = ImageInventory(store_of(IMAGE, older), ContentFilter(), lambda: spares)
     await inventory.on_content(versions[0])
 
     reported = [(one.digest, one.is_warm) for one in await inventory.images()]

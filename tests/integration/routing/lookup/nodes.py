@@ -154,7 +154,7 @@ class Nodes:
             members=lambda: [self._made[member].detail for member in lookup.directory.members],
             on_purged=lambda tag: lookup.on_purged(tag),
             keyring=lambda: credentials.keyring,
-            clock=ClusterClock(clock),
+            clock=ClusterClock(clock, tuple),
             rng=random.Random(name),
         )
         lookup: Lookup = Lookup(
