@@ -19,10 +19,14 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.mirror_use import check_port
+from spegel_gossip.endpoint.clients import ContainerdRelease
+from spegel_gossip.endpoint.decline import decline_test
 from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome
+from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.pullpath.hosts.checks import BYPASSED, has_other_hosts
 from spegel_gossip.pullpath.hosts.document import mirror_url
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
@@ -77,11 +81,18 @@ class PullProof:
         self._was_requested: dict[Reference, bool] = {}
         """For each running test pull, whether it has reached the mirror."""
 
-    def intercept(self, name: Reference) -> bool:
-        """Record a request to the mirror, and return whether it belongs to a test pull."""
-        if name in self._was_requested:
-            self._was_requested[name] = True
-        return name in self._was_requested
+    async def intercept(
+        self,
+        request: ManifestRequest | BlobRequest,
+        *,
+        is_head: bool,
+        containerd: ContainerdRelease | None,  # noqa: ARG002 - an `Interceptor`
+    ) -> RegistryResponse | None:
+        """Record and decline the first request of a test pull."""
+        if not is_head or request.name not in self._was_requested:
+            return None
+        self._was_requested[request.name] = True
+        return decline_test(request)
 
     async def prove(self, _arguments: Mapping[str, str]) -> FindingsShape:
         if self._config.write_hosts and self._is_paused():

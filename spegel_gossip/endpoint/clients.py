@@ -11,10 +11,13 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, Self
 
 from spegel_gossip.endpoint.resolve.decision import is_runtime
+from spegel_gossip.net.http.head import Request
 
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
 
 _CONTAINERD: Final = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})")
+
+_CONTAINERD_ACCEPTS: Final = re.compile(r"(?:application/[\w.+-]+, )+\*/\*")
 
 _SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
 """Matches the user agents of command-line tools, which must not be mistaken for lazy-loading snapshotters.
@@ -80,9 +83,29 @@ class ContainerdRelease(NamedTuple):
         return self >= (2, 3)
 
     @property
+    def requeues_downloads(self) -> bool:
+        """Whether a download that fails at one host waits behind all others before it tries the next."""
+        return self >= (2, 1)
+
+    @property
     def ranks_errors(self) -> bool:
         """Whether a mirror's 404 can hide the registry's error when containerd resolves a name."""
         return self >= (2, 0)
+
+
+def user_agent_of(request: Request) -> str:
+    """Return the User-Agent, or containerd's own if its `registry.headers` have replaced that.
+
+    Only containerd's library sends both `ns` and such an `Accept`. Any release copes with the responses for
+    a recent one.
+    """
+    agent = request.headers.get("user-agent", "")
+    if identify(agent) is not Client.OTHER or _SCRIPTS.match(agent):
+        return agent
+    is_containerd = (
+        _CONTAINERD_ACCEPTS.fullmatch(request.headers.get("accept", "")) and "ns" in request.query()
+    )
+    return "containerd/2.3" if is_containerd else agent
 
 
 def identify(user_agent: str) -> Client:

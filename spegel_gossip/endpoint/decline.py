@@ -2,7 +2,8 @@
 
 containerd goes on to its next host after any error, but usually reports the first. So the mirror redirects a
 request to that next host. containerd follows with its own login, proxy and CAs, and keeps its download slot.
-If that fails, it still tries every host as usual.
+If that fails, it still tries every host as usual. So a redirect is safe only if it leads to the very request
+that containerd would send, at its only remaining host, and that host has not just been slow to fail.
 
 Where a redirect is not safe, the mirror sends the error that hides least:
 
@@ -15,16 +16,25 @@ Where a redirect is not safe, the mirror sends the error that hides least:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
 from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.resolve.probe import query_for
-from spegel_gossip.endpoint.responses import RegistryResponse, escape_message
+from spegel_gossip.endpoint.responses import (
+    DeferredToRegistryError,
+    Kind,
+    RegistryResponse,
+    error_response,
+    escape_message,
+)
+from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.net.http.connection import Connection, Exchange
 from spegel_gossip.net.http.head import Request
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
@@ -39,12 +49,22 @@ MAX_NAME_REDIRECTS: Final = 2
 containerd asks a third time only after a status such as 401 or 429, which outranks the mirror's error.
 """
 
+MAX_MISSING_DOWNLOADS: Final = 5
+"""Redirected downloads in a row, none of which has begun to arrive, after which a pull gets no more.
+
+containerd has three slots by default, so two have then failed. It would send every other download to the
+failing host before it repeated those two and gave up.
+"""
+
 MAX_REPOSITORIES: Final = 1_024
 
+_DROPPED_HEADERS: Final = frozenset({"authorization", "proxy-authorization", "cookie", "cookie2"})
+"""Go drops these at a redirect. containerd sends its `registry.headers` to all hosts, the mirror included."""
 
-class NextHosts(Protocol):
-    async def __call__(self, registry: str, *, by_tag: bool) -> Sequence[RegistryEndpoint]:
-        """Return the hosts after the mirror, or none if a redirect to the first could lose a setting."""
+
+class NextHost(Protocol):
+    async def __call__(self, registry: str, *, by_tag: bool) -> RegistryEndpoint | None:
+        """Return the only host after the mirror, or None if there are more or a setting would be lost."""
 
 
 @dataclass(slots=True)
@@ -57,15 +77,20 @@ class _RedirectedName:
 class Decliner:
     def __init__(
         self,
-        next_hosts: NextHosts,
-        is_responding: Callable[[str, RegistryEndpoint], bool],
+        next_host: NextHost,
+        is_slow_to_fail: Callable[[str], bool],
+        store: ContentStore,
         *,
         on_download: Callable[..., None] = lambda **_: None,
     ) -> None:
         """`on_download` learns whether each declined download `is_redirected`, and so keeps its slot."""
+        self._next_host = next_host
+        self._is_slow_to_fail = is_slow_to_fail
+        self._store = store
         self._on_download = on_download
-        self._next_hosts = next_hosts
-        self._is_responding = is_responding
+        self._downloads: BoundedTable[str, deque[Digest]] = BoundedTable(MAX_REPOSITORIES)
+        """The latest redirected downloads of each repository's latest pull."""
+
         self._names: WeakKeyDictionary[Connection, _RedirectedName] = WeakKeyDictionary()
         """containerd resolves each name on a connection of its own."""
 
@@ -83,7 +108,9 @@ class Decliner:
         is_head, wanted = exchange.request.method == "HEAD", exchange.request.headers.get("range")
         earlier = self._names.get(exchange.connection)
         if earlier is None or earlier.name != request.name:
-            if not is_head and wanted in {None, "bytes=0-"}:
+            if is_head:
+                self._downloads[repository_of(request.name)] = deque(maxlen=MAX_MISSING_DOWNLOADS)
+            elif wanted in {None, "bytes=0-"}:
                 self._is_split[repository_of(request.name)] = wanted is not None
             return None
         earlier.redirects += 1
@@ -104,46 +131,64 @@ class Decliner:
             # All ranges of a split download would pass the mirror, and they cannot fall back if it stops.
             may_split = "range" in exchange.request.headers and self._is_split.get(repository_of(name), True)
             url = None if may_split else await self._next_url(name, exchange.request)
+            if url is not None and containerd.requeues_downloads and not self._admit(name, name.digest):
+                url = None
             self._on_download(is_redirected=url is not None)
             return _bad_gateway(miss) if url is None else _redirect(miss, url)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")
+        if self._is_slow_to_fail(name.registry):
+            return _failed_request(miss, name, "is temporarily unavailable (timeout)")
         if isinstance(request, BlobRequest) or (url := await self._next_url(name, exchange.request)) is None:
             return _failed_request(miss, name)
         redirected = self._names[exchange.connection] = _RedirectedName(name, _redirect(miss, url))
         return redirected.response
 
+    def _admit(self, name: Reference, digest: Digest) -> bool:
+        """Count a redirected download, unless those before it seem to have failed."""
+        latest = self._downloads.get(repository_of(name), deque())
+        if digest not in latest:  # containerd repeats a request after a challenge
+            if sum(not self._is_arriving(one) for one in latest) == MAX_MISSING_DOWNLOADS:
+                return False
+            latest.append(digest)
+        return True
+
+    def _is_arriving(self, digest: Digest) -> bool:
+        partial = self._store.partials().get(digest)
+        return digest in self._store.blobs() or (partial is not None and partial.offset > 0)
+
     async def _next_url(self, name: Reference, request: Request) -> str | None:
         """Return the URL that containerd would request next, or None if it must not be redirected."""
         # `name` is normalized, but containerd chooses its hosts.toml and its URL by the pod's spelling.
         registry = request.query().get("ns")
-        if not registry or not (hosts := await self._next_hosts(registry, by_tag=name.digest is None)):
+        if not registry or not _DROPPED_HEADERS.isdisjoint(request.headers):
             return None
-        host, *others = hosts
-        # A pull that a later host would finish must not wait twice for a dead one.
-        if others and not self._is_responding(name.registry, host):
-            return None
-        return escape_message(host.url + request.path.removeprefix("/v2")) + query_for(host, registry)
+        host = await self._next_host(registry, by_tag=name.digest is None)
+        return None if host is None else url_at(host, request.path.removeprefix("/v2"), registry)
 
 
-def decline_test(miss: RegistryResponse, target: str, containerd: ContainerdRelease) -> RegistryResponse:
-    """Decline one of the mirror's own test pulls, so that containerd reports the error of `target`."""
-    return (
-        _redirect(miss, escape_message(target) or f"{MESSAGE_SCHEME}:test")
-        if containerd.ranks_errors
-        else miss
-    )
+def url_at(host: RegistryEndpoint, path: str, registry: str) -> str:
+    """Return the URL with which containerd asks `host` for a path below a registry's API root."""
+    return escape_message(host.url + path) + query_for(host, registry)
+
+
+def decline_test(request: ManifestRequest | BlobRequest, *, location: str = "") -> RegistryResponse:
+    """Decline a request of one of the mirror's own test pulls, with a redirect or else with a 404."""
+    kind = Kind.MANIFEST if isinstance(request, ManifestRequest) else Kind.BLOB
+    miss = error_response(DeferredToRegistryError("this is a test pull"), kind)
+    return _redirect(miss, location) if location else miss
 
 
 def _redirect(miss: RegistryResponse, location: str) -> RegistryResponse:
     return replace(miss, status=307, headers={"Location": location}, body=b"", message="")
 
 
-def _failed_request(miss: RegistryResponse, name: Reference) -> RegistryResponse:
+def _failed_request(
+    miss: RegistryResponse, name: Reference, or_else: str = "is temporarily unavailable"
+) -> RegistryResponse:
     # In doubt the error reads as temporary, because a needless wait costs less than an aborted job.
     message = miss.message or (
-        f"if this pull fails, {name.registry} needs a valid pull secret or is temporarily unavailable: "
-        "see containerd's log"
+        f"if this pull fails, {name.registry} needs a valid pull secret or {or_else}: see containerd's log"
     )
     return _redirect(miss, f"{MESSAGE_SCHEME}:{escape_message(message)}")
 

@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
 import structlog
 import trio
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.clients import Client, ContainerdRelease, identify, is_lazy_probe, split_location
-from spegel_gossip.endpoint.decline import Decliner, decline_test
+from spegel_gossip.endpoint.clients import (
+    Client,
+    ContainerdRelease,
+    identify,
+    is_lazy_probe,
+    split_location,
+    user_agent_of,
+)
+from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
 from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.pause import PauseGate
 from spegel_gossip.endpoint.resolve.resolver import Resolver
@@ -42,7 +50,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import ByteRange, parse_range_header
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import DOCKER_HUB, Reference
+from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.oci.request import (
     ApiRequest,
     BlobRequest,
@@ -78,6 +86,8 @@ class RegistryServer:
         reach: Reach | None = None,
         resolver: Resolver | None = None,
         decliner: Decliner | None = None,
+        preparation: PullPreparation | None = None,
+        interceptors: Sequence[Interceptor] = (),
         tags_of: TagsOf | None = None,
         ledger: Ledger | None = None,
         store_client: Client = Client.RUNTIME,
@@ -106,22 +116,8 @@ class RegistryServer:
             wall_clock=wall_clock,
         )
         self._ledgers = {} if ledger is None else {store_client: ledger}
-        self.before_resolve: Callable[[Reference], Awaitable[None]] | None = None
-        """A hook that is awaited with each name that containerd begins to pull, even during a pause."""
-        self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
-        """A hook that is awaited with the digest of each blob that the container runtime requests.
-
-        It runs before any response, even a decline. It is used to protect layers from garbage collection.
-        """
-        self.before_pull: Callable[[], Awaitable[None]] | None = None
-        """A hook that is awaited before a pull's first request, the HEAD for its manifest, is answered."""
-
-        self.intercept: Callable[[Reference], bool] = lambda _name: False
-        """A hook that picks out the requests of test pulls, which get a 404 and leave no other trace."""
-
-        self.test_target: Callable[[Reference], str | None] = lambda _name: None
-        """The same for test pulls whose error matters. It returns their next URL, or None for other pulls."""
-
+        self._preparation = preparation or PullPreparation()
+        self._interceptors = interceptors
         self._health = health
         self._pump = pump
         self._gate = PauseGate(is_paused)
@@ -146,7 +142,7 @@ class RegistryServer:
         """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
         request, started_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
-        client = identify(request.headers.get("user-agent", ""))
+        client = identify(user_agent_of(request))
         if method != "other" and request.path in PROBE_PATHS:
             await respond_to_probe(exchange, self._health)
             return
@@ -204,7 +200,7 @@ class RegistryServer:
     async def _respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
         """Return the response to any request. An unexpected exception is logged and becomes a 500."""
         request, kind, decliner = exchange.request, Kind.OTHER, self._decliner
-        containerd = ContainerdRelease.of(request.headers.get("user-agent", ""))
+        containerd = ContainerdRelease.of(user_agent_of(request))
         parsed: DistributionRequest | None = None
         try:
             if request.method not in METHODS:
@@ -218,11 +214,12 @@ class RegistryServer:
             parsed, client = self._parse(request, client)
             kind = _KINDS[type(parsed)]
             if not isinstance(parsed, ApiRequest):
-                if request.method == "HEAD" and self.intercept(parsed.name):
-                    return error_response(DeferredToRegistryError("this is a test pull"), kind)
-                if containerd and (target := self.test_target(parsed.name)) is not None:
-                    miss = error_response(DeferredToRegistryError("this is a test pull"), kind)
-                    return decline_test(miss, target, containerd)
+                is_head = request.method == "HEAD"
+                for interceptor in self._interceptors:
+                    if response := await interceptor.intercept(
+                        parsed, is_head=is_head, containerd=containerd
+                    ):
+                        return response
                 if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
                     return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)
                 if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):
@@ -245,18 +242,18 @@ class RegistryServer:
         containerd: ContainerdRelease | None,
         until_sent: ExitStack,
     ) -> RegistryResponse:
-        """Run the hooks, and return the content. A miss raises an exception."""
+        """Prepare for the request, and return the content. A miss raises an exception."""
         is_head = request.method == "HEAD"
-        if containerd and is_head and isinstance(parsed, ManifestRequest) and self.before_resolve:
-            await self.before_resolve(parsed.name)
+        if containerd and is_head and isinstance(parsed, ManifestRequest):
+            await self._preparation.settle_downloads(parsed.name)
         if client in self._ledgers and not isinstance(parsed, ApiRequest):
             _record(self._ledgers[client], parsed, request)
         self._gate.admit(parsed, client, is_head=is_head)
         until_sent.enter_context(self._gate.serving(parsed))
-        if is_head and isinstance(parsed, ManifestRequest) and self.before_pull is not None:
-            await self.before_pull()
-        if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
-            await self.before_blob(parsed.digest)
+        if is_head and isinstance(parsed, ManifestRequest):
+            await self._preparation.find_peers()
+        if client is Client.RUNTIME and isinstance(parsed, BlobRequest):
+            await self._preparation.protect_blob(parsed.digest)
         response = await self._mirror.respond(
             parsed,
             is_head=is_head,

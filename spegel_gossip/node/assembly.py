@@ -15,8 +15,10 @@ from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
+from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.errors import ConfigError
@@ -47,11 +49,10 @@ from spegel_gossip.node.resolution import (
     make_second_opinion,
 )
 from spegel_gossip.node.signals import AsyncSignal, Signal
-from spegel_gossip.node.storage import make_retention
+from spegel_gossip.node.storage import make_retention, settle_downloads
 from spegel_gossip.node.tasks import TaskFailures
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.pullpath.containerd_config.checks import ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
@@ -68,7 +69,6 @@ from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
 from spegel_gossip.util.findings import Diagnosis, FindingSource
-from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.version import __version__
 
 
@@ -82,6 +82,7 @@ class Parts(InspectedParts):
 
     configuration: ConfigurationFollower | None
     retention: LayerRetention | None
+    pull_proof: PullProof | None
     pull_path: PullPath
     status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
@@ -156,7 +157,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     if containerd is not None and configuration is not None:
         retention = make_retention(config, containerd, lookup, configuration.may_discard, space_needed)
     pull_path = make_pull_path(config, configuration)
-    opinion = make_second_opinion(config, pull_path, containerd, lookup)
+    opinion = None if containerd is None else make_second_opinion(config, pull_path, containerd)
     registry_config = _registry_config(config)
     resolver = make_resolver(
         config,
@@ -165,7 +166,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         lookup,
         declarations.has_outage,
         path=pull_path,
-        probe=opinion.probe,
+        second_opinion=opinion,
         pull_sources=None if containerd is None else containerd.pull_sources,
         clock=clock,
     )
@@ -185,6 +186,12 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     )
     wrong_blobs.connect(fetcher.reject)
 
+    preparation, proof = PullPreparation(find_peers=gossip.joiner.before_pull), None
+    if containerd is not None and retention is not None:
+        settle = partial(settle_downloads, containerd, resolver)
+        preparation = replace(preparation, settle_downloads=settle, protect_blob=retention.protect)
+        proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused)
+
     readiness = _make_readiness(config, store, membership)
     registry = RegistryServer(
         registry_listener,
@@ -196,10 +203,13 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         config=registry_config,
         resolver=resolver,
         decliner=Decliner(
-            partial(_next_hosts, pull_path),
-            resolver.upstreams.is_responding,
+            pull_path.next_host,
+            resolver.upstreams.is_slow_to_fail,
+            store,
             on_download=swarm.engine.slots.declined,
         ),
+        preparation=preparation,
+        interceptors=[one for one in (proof, opinion) if one is not None],
         pump=pump,
         reach=reach if needs_reach else None,
         ledger=ledger,
@@ -207,13 +217,13 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         is_paused=declarations.is_paused,
         wall_clock=clock.now,
     )
-    registry.test_target = opinion.target_of
     return Parts(
         config=config,
         machine=machine,
         containerd=containerd,
         configuration=configuration,
         retention=retention,
+        pull_proof=proof,
         pull_path=pull_path,
         status_listeners=status_listeners,
         store=store,
@@ -363,11 +373,6 @@ def _make_routing(
     membership.events.connect(lookup.on_membership)
     membership.events.connect(declarations.on_membership)
     return declarations, lookup
-
-
-async def _next_hosts(path: PullPath, registry: str, *, by_tag: bool) -> list[RegistryEndpoint]:
-    read = partial(path.next_hosts, registry, by_tag=by_tag)
-    return await run_in_thread(read, abandon_on_cancel=True)
 
 
 def _registry_config(config: NodeConfig) -> RegistryConfig:

@@ -15,13 +15,12 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.paths import STATE_DIR_MODE
 from spegel_gossip.diagnostics.admin.client import has_listener
-from spegel_gossip.diagnostics.admin.server import AdminServer, Command, Snapshot, show_log
+from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot, show_log
 from spegel_gossip.diagnostics.checks import NodeChecks
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
-from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.metrics import export_findings
 from spegel_gossip.errors import ConfigError
@@ -39,7 +38,6 @@ from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.mounts import MountWatch
 from spegel_gossip.node.spares import Spares
 from spegel_gossip.node.status import StatusServers
-from spegel_gossip.node.storage import settle_downloads
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
@@ -127,9 +125,7 @@ async def start(
     if configuration is not None and parts.containerd is not None:
         tasks.start_soon("containerd-config", configuration.run)
         tasks.start_soon("verifier", parts.containerd.verifier.run)
-        parts.registry.before_resolve = partial(settle_downloads, parts.containerd, parts.resolver)
     if (retention := parts.retention) is not None:
-        parts.registry.before_blob = retention.protect
         tasks.subscribe("retention", retention.on_content)
         tasks.start_soon("retention", retention.run)
         parts.diagnosis.add(retention.findings)
@@ -141,7 +137,6 @@ async def start(
 
     status = StatusServers(parts, snapshots, stopping)
     await tasks.start("status", status.run)
-    parts.registry.before_pull = parts.gossip.joiner.before_pull
     await tasks.start("registry", parts.registry.run)
     if has_watchdog:
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
@@ -191,7 +186,7 @@ def _make_admin(
         },
         keyring.commands()
         | declaring.commands()
-        | pull_proof_commands(parts)
+        | ({} if parts.pull_proof is None else {"/pull-proof": parts.pull_proof.prove})
         | {
             "/prefetch": prefetching.begin,
             "/prefetch/stop": prefetching.stop,
@@ -317,13 +312,3 @@ async def shut_down(parts: Parts, status: StatusServers, everything: trio.Cancel
             await parts.gossip.leave()
             await parts.peer_server.drain()
     everything.cancel()
-
-
-def pull_proof_commands(parts: Parts) -> dict[str, Command]:
-    if parts.containerd is None:
-        return {}
-    proof = PullProof(
-        parts.config, parts.containerd, parts.pull_path.prober.probe, parts.declarations.is_paused
-    )
-    parts.registry.intercept = proof.intercept
-    return {"/pull-proof": proof.prove}

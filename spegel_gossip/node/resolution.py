@@ -9,7 +9,7 @@ from typing import ParamSpec
 import structlog
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
@@ -20,7 +20,7 @@ from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.pullpath.second_opinion import SecondOpinion
+from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -39,7 +39,7 @@ def make_resolver(
     is_declared_down: Callable[[str], bool],
     *,
     path: PullPath,
-    probe: Probe,
+    second_opinion: ContainerdOpinion | None,
     pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
     clock: ClusterClock,
 ) -> Resolver:
@@ -47,7 +47,8 @@ def make_resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=contain(probe),
+        probe=contain(path.probe),
+        second_opinion=second_opinion,
         endpoints_of=path.prober.endpoints_of,
         is_declared_down=is_declared_down,
         pull_sources=pull_sources,
@@ -70,12 +71,10 @@ def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | No
     )
 
 
-def make_second_opinion(
-    config: NodeConfig, path: PullPath, store: ContainerdStore | None, lookup: Lookup
-) -> SecondOpinion:
+def make_second_opinion(config: NodeConfig, path: PullPath, store: ContainerdStore) -> ContainerdOpinion:
     # A puller of its own, so that test pulls do not wait behind prefetches.
-    puller = None if store is None else ContainerdPuller(config.containerd, store.link)
-    return SecondOpinion(path, path.prober.probe, puller, lookup.facts)
+    puller = ContainerdPuller(config.containerd, store.link)
+    return ContainerdOpinion(path, puller, puller.discard)
 
 
 def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:

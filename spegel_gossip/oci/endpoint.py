@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
+from urllib.parse import urlsplit
 
 _GO_VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 
@@ -46,6 +47,16 @@ class RegistryEndpoint:
     def has_settings(self) -> bool:
         """Whether a client needs more than the URL."""
         return any((self.ca_files, self.skip_verify, self.client_files, self.headers, self.rewrites))
+
+    @property
+    def tries_tls_first(self) -> bool:
+        """Whether containerd uses HTTPS despite an `http` URL, unless the server responds in HTTP."""
+        url = urlsplit(self.url)
+        has_tls_settings = any((self.ca_files, self.skip_verify, self.client_files))
+        return url.scheme == "http" and has_tls_settings and not url.netloc.endswith(":80")
+
+    def with_tls(self) -> RegistryEndpoint:
+        return replace(self, url=urlsplit(self.url)._replace(scheme="https").geturl())
 
     def repository_for(self, repository: str) -> str | None:
         """Return the name under which containerd requests a repository here, or None if that is uncertain.

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from spegel_gossip.endpoint.resolve.dial import RuntimeView
+from spegel_gossip.endpoint.resolve.probe import Depth, Doubt, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.containerd_config.checks import Configuration
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of, split_path
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts
@@ -22,11 +24,12 @@ from spegel_gossip.stores.containerd.service import diagnose_socket
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate
+from spegel_gossip.util.resources import run_in_thread
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullPath:
-    """All methods block, because they read the files anew, as containerd does for each pull."""
+    """The synchronous methods block, because they read the files anew, as containerd does for each pull."""
 
     hosts_dirs: Sequence[Path]
     mirror: Address
@@ -60,8 +63,21 @@ class PullPath:
         may_use_cri = self.configuration is not None and (self.configuration() is None or self._cri())
         return not may_use_cri or self.hosts(registry).has_mirror
 
-    def next_hosts(self, registry: str, *, by_tag: bool) -> list[RegistryEndpoint]:
-        return self.hosts(registry).redirect_targets(by_tag=by_tag)
+    async def next_host(self, registry: str, *, by_tag: bool) -> RegistryEndpoint | None:
+        """Return the host to which the mirror may redirect a request, if there is one."""
+        hosts = await run_in_thread(self.hosts, registry, abandon_on_cancel=True)
+        return hosts.redirect_target(by_tag=by_tag)
+
+    async def probe(
+        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False
+    ) -> ProbeResult:
+        """Probe a registry, and set the result's `doubt` if containerd may try other hosts."""
+        result = await self.prober.probe(name, depth, skips_caches=skips_caches)
+        # The first two never decide about an outage.
+        if skips_caches or depth is Depth.BLOB or result.outcome <= ProbeOutcome.INCONCLUSIVE:
+            return result
+        knows_hosts = await run_in_thread(self.knows_hosts, name.registry, abandon_on_cancel=True)
+        return result if knows_hosts else replace(result, doubt=Doubt.HOSTS)
 
     def view(self, registry: str) -> RuntimeView:
         environment = environment_of(self.containerd_address)

@@ -1,161 +1,159 @@
-"""Keeps a probe's failure from counting as an outage if containerd may take another route.
+"""Asks containerd whether a registry is really down, before the cluster resolves a name in its place.
 
 A pod has a copy of the node's /etc/hosts from the time of its start, and neither a pod nor a unit can see
-containerd's proxy. So containerd is asked to pull a tag that does not exist. That downloads nothing, and
-"not found" or "denied" shows that a registry has answered.
+containerd's proxy. So a probe can fail although containerd would get through. The *test pull* asks containerd
+for a random digest, which no registry has. If it gets further than the probe did, there is no outage.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import secrets
-from dataclasses import dataclass, field, replace
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
 import trio
 
+from spegel_gossip.endpoint.clients import ContainerdRelease
+from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, url_at
 from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import (
-    PROBE_PATIENCE,
-    Depth,
-    Doubt,
-    Probe,
-    ProbeOutcome,
-    ProbeResult,
-    query_for,
-)
-from spegel_gossip.interfaces.facts import FactKey, FactKind
+from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeResult
+from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
-from spegel_gossip.interfaces.routing import Facts
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
-HEDGE_DELAY: Final = 1.25
-"""Seconds after which the test pull begins beside a pending probe, so that their timeouts overlap."""
-
-HEDGED_TIMEOUT: Final = 2.75
-"""Seconds after which such a test pull is as stuck as the probe. A pull waits longer than both together."""
+TEST_TIMEOUT: Final = 8.0
+"""Seconds that a test pull may take. It needs only one response in this time."""
 
 AGREEMENT_INTERVAL: Final = 1.0
-"""Seconds for which a test pull's result is reused: for one pull's check and the attempts of its probe."""
-
-DISPUTE_INTERVAL: Final = 60.0
-"""Seconds without a test pull after one has contradicted a probe."""
+"""Seconds for which the pulls from a registry share a test pull's result."""
 
 MAX_REGISTRIES: Final = 256
+
+_STATUS: Final = re.compile(r"(?:: |status |code )([45])\d\d [A-Z]")
+_HANDSHAKE: Final = re.compile(r"x509: |tls: |HTTP response to HTTPS client")
 
 
 @dataclass(slots=True)
 class _Test:
-    """The latest test pull from one registry."""
+    """One test pull. containerd looks for its digest twice: under `manifests/`, and then under `blobs/`."""
 
-    lock: trio.Lock = field(default_factory=trio.Lock)
-    first_host: RegistryEndpoint | None = None
-    error: PullFailedError | None = None
+    failure: ProbeResult
+    digest: Digest
+    scope: trio.CancelScope
+    done: trio.Event = field(default_factory=trio.Event)
+    requests: Counter[str] = field(default_factory=Counter)
+    opinion: Opinion = Opinion.PENDING
     ended_at: float = -math.inf
-    disputed_at: float = -math.inf
+    has_download: bool = False
 
-
-class SecondOpinion:
-    def __init__(self, path: PullPath, probe: Probe, puller: ImagePuller | None, facts: Facts) -> None:
-        self._facts = facts
-        self._path = path
-        self._probe = probe
-        self._puller = puller
-        self._tag = f"spegel-gossip-probe-{secrets.token_hex(8)}"
-        self._tests: BoundedTable[str, _Test] = BoundedTable(MAX_REGISTRIES)
-
-    async def probe(
-        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False
-    ) -> ProbeResult:
-        """Probe a registry, and set the result's `doubt` if containerd may fare better."""
-        if skips_caches or depth is Depth.BLOB:  # These never decide about an outage.
-            return await self._probe(name, depth, skips_caches=skips_caches)
-        test = self._tests[name.registry] = self._tests.get(name.registry) or _Test()
-        absent = Reference(name.registry, name.repository, self._tag, None)
-        began_at, has_failed = trio.current_time(), trio.Event()
-        is_disputed = began_at - test.disputed_at < DISPUTE_INTERVAL
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._pull, absent, test, has_failed)
-            result = await self._probe(name, depth)
-            is_slow = trio.current_time() - began_at > HEDGE_DELAY
-            nursery.cancel_scope.deadline = began_at + (
-                HEDGE_DELAY + HEDGED_TIMEOUT if is_slow else PROBE_PATIENCE
-            )
-            if result.outcome.is_failure:
-                has_failed.set()
-            else:
-                nursery.cancel_scope.cancel()
-        if result.outcome <= ProbeOutcome.INCONCLUSIVE:
-            return result
-        if not await run_in_thread(self._path.knows_hosts, name.registry, abandon_on_cancel=True):
-            return replace(result, doubt=Doubt.HOSTS)
-        if not result.outcome.is_failure:
-            return result
-        if not is_disputed and began_at - test.ended_at < AGREEMENT_INTERVAL and _got_further(test, result):
-            # A registry may have just returned, or may fail only for the images that it has.
-            is_disputed = (
-                result.outcome is ProbeOutcome.UNREACHABLE or (await self._probe(absent)).outcome.is_failure
-            )
-            test.disputed_at = trio.current_time() if is_disputed else -math.inf
-        is_disputed = is_disputed or test.disputed_at >= began_at
-        return replace(result, doubt=Doubt.NETWORK) if is_disputed else result
-
-    def target_of(self, name: Reference) -> str | None:
-        """Return where to redirect a test pull, "" for nowhere, or None if `name` is not a test pull."""
-        if name.tag != self._tag:
-            return None
-        host = test.first_host if (test := self._tests.get(name.registry)) else None
-        # Without these settings, a failing host might refuse the request, which counts as an answer.
-        if host is None or host.headers or host.client_files or host.rewrites:
+    def redirect(self, request: ManifestRequest | BlobRequest) -> str:
+        """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
+        failure, route = self.failure, "manifests"
+        if isinstance(request, BlobRequest):  # If a cache has had the first turn, the registry gets this one.
+            if failure.server is None or failure.server.endpoint == failure.endpoint:
+                return ""
+            failure, route = failure.server, "blobs"
+        self.requests[route] += 1
+        # containerd repeats its request here when the host responds with a challenge.
+        if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
+            self.end(Opinion.DISAGREES)
+        if (host := failure.endpoint) is None or self.scope.cancel_called:
             return ""
-        return f"{host.url}/{name.repository}/manifests/{name.tag}{query_for(host, name.registry)}"
+        # A redirect loses these settings. The host's refusal would then say nothing about its error.
+        if failure.progress > Progress.NONE and (host.headers or host.client_files or host.rewrites):
+            return ""
+        path = f"/{request.repository}/{route}/{self.digest}"
+        return url_at(host.with_tls() if host.tries_tls_first else host, path, request.registry)
 
-    async def _pull(self, name: Reference, test: _Test, has_failed: trio.Event) -> None:
-        began_at = trio.current_time()
-        with trio.move_on_after(HEDGE_DELAY):
-            await has_failed.wait()
-        async with test.lock:
-            if began_at < max(test.ended_at + AGREEMENT_INTERVAL, test.disputed_at + DISPUTE_INTERVAL):
-                return
-            test.first_host = await run_in_thread(self._first_host, name.registry, abandon_on_cancel=True)
-            if (
-                self._puller is not None
-                and test.first_host is not None
-                and await self._was_reached(name.registry)
-            ):
-                try:
-                    await self._puller.pull(name)
-                except PullFailedError as exc:
-                    test.error, test.ended_at = exc, trio.current_time()
-                    log.info(
-                        "tested a registry through containerd", registry=name.registry, result=exc.detail
-                    )
+    def end(self, opinion: Opinion) -> None:
+        if not self.scope.cancel_called:
+            self.opinion = opinion
+            self.scope.cancel()
 
-    async def _was_reached(self, registry: str) -> bool:
-        """Return whether a probe has ever connected. If not, as with a typo, no failure is an outage."""
-        for key in (FactKey(FactKind.PROGRESS, registry), FactKey(FactKind.REACHED, registry)):
-            if self._facts.own(key) or await self._facts.lookup(key):
-                return True
-        return False
 
-    def _first_host(self, registry: str) -> RegistryEndpoint | None:
-        """Return the host after the mirror, or None if a test pull would add nothing. This call blocks."""
-        if not (self._path.is_network_hidden() and self._path.knows_hosts(registry)):
+class ContainerdOpinion:
+    """A `SecondOpinion` from test pulls, and the `Interceptor` of their requests."""
+
+    def __init__(
+        self, path: PullPath, puller: ImagePuller, discard: Callable[[Digest], Awaitable[None]]
+    ) -> None:
+        """`discard` removes containerd's unfinished download of a digest."""
+        self._path = path
+        self._puller = puller
+        self._discard = discard
+        self._locks: BoundedTable[str, trio.Lock] = BoundedTable(MAX_REGISTRIES)
+        self._tests: BoundedTable[str, _Test] = BoundedTable(MAX_REGISTRIES)
+        """The latest test pull from each registry."""
+
+    async def ask(self, name: Reference, failure: ProbeResult) -> Opinion:
+        if not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
+            return Opinion.AGREES
+        lock = self._locks[name.registry] = self._locks.get(name.registry) or trio.Lock()
+        async with lock:
+            test = self._tests.get(name.registry)
+            if test is None or trio.current_time() - test.ended_at > AGREEMENT_INTERVAL:
+                digest = Digest("sha256", secrets.token_hex(32))
+                test = self._tests[name.registry] = _Test(failure, digest, trio.move_on_after(TEST_TIMEOUT))
+                await self._run(test, pinned(name, digest))
+        return test.opinion
+
+    async def _run(self, test: _Test, name: Reference) -> None:
+        detail = ""
+        try:
+            with test.scope:
+                await self._puller.pull(name)
+        except PullFailedError as exc:
+            test.end(_interpret(exc, test.failure))
+            detail = exc.detail
+        finally:
+            test.done.set()
+        test.ended_at, result = trio.current_time(), test.opinion.name.lower()
+        log.info("tested a registry through containerd", registry=name.registry, result=result, error=detail)
+        if test.has_download:
+            await self._discard(test.digest)
+
+    async def intercept(
+        self, request: ManifestRequest | BlobRequest, *, is_head: bool, containerd: ContainerdRelease | None
+    ) -> RegistryResponse | None:
+        test = self._tests.get(request.registry)
+        if test is None or request.name.digest != test.digest:
             return None
-        return next((host for host in self._path.hosts(registry).endpoints if host.can_resolve_tags), None)
+        if not is_head:
+            # A host claims to have the digest, as a web page does. The pull ends before it stores that.
+            test.has_download = True
+            test.end(Opinion.AGREES)
+            await test.done.wait()
+        # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
+        harmless = f"{MESSAGE_SCHEME}:test" if containerd and containerd.ranks_errors else ""
+        return decline_test(request, location=test.redirect(request) or harmless)
 
 
-def _got_further(test: _Test, failure: ProbeResult) -> bool:
-    if (error := test.error) is None or (host := test.first_host) is None:
-        return False
-    if "x509:" in error.detail and (host.ca_files or host.skip_verify) and failure.endpoint == host:
-        # The redirect lacks the host's CA. Its error proves a connection, and a status would outrank it.
-        return failure.progress is (Progress.CONNECTED if failure.status >= 500 else Progress.NONE)
-    return error.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}
+def _interpret(error: PullFailedError, failure: ProbeResult) -> Opinion:
+    """Compare a test pull's error with a probe's failure."""
+    if error.problem is PullProblem.UNSUPPORTED:
+        return Opinion.AGREES  # Without CRI, probes are all the evidence that there is.
+    status = found[1] if (found := _STATUS.search(error.detail)) else ""
+    if status == "4" or error.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}:
+        return Opinion.ANSWERED
+    if status == "5":
+        return Opinion.AGREES
+    if error.problem is PullProblem.UNAVAILABLE:
+        return Opinion.UNSURE
+    # The redirect lacks the host's CA, and its error can hide a refused login, but not a status.
+    if failure.progress <= Progress.NONE and _HANDSHAKE.search(error.detail):
+        return Opinion.DISAGREES
+    return (
+        Opinion.UNSURE if failure.progress is Progress.CONNECTED and failure.status >= 500 else Opinion.AGREES
+    )

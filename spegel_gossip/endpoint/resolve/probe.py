@@ -133,6 +133,27 @@ class Probe(Protocol):
     ) -> ProbeResult: ...
 
 
+class Opinion(Enum):
+    """What containerd's own attempt says about a probe's failure."""
+
+    AGREES = auto()
+
+    DISAGREES = auto()
+    """containerd got further than the probe, so they take different routes."""
+
+    ANSWERED = auto()
+    """A host has refused the test image. A cache, or a registry that is partly down, does so too."""
+
+    UNSURE = auto()
+
+    PENDING = auto()
+    """containerd has had no result in time."""
+
+
+class SecondOpinion(Protocol):
+    async def ask(self, name: Reference, failure: ProbeResult) -> Opinion: ...
+
+
 EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]
 """Returns the hosts that containerd tries for a registry after this mirror."""
 

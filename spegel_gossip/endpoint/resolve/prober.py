@@ -68,6 +68,8 @@ _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errn
 _UNKNOWN_ISSUER: Final = frozenset({2, 18, 19, 20, 21})
 """OpenSSL's verification errors that a missing CA explains."""
 
+_NOT_TLS: Final = "server gave HTTP response to HTTPS client"
+
 _SCHEME: Final = re.compile(r"([\w-]+)(?:\s+(?![\s=])|$)")
 
 
@@ -152,16 +154,26 @@ async def _probe_all(
 async def _probe_endpoint(
     view: RuntimeView, endpoint: RegistryEndpoint, name: Reference, depth: Depth
 ) -> ProbeResult:
-    """Probe one endpoint. After a certificate error, ask again without verification.
-
-    containerd may trust a CA that the mirror cannot see. An error from the unverified server means that
-    containerd fails either way. Its success is not believed, and it gets no headers, which may be secret.
-    """
+    """Probe one endpoint, with the schemes that containerd would try, in its order."""
     repository = name.repository if depth.is_check else endpoint.repository_for(name.repository)
     if repository is None:
         detail = f"{_host_of(endpoint.url)}: cannot tell how containerd rewrites {name.repository}"
         return ProbeResult(ProbeOutcome.INCONCLUSIVE, detail, endpoint=endpoint)
-    exchange = partial(_Exchange, view, endpoint, name, repository, depth)
+    first_choice = endpoint.with_tls() if endpoint.tries_tls_first else endpoint
+    result = await _probe_url(
+        partial(_Exchange, view, first_choice, name, repository, depth), first_choice, depth
+    )
+    if result.detail.endswith(_NOT_TLS) and endpoint.tries_tls_first:
+        result = await _Exchange(view, endpoint, name, repository, depth, verify=True).run()
+    return replace(result, endpoint=endpoint)
+
+
+async def _probe_url(exchange: partial[_Exchange], endpoint: RegistryEndpoint, depth: Depth) -> ProbeResult:
+    """Run an exchange. After a certificate error, ask again without verification.
+
+    containerd may trust a CA that the mirror cannot see. An error from the unverified server means that
+    containerd fails either way. Its success is not believed, and it gets no headers, which may be secret.
+    """
     verified = exchange(verify=True)
     result = await verified.run()
     if (error := verified.certificate_error) is None or endpoint.headers:
@@ -466,6 +478,8 @@ def _classify_error(error: BaseException) -> tuple[ProbeOutcome, str]:
         # A load balancer without backends closes the connection during the handshake.
         if isinstance(error, ssl.SSLEOFError | ssl.SSLSyscallError) or "EOF" in (error.reason or ""):
             return ProbeOutcome.FAILED, "connection closed"
+        if error.reason in {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}:
+            return ProbeOutcome.INCONCLUSIVE, _NOT_TLS
         return ProbeOutcome.INCONCLUSIVE, f"TLS error ({error.reason})"
     if isinstance(error, socket.gaierror):
         cause = "timeout or server failure" if error.errno == socket.EAI_AGAIN else "no such host"

@@ -24,7 +24,7 @@ from spegel_gossip.endpoint.resolve.decision import (
     effective_policy,
 )
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
-from spegel_gossip.endpoint.resolve.probe import Depth, EndpointsOf, Probe, ProbeOutcome
+from spegel_gossip.endpoint.resolve.probe import Depth, EndpointsOf, Probe, ProbeOutcome, SecondOpinion
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
 from spegel_gossip.endpoint.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.endpoint.responses import (
@@ -93,6 +93,7 @@ class Resolver:
         wall_clock: Callable[[], float],
         clock_offset: Callable[[], float],
         saved_times: Mapping[tuple[TagName, Digest], int],
+        second_opinion: SecondOpinion | None = None,
     ) -> None:
         self._store = store
         self._filters = filters
@@ -111,7 +112,9 @@ class Resolver:
             saved_times=saved_times,
             pull_sources=pull_sources,
         )
-        self.upstreams = Upstreams(probe, endpoints_of, facts, self.catalog.cluster_ms, is_declared_down)
+        self.upstreams = Upstreams(
+            probe, endpoints_of, facts, self.catalog.cluster_ms, is_declared_down, second_opinion
+        )
         self._pulls = Resolutions()
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
@@ -155,17 +158,25 @@ class Resolver:
         if is_held:
             self.upstreams.note_pulled_image(name, is_local=False)
         if candidate is not None and action not in {Action.DEFER, Action.REPORT_OUTAGE}:
+            why_not = "no node could supply the manifest"
             with suppress(RoutingError, NotAManifestError):
                 if policy is ResolvePolicy.CLUSTER or await self._is_in_scope(name, candidate):
                     manifest = await manifests.get(candidate.digest, may_lease=False)
-                    await self._begin_cluster_pull(name, candidate, manifest, action)
-                    self._report(name, candidate.digest, action, registry.detail)
-                    return manifest, why
-            action, why = decide(registry.state, Origin.ABSENT), "no node could supply the manifest"
+                    registry, why_not = await self._confirm(name, candidate, registry), _REGISTRY_DECIDES
+                    if policy is ResolvePolicy.CLUSTER or decide(registry.state, candidate.origin) is action:
+                        await self._begin_cluster_pull(name, candidate, manifest, action)
+                        self._report(name, candidate.digest, action, registry.detail)
+                        return manifest, why
+            action, why = decide(registry.state, Origin.ABSENT), why_not
         self._defer(name, known, registry, is_held=is_held)
         if action is Action.REPORT_OUTAGE:
             raise RegistryDownError(_describe(name.registry, registry, is_held=is_held))
         raise DeferredToRegistryError(why, None if candidate is None else candidate.digest)
+
+    async def _confirm(self, name: Reference, candidate: Candidate, registry: Assessment) -> Assessment:
+        """Have containerd confirm an outage, unless the cluster would resolve the name anyway."""
+        is_needed = decide(RegistryState.UNDISCLOSED, candidate.origin) is Action.DEFER
+        return await self.upstreams.confirm(name, registry) if is_needed else registry
 
     async def _choose_by_policy(
         self, name: Reference, known: Sequence[Candidate]
@@ -236,8 +247,9 @@ class Resolver:
             action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
             if action in _REASONS:
                 manifest = await load_in_scope(candidate.digest)
-                self._report(name, candidate.digest, action, registry.detail)
-                return manifest, _REASONS[action]
+                if (await self._confirm(name, candidate, registry)).state is registry.state:
+                    self._report(name, candidate.digest, action, registry.detail)
+                    return manifest, _REASONS[action]
         raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
 
     async def _require_unsigned(self, name: Reference, manifest: VerifiedManifest) -> None:
@@ -384,8 +396,8 @@ class Resolver:
             )
         is_retry = self._pulls.is_retry(name, self._unix_ms())
         # Probing and waiting help only if the cluster can step in.
-        if (is_retry or may_hang) and (candidate is None or not await self._is_in_scope(name, candidate)):
-            is_retry = may_hang = False
+        if candidate is None or not await self._is_in_scope(name, candidate):
+            return await self.upstreams.assess_briefly(name)
         registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
         if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
             # Another pull has just got through, so the limit does not apply to containerd.

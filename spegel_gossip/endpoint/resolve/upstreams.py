@@ -26,18 +26,21 @@ from spegel_gossip.endpoint.resolve.breaker import (
 )
 from spegel_gossip.endpoint.resolve.decision import RegistryState
 from spegel_gossip.endpoint.resolve.probe import (
+    CHECK_PATIENCE,
     PROBE_PATIENCE,
     Depth,
+    Doubt,
     EndpointsOf,
+    Opinion,
     Probe,
     ProbeOutcome,
     ProbeResult,
+    SecondOpinion,
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.oci.reference import Reference, pinned, repository_of
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
 
@@ -54,6 +57,12 @@ PROBE_WAIT: Final = 4.5
 
 PATIENT_WAIT: Final = PROBE_PATIENCE + PROBE_WAIT
 """The same for a pull that would hang at a silent registry, so that no retry would follow."""
+
+BRIEF_WAIT: Final = 1.5
+"""The same for a name that the cluster cannot resolve, for which a probe only improves an error message."""
+
+SLOW_FAILURE: Final = 2.0
+"""Seconds for one attempt, above which a registry is slow to fail."""
 
 ATTEMPTS: Final = 3
 """Failures in a row after which a probe has failed, unless they would take longer than containerd waits."""
@@ -81,6 +90,7 @@ _STATES: Final = {
 }
 _NO_RESULT: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, "no registry outage has been detected")
 _PENDING: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
+_ABSENT: Final = Digest.of(b"no registry has this manifest")
 _FIX_PROBES: Final = (
     "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
     "certificates as containerd"
@@ -104,6 +114,9 @@ class Assessment:
     cannot_connect: bool = False
     """Whether the latest probe got no connection. If containerd's pull succeeds, probes are blocked."""
 
+    failure: ProbeResult | None = None
+    """The failed probe because of which the registry seems down. See `Upstreams.confirm`."""
+
 
 _DECLARED: Final = Assessment(RegistryState.DOWN, "an operator has declared an outage")
 
@@ -116,6 +129,9 @@ class _Probe:
     result: ProbeResult = _PENDING
     event: Event = Event.PENDING
     done: trio.Event = field(default_factory=trio.Event)
+
+    is_slow: bool = False
+    """Whether its attempts took longer than `SLOW_FAILURE` each."""
 
     is_awaited: bool = False
     """Whether a pull asked for it. Other probes only collect facts, and do not move the breaker."""
@@ -143,7 +159,9 @@ class Upstreams:
         facts: Facts,
         unix_ms: Callable[[], int],
         is_declared_down: Callable[[str], bool],
+        second_opinion: SecondOpinion | None = None,
     ) -> None:
+        self._second_opinion = second_opinion
         self.access = Access(facts, endpoints_of)
         self._probe = probe
         self._facts = facts
@@ -202,6 +220,42 @@ class Upstreams:
         if is_retry and assessment.state is RegistryState.HAS_IMAGE:
             await trio.sleep(RATE_WINDOW)
         return assessment
+
+    async def assess_briefly(self, name: Reference) -> Assessment:
+        """Like `assess`, for a name that the cluster cannot resolve. The probes go on in the background."""
+        with trio.move_on_after(BRIEF_WAIT):
+            return await self.assess(name, is_retry=False)
+        # `pull_succeeded` looks at the result, which may be that no connection came about.
+        return Assessment(RegistryState.UNDISCLOSED, _PENDING.detail, cannot_connect=True)
+
+    async def confirm(self, name: Reference, assessment: Assessment) -> Assessment:
+        """Return the assessment, or an undisclosed state unless containerd fails as the probe did.
+
+        Call this just before the cluster resolves a name, so that test pulls run only when they matter.
+        """
+        if (failure := assessment.failure) is None or self._second_opinion is None:
+            return assessment
+        latest = self._registry(name.registry).latest
+        opinion = await self._second_opinion.ask(name, failure)
+        if opinion is Opinion.ANSWERED:
+            opinion = await self._compare_routes(name, failure)
+        if opinion is Opinion.AGREES or (opinion is Opinion.PENDING and latest and latest.is_slow):
+            return assessment
+        if opinion is Opinion.DISAGREES and latest:
+            latest.result = replace(latest.result, doubt=Doubt.NETWORK)
+        return replace(assessment, state=RegistryState.UNDISCLOSED, failure=None)
+
+    async def _compare_routes(self, name: Reference, failure: ProbeResult) -> Opinion:
+        """Find out why containerd got an answer for an image that does not exist."""
+        if failure.outcome is ProbeOutcome.UNREACHABLE:
+            return Opinion.DISAGREES
+        with trio.move_on_after(PROBE_WAIT):
+            if (await self._probe(pinned(name, _ABSENT))).outcome.is_failure:
+                return Opinion.DISAGREES
+            # The routes are alike. The registry has just returned, or fails only for the images that it has.
+            again = await self._without_cache_miss(name.registry, await self._probe(name))
+            return Opinion.AGREES if again.outcome.is_failure else Opinion.UNSURE
+        return Opinion.PENDING
 
     async def assess_exactly(self, name: Reference, *, may_hang: bool = False) -> Assessment:
         """Return the state of the registry, and whether it has `name`."""
@@ -274,10 +328,19 @@ class Upstreams:
             return Assessment(RegistryState.UNDISCLOSED, _NO_RESULT.detail)
         return self._assessment(registry, Step.FALL_BACK)
 
-    def is_responding(self, registry: str, host: RegistryEndpoint) -> bool:
-        """Return whether `host` answered the latest check or probe of `registry`."""
-        result = self._registries.get(registry, _Registry()).result
-        return result.endpoint == host and bool(result.status) and not result.outcome.is_failure
+    def is_slow_to_fail(self, registry: str) -> bool:
+        """Return whether a check or probe that takes containerd's route has just had no response in time."""
+        known, now = self._registries.get(registry), trio.current_time()
+        if known is None or known.result.doubt or self._trust(registry) is not Trust.FULL:
+            return False
+        if not self._progress(registry):
+            return False
+        awaited = (probe for probe in self._running if probe.is_awaited and probe.name.registry == registry)
+        if any(now - probe.started_at > CHECK_PATIENCE for probe in awaited):
+            return True
+        if known.latest is None or now - known.ended_at > CHECK_INTERVAL:
+            return False
+        return known.result.is_silent or (known.result.outcome.is_failure and known.latest.is_slow)
 
     def considered_down(self) -> list[str]:
         return [name for name in self._registries if self.last_assessment(name).state is RegistryState.DOWN]
@@ -348,7 +411,12 @@ class Upstreams:
             state = RegistryState.UNDISCLOSED
         # While the pull's probe is pending, the check before it may show why.
         is_telling = is_failure or (result is not _NO_RESULT and result.progress is Progress.NONE)
-        return Assessment(state, (result if is_telling else own).detail, cannot_connect=cannot_connect)
+        return Assessment(
+            state,
+            (result if is_telling else own).detail,
+            cannot_connect=cannot_connect,
+            failure=result if state is RegistryState.DOWN else None,
+        )
 
     def _trust(self, registry: str) -> Trust:
         known = self._registries.get(registry)
@@ -436,14 +504,14 @@ class Upstreams:
         probe.done.set()
 
     async def _probe_patiently(self, probe: _Probe) -> ProbeResult:
-        if probe.depth.is_check:
-            return await self._probe(probe.name, probe.depth)
-        attempts = 0
+        attempts, is_check = 0, probe.depth.is_check
         while True:
-            result = await self._without_cache_miss(probe.name.registry, await self._probe(probe.name))
+            result = await self._probe(probe.name, probe.depth)
+            result = result if is_check else await self._without_cache_miss(probe.name.registry, result)
             attempts += 1
             average = (trio.current_time() - probe.started_at) / attempts
-            is_over = attempts == ATTEMPTS or average * (attempts + 1) > PROBE_PATIENCE
+            probe.is_slow = average > SLOW_FAILURE
+            is_over = is_check or attempts == ATTEMPTS or average * (attempts + 1) > PROBE_PATIENCE
             if result.outcome is not ProbeOutcome.FAILED or is_over:
                 return result
             await trio.sleep(ATTEMPT_INTERVAL)

@@ -63,18 +63,18 @@ class HostList:
         """All hosts but this mirror. The registry itself comes last, unless the list leaves it out."""
         return [*dict.fromkeys(host.endpoint for host in self._hosts if host.can_pull and not host.is_mirror)]
 
-    def redirect_targets(self, *, by_tag: bool) -> list[RegistryEndpoint]:
-        """Return the hosts after the mirror, or none if a redirect to the first would change a setting.
+    def redirect_target(self, *, by_tag: bool) -> RegistryEndpoint | None:
+        """Return the only host after the mirror, or None if there are more or a setting would be lost.
 
-        containerd follows a redirect with the settings of the mirror's entry.
+        containerd follows a redirect with the settings of the mirror's entry. If that fails, it asks the same
+        host again, which would delay a pull that a later host can finish.
         """
-        match [one for one in self._hosts if one.can_pull and (one.endpoint.can_resolve_tags or not by_tag)]:
-            case [own, then, *rest] if (
-                own.is_mirror and own.is_plain and then.is_plain and not then.is_mirror
-            ):
-                return [*dict.fromkeys(host.endpoint for host in (then, *rest))]
+        hosts = (one for one in self._hosts if one.can_pull and (one.endpoint.can_resolve_tags or not by_tag))
+        match [*dict.fromkeys(hosts)]:
+            case [own, then] if own.is_mirror and own.is_plain and then.is_plain and not then.is_mirror:
+                return then.endpoint
             case _:
-                return []
+                return None
 
 
 def read_hosts(directories: Sequence[Path], mirror: Address, registry: str) -> HostList:
@@ -89,7 +89,7 @@ def read_hosts(directories: Sequence[Path], mirror: Address, registry: str) -> H
     certificates: Mapping[str, object] = {}
     with suppress(OSError):
         certificates = certificate_settings(sorted(path.name for path in folder.iterdir()))
-    return HostList([_Host(_endpoint(_server(registry), certificates, folder))])
+    return HostList([_Host(_endpoint(_server(registry), {**certificates, **_defaults(registry)}, folder))])
 
 
 def hosts_from_mirrors(mirrors: Mapping[str, Sequence[str]], mirror: Address, registry: str) -> HostList:
@@ -142,6 +142,7 @@ def _parse(content: bytes, registry: str, folder: Path, mirror: Address) -> Iter
     root = _lowercase(document)
     if not root.get("server"):
         root |= {"server": _server(registry), "override_path": False, "capabilities": []}
+        root |= _defaults(registry)
     tables = [(url, _lowercase(table)) for url, table in root.get("host", {}).items()]
     # The containerd of k3s and RKE2 never contacts the registry if a file has hosts but no `server`.
     is_k3s = "rancher" in folder.parts or _K3S_HEADER.search(content.decode()) is not None
@@ -192,11 +193,17 @@ def _read(path: Path) -> bytes:
 def _server(registry: str) -> str:
     """Return a registry's default URL.
 
-    The scheme is HTTP for port 80, and for a loopback host on any port but 443. Otherwise it is HTTPS.
+    The scheme is HTTP for a loopback host with any port but 443. Otherwise it is HTTPS, even for port 80.
     """
     address = urlsplit(f"//{registry}")
-    is_plain = address.port == 80 or (is_loopback(address.hostname or "") and address.port != 443)
+    is_plain = is_loopback(address.hostname or "") and address.port not in {None, 443}
     return RegistryUrl("http" if is_plain else "https", registry).server
+
+
+def _defaults(registry: str) -> dict[str, object]:
+    """Return the settings that containerd gives a registry's default URL."""
+    address = urlsplit(f"//{registry}")
+    return {"skip_verify": True} if is_loopback(address.hostname or "") and address.port != 80 else {}
 
 
 def _endpoint(url: str, table: Mapping[str, Any], folder: Path) -> RegistryEndpoint:

@@ -16,6 +16,7 @@ import trio
 
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.interfaces.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
@@ -62,6 +63,17 @@ class ContainerdPuller:
             await run_in_thread(_wait, call, limiter=self._limiter, abandon_on_cancel=True)
         finally:
             call.cancel()
+
+    async def discard(self, digest: Digest) -> None:
+        """Remove what a cancelled pull has begun to download of a blob."""
+
+        def abort(service: ContainerdService) -> None:
+            for ingest in service.ingests():
+                if ingest.ref.endswith(str(digest)):
+                    service.abort(ingest.ref)
+
+        with suppress(ContentStoreUnavailableError):
+            await self._link.call(abort)
 
 
 def _start_pull(service: ContainerdService, image: str) -> Any:  # noqa: ANN401  # grpc's future

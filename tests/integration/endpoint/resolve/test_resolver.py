@@ -78,7 +78,6 @@ class Mirror:
             saved_times=node.lookup.saved_tags.resolved,
             **shared,
         )
-        self.later_hosts = []
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
         self.port = listener.getsockname()[1]
         self.server = RegistryServer(
@@ -88,7 +87,7 @@ class Mirror:
             pump=Pump(),
             reach=Reach(),
             resolver=self.resolver,
-            decliner=Decliner(self._next_hosts, self.resolver.upstreams.is_responding),
+            decliner=Decliner(self._next_host, self.resolver.upstreams.is_slow_to_fail, self.store),
             **shared,
         )
 
@@ -105,10 +104,10 @@ class Mirror:
         return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
 
     async def _endpoints_of(self, _registry):
-        return [SERVER, *self.later_hosts] if self.server_outcome is None else [CACHE, SERVER]
+        return [SERVER] if self.server_outcome is None else [CACHE, SERVER]
 
-    async def _next_hosts(self, registry, **_):
-        return await self._endpoints_of(registry) if self.may_redirect else []
+    async def _next_host(self, _registry, **_):
+        return SERVER if self.may_redirect else None
 
     async def _pull_sources(self, digest):
         return self.sources[digest]
@@ -651,21 +650,25 @@ async def test_a_request_is_declined_with_the_response_that_hides_least(
     assert await declined(mirror, "GET", LAYER, release=release) == download
 
 
-@pytest.mark.parametrize(
-    ("outcome", "expected"), [(ProbeOutcome.FOUND, CACHE), (ProbeOutcome.UNREACHABLE, MESSAGE)]
-)
-async def test_a_cache_is_neither_skipped_nor_waited_for_twice(start, outcome, expected):
+async def test_a_registry_that_has_just_been_slow_to_fail_is_not_waited_for_twice(start, monkeypatch):
+    monkeypatch.setattr(upstreams, "SLOW_FAILURE", -1)
     mirror = await start()
-    mirror.outcome, mirror.server_outcome = outcome, ProbeOutcome.DENIED
+    assert await declined(mirror, "HEAD", "manifests/v1") == SERVER
 
-    assert await declined(mirror, "HEAD", "manifests/v1") == expected
+    mirror.outcome = ProbeOutcome.UNREACHABLE
+
+    assert await declined(mirror, "HEAD", "manifests/v2") == MESSAGE
 
 
-async def test_a_dead_registry_before_another_host_is_not_waited_for_twice(start):
-    mirror = await start()
-    mirror.outcome, mirror.later_hosts = ProbeOutcome.UNREACHABLE, [CACHE]
+@pytest.mark.parametrize(("release", "sixth"), [("2.4.3", 502), ("1.6.20", SERVER)])
+async def test_downloads_are_not_redirected_once_five_in_a_row_have_brought_nothing(start, release, sixth):
+    mirror, layers = await start(), [f"blobs/{Digest.of(bytes([number]))}" for number in range(6)]
+    await declined(mirror, "HEAD", "manifests/v1", release=release)
 
-    assert await declined(mirror, "HEAD", "manifests/v1") == MESSAGE
+    assert [await declined(mirror, "GET", one, release=release) for one in layers] == [*[SERVER] * 5, sixth]
+
+    await declined(mirror, "HEAD", "manifests/v2", release=release)
+    assert await declined(mirror, "GET", layers[5], release=release) == SERVER
 
 
 @pytest.mark.parametrize("reference", ["v1", OLD.root.digest])

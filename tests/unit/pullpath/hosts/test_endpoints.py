@@ -58,7 +58,27 @@ def test_without_a_usable_file_the_registry_is_contacted_by_its_name(tmp_path, c
     (tmp_path / "_default").mkdir()
     (tmp_path / "_default" / "hosts.toml").write_text(content)
 
-    assert registry_endpoints([tmp_path], MIRROR, url.split("/")[2]) == [RegistryEndpoint(url)]
+    assert registry_endpoints([tmp_path], MIRROR, url.split("/")[2]) == [
+        RegistryEndpoint(url, skip_verify="localhost" in url)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("registry", "url", "tries_tls_first", "is_redirected"),
+    [
+        ("registry.test:80", "https://registry.test:80/v2", False, True),
+        ("localhost", "https://localhost/v2", False, False),
+        ("localhost:80", "http://localhost:80/v2", False, True),
+        ("127.0.0.1:5001", "http://127.0.0.1:5001/v2", True, False),
+    ],
+)
+def test_the_default_scheme_is_containerds(tmp_path, registry, url, tries_tls_first, is_redirected):
+    (tmp_path / "_default").mkdir()
+    (tmp_path / "_default" / "hosts.toml").write_text(f'[host."http://{MIRROR}"]')
+    hosts = read_hosts([tmp_path], MIRROR, registry)
+
+    assert [(one.url, one.tries_tls_first) for one in hosts.endpoints] == [(url, tries_tls_first)]
+    assert (hosts.redirect_target(by_tag=True) is not None) == is_redirected
 
 
 def endpoints_in(directory, text):

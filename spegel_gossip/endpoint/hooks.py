@@ -1,0 +1,38 @@
+"""The parts of the node that the endpoint consults before it responds to the container runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from spegel_gossip.endpoint.clients import ContainerdRelease
+from spegel_gossip.endpoint.responses import RegistryResponse
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+
+
+async def _nothing(*_arguments: object) -> None:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullPreparation:
+    settle_downloads: Callable[[Reference], Awaitable[None]] = _nothing
+    """Awaited with each name that containerd begins to pull, even during a pause."""
+
+    find_peers: Callable[[], Awaitable[None]] = _nothing
+    """Awaited before a pull's first request, the `HEAD` for its manifest, is answered."""
+
+    protect_blob: Callable[[Digest], Awaitable[None]] = _nothing
+    """Awaited before any response for a blob, even a decline, so that garbage collection spares it."""
+
+
+class Interceptor(Protocol):
+    """Starts test pulls through containerd, and responds to their requests, which leave no other trace."""
+
+    async def intercept(
+        self, request: ManifestRequest | BlobRequest, *, is_head: bool, containerd: ContainerdRelease | None
+    ) -> RegistryResponse | None:
+        """Return the response, or None if the request belongs to another pull."""
