@@ -221,15 +221,13 @@ def test_a_pause_takes_the_mirror_out_of_the_path(bench):
     assert [one for one in node.admin("/findings")["findings"] if one["level"] == "fail"] == []
 
 
-def test_a_firewall_that_drops_connections_to_the_mirror_gets_a_dial_timeout(bench):
+def test_a_firewall_that_drops_connections_takes_the_mirror_out_of_the_path(bench):
     node, file = bench.puller, bench.puller.hosts / "_default" / "hosts.toml"
 
-    for action, has_timeout in [("-I", True), ("-D", False)]:
+    for action, is_listed in [("-I", False), ("-D", True)]:
         node.namespace.run(
             "iptables", action, "INPUT", "-p", "tcp", "--dport", str(MIRROR_PORT), "-j", "DROP"
         )
-        file.open("a").close()  # This saves the wait for the next check.
 
-        wait_until(
-            lambda wanted=has_timeout: ("dial_timeout" in file.read_text()) == wanted, what="the entry"
-        )
+        wait_until(lambda wanted=is_listed: file.exists() == wanted, what="the entry")
+        assert ("in this node's firewall" in str(node.admin("/findings"))) != is_listed

@@ -75,6 +75,10 @@ class HostsConfig:
     def mirror_url(self) -> str:
         return mirror_url(self.mirror)
 
+    @property
+    def is_on_loopback(self) -> bool:
+        return not self.is_forwarded and is_loopback(urlsplit(self.mirror_url).hostname or "")
+
 
 @dataclass(frozen=True, slots=True)
 class Change:
@@ -174,13 +178,17 @@ def _wanted(
 
 def _may_drop_connections(config: HostsConfig) -> bool:
     """Return whether containerd could wait for a connection to the mirror, which takes 30 s to time out."""
-    host = urlsplit(config.mirror_url).hostname or ""
-    if config.is_forwarded or not is_loopback(host):
-        return True
+    return not config.is_on_loopback or is_behind_firewall(config)
+
+
+def is_behind_firewall(config: HostsConfig) -> bool:
+    """Return whether the node drops connections to a mirror on loopback. This call blocks."""
     try:
-        socket.create_connection((host, config.mirror.port), CONNECT_TIMEOUT).close()
+        socket.create_connection(
+            (urlsplit(config.mirror_url).hostname, config.mirror.port), CONNECT_TIMEOUT
+        ).close()
     except OSError as exc:
-        return isinstance(exc, TimeoutError)  # a firewall rule
+        return isinstance(exc, TimeoutError)
     return False
 
 

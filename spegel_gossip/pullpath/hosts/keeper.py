@@ -15,7 +15,13 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.pullpath.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.files import (
+    Change,
+    HostsConfig,
+    is_behind_firewall,
+    remove_hosts,
+    write_hosts,
+)
 from spegel_gossip.pullpath.hosts.link import LinkError, create_link
 from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, remaining_grace
@@ -39,6 +45,9 @@ BLOCKED = Gauge(
 )
 
 log = structlog.get_logger(__name__)
+
+FIREWALL_INTERVAL: Final = 5.0
+"""Seconds between checks of whether the node drops connections to the mirror."""
 
 CONFLICT_REPAIRS: Final = 5
 """How many times in a row one file is restored before warning that another program keeps changing it."""
@@ -68,7 +77,8 @@ class HostsKeeper:
     Two programs that undo each other's changes would loop forever. Repairs therefore back off
     exponentially, until the files stay unchanged for a full interval.
 
-    A paused mirror is removed from the files. Pulls that have begun keep the hosts that they have read.
+    A paused mirror is removed from the files. So is one behind a firewall, for which containerd would wait
+    30 s at every request. Pulls that have begun keep the hosts that they have read.
     """
 
     def __init__(
@@ -90,6 +100,7 @@ class HostsKeeper:
         self._is_paused = is_paused
         self._keeps_link = keeps_link
         self._is_listed = True
+        self._is_behind_firewall = False
         self._is_first = True
         self._has_directory = False
         self._waiting: dict[Path, float] = {}
@@ -165,13 +176,23 @@ class HostsKeeper:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end_after, partial(watch.wait, due_in))
             nursery.start_soon(end_after, self._reconfigured.wait)
+            nursery.start_soon(end_after, self._wait_for_firewall_change)
             await self._requested.wait()
             nursery.cancel_scope.cancel()
 
+    async def _check_firewall(self) -> bool:
+        return self._config.is_on_loopback and await run_in_thread(is_behind_firewall, self._config)
+
+    async def _wait_for_firewall_change(self) -> None:
+        await trio.sleep(FIREWALL_INTERVAL)
+        while await self._check_firewall() == self._is_behind_firewall:  # noqa: ASYNC110 - no event tells
+            await trio.sleep(FIREWALL_INTERVAL)
+
     async def _edit_files(self) -> list[Change]:
+        self._is_behind_firewall = await self._check_firewall()
         was_complete = self._is_listed and not self._waiting
         settling = Settling(is_first=self._is_first)
-        self._is_listed, self._waiting = not self._is_paused(), {}
+        self._is_listed, self._waiting = not (self._is_paused() or self._is_behind_firewall), {}
         self._is_first = not self._is_listed
         if self._is_listed:
             changes, self._entries = await run_in_thread(self._write, settling)
@@ -243,6 +264,8 @@ class HostsKeeper:
         if self._write_error:
             summary, _, remedy = self._write_error.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
+        elif self._is_behind_firewall:  # The check hosts-read has the remedy.
+            yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while a firewall blocks it")
         elif not self._is_listed:
             yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while it is paused")
         elif contested:
