@@ -8,23 +8,16 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable
 from fnmatch import fnmatch
-from types import ModuleType
-from typing import TypeVar, cast
+from typing import TypeVar
 
 import click
 
+from spegel_gossip.util.imports import hidden_modules
 from spegel_gossip.util.log_queue import queue_stderr
 
-# structlog imports rich if it is installed, which costs a node 66 modules and 3 MB. None in sys.modules makes
-# that import fail. This must run before any other module imports structlog.
-try:
-    _rich = sys.modules.get("rich")
-    sys.modules["rich"] = cast("ModuleType", None)
+# This must run before any other module imports structlog, which would load rich to format tracebacks.
+with hidden_modules("rich"):
     import structlog
-finally:
-    del sys.modules["rich"]
-    if _rich is not None:
-        sys.modules["rich"] = _rich
 
 from spegel_gossip.cli.output import print_line, printable
 from spegel_gossip.cli.settings import load_settings, setting_options
@@ -85,17 +78,25 @@ def run(**flags: object) -> None:
     configure_logs(config.log_level, config.log_format)
     for warning in warnings:
         structlog.get_logger(__name__).warning("ambiguous setting", reason=warning)
-    # Imports create many objects and little garbage, so collections would only delay the start.
-    gc.disable()
     # Imported late, so that invalid settings are reported quickly.
+    run_node = import_node()
     import trio
 
-    from spegel_gossip.node import run_node
+    with one_failure():
+        trio.run(run_node, config)
+
+
+def import_node() -> Callable[[NodeConfig], Awaitable[None]]:
+    """Import everything that a node needs with the default settings, and return `run_node`."""
+    # Imports create many objects and little garbage, so collections would only delay the start.
+    gc.disable()
+    # httpcore would load these for HTTP/2 and asyncio. Registry probes use HTTP/1.1 on trio.
+    with hidden_modules("h2", "anyio"):
+        from spegel_gossip.node import run_node
 
     gc.freeze()
     gc.enable()
-    with one_failure():
-        trio.run(run_node, config)
+    return run_node
 
 
 def termination_signals() -> list[signal.Signals]:

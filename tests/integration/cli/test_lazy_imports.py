@@ -4,16 +4,52 @@ import sys
 import pytest
 
 # An imported module uses memory for as long as the node runs, and the default settings need none of these.
-HEAVY = ("rich", "pygments", "tomlkit", "kubernetes", "httpx", "hypothesis", "quart", "hypercorn")
+UNUSED = {
+    *("quart", "hypercorn", "flask", "werkzeug", "jinja2", "h2", "anyio"),
+    *("rich", "pygments", "tomlkit", "kubernetes", "urllib3", "httpx", "dns", "hypothesis"),
+}
+MAX_LIBRARY_MODULES = 350
+"""This catches a large library that `UNUSED` does not name. A module takes about 40 kB."""
+
+POLLED_NODE = """
+import http.client, socket, sys
+from spegel_gossip.cli.run import import_node
+
+import_node()
+
+import trio
+from spegel_gossip.diagnostics.status.server import open_status_handler
+from spegel_gossip.net.http.server import HttpServer
+from spegel_gossip.util.health import Health
+
+def get(address, path):
+    connection = http.client.HTTPConnection(*address)
+    connection.request("GET", path)
+    assert connection.getresponse().status == 200
+
+async def main():
+    listener = socket.create_server(("127.0.0.1", 0))
+    async with open_status_handler(health=lambda: Health(is_ready=True), snapshots={}) as handler:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(HttpServer(listener, handler).run)
+            for paths in (["/readyz", "/livez", "/metrics"], ["/"]):
+                for path in paths:
+                    await trio.to_thread.run_sync(get, listener.getsockname(), path)
+                print(*sys.modules)
+            nursery.cancel_scope.cancel()
+
+trio.run(main)
+"""
 
 
-@pytest.mark.parametrize("module", HEAVY)
-def test_a_node_does_not_import_unused_libraries(module: str) -> None:
-    program = f"import spegel_gossip.cli.run, spegel_gossip.node, sys; print({module!r} in sys.modules)"
+def test_a_node_imports_no_unused_library_until_its_status_page_is_opened() -> None:
+    done = subprocess.run([sys.executable, "-c", POLLED_NODE], capture_output=True, text=True, check=True)
 
-    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-
-    assert loaded.stdout == "False\n"
+    polled, viewed = ([name.partition(".")[0] for name in line.split()] for line in done.stdout.splitlines())
+    assert UNUSED.intersection(polled) == set()
+    libraries = [name for name in polled if name not in {"spegel_gossip", *sys.stdlib_module_names}]
+    assert len(libraries) <= MAX_LIBRARY_MODULES, sorted(set(libraries))
+    assert {"quart_trio", "hypercorn"} <= set(viewed)
 
 
 def test_a_command_that_prints_a_table_can_still_import_rich() -> None:
