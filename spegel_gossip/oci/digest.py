@@ -9,7 +9,7 @@ from typing import Protocol, Self
 
 from spegel_gossip.oci.errors import InvalidDigestError
 
-_DIGEST = re.compile(r"(sha256):([0-9a-f]{64})|(sha512):([0-9a-f]{128})")
+_DIGEST = re.compile(r"sha256:([0-9a-f]{64})|sha512:([0-9a-f]{128})")
 
 
 class Hasher(Protocol):
@@ -48,7 +48,10 @@ class Digest:
     def parse_or_none(cls, text: str) -> Self | None:
         """Like `parse`, but return None for invalid input."""
         match = _DIGEST.fullmatch(text)
-        return None if match is None else cls(match[1] or match[3], match[2] or match[4])
+        if match is None:
+            return None
+        # Literals, so that all digests share one string for their algorithm.
+        return cls("sha256", match[1]) if match[1] else cls("sha512", match[2])
 
     @classmethod
     def of(cls, data: bytes) -> Self:

@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
+from functools import lru_cache
 from itertools import islice
 from typing import Any, Final
 
@@ -286,7 +287,13 @@ def _list(document: Mapping[str, Any], key: str) -> list[Any]:
 def _media_type(value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
         raise InvalidManifestError("a media type in the manifest is not a string, or is too long")
-    return value
+    return _interned(value)
+
+
+@lru_cache(maxsize=64)
+def _interned(text: str) -> str:
+    """Return one object for equal strings. `sys.intern` would never free them on Python 3.12."""
+    return text
 
 
 def _text(document: Mapping[str, Any], key: str) -> str:

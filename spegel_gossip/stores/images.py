@@ -22,11 +22,12 @@ from spegel_gossip.oci.wholeness import Wholeness, wholeness
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.inventory import ImageRecord, Inventory
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.multimap import MultiMap
 
 log = structlog.get_logger(__name__)
 
 MAX_MANIFESTS_CACHED = 8_192
-"""The size of the manifest cache, at about 5 kB per entry. A node with 200 images needs 400 entries."""
+"""The size of the manifest cache, at about 3 kB per entry. A node with 200 images needs 400 entries."""
 
 CHECK_BURST = 64
 """The number of images to check before yielding to the event loop, about 3 ms of work."""
@@ -46,7 +47,7 @@ class Images:
         self._aliases: dict[Reference, dict[str, ImageRecord]] = {}
         self._complete: dict[TagName, dict[str, ImageRecord]] = {}
         self._dependencies: dict[str, tuple[Digest, ...]] = {}
-        self._dependents: dict[Digest, dict[str, None]] = {}
+        self._dependents: MultiMap[Digest, str] = MultiMap()
         self._invalid: dict[str, Digest] = {}
         self._unloaded: dict[str, None] = {}
         self._superseded: set[str] = set()
@@ -95,7 +96,7 @@ class Images:
         names: dict[str, None] = {}
         for digest in digests:
             self._manifests.forget(digest)
-            names |= self._dependents.get(digest, {})
+            names |= dict.fromkeys(self._dependents.get(digest))
         return list(names)
 
     def check(self, name: str) -> bool:
@@ -146,14 +147,11 @@ class Images:
 
     def _set_dependencies(self, name: str, digests: tuple[Digest, ...]) -> None:
         for digest in self._dependencies.pop(name, ()):
-            names = self._dependents.get(digest, {})
-            names.pop(name, None)
-            if not names:
-                self._dependents.pop(digest, None)
+            self._dependents.discard(digest, name)
         if digests:
             self._dependencies[name] = digests
         for digest in digests:
-            self._dependents.setdefault(digest, {})[name] = None
+            self._dependents.add(digest, name)
 
     def _publish_image(self, reference: Reference) -> None:
         if records := self._aliases[reference]:

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.membership import RingChange
@@ -25,6 +27,7 @@ from spegel_gossip.routing.directory.messages import (
     RecordKind,
     Summary,
 )
+from spegel_gossip.util.multimap import MultiMap
 
 MAX_RECORDS: Final = 500_000
 """Maximum number of directory records stored on one node.
@@ -49,18 +52,6 @@ GONE_HOLDER_INTERVAL: Final = 600.0
 
 
 @dataclass(slots=True)
-class StoredRecord:
-    """A directory record received from a member, with local bookkeeping."""
-
-    record: Record
-    round: int
-    """The number of the last resync that included this record.
-
-    In a resync, a member resends all its records. Records that still have an older number are stale.
-    """
-
-
-@dataclass(slots=True)
 class Holder:
     """The records that one member has advertised to this node, and whether the member is alive."""
 
@@ -69,7 +60,12 @@ class Holder:
     zone: str = ""
     is_live: bool = False
     has_synced: bool = False
-    entries: dict[PackedKey, StoredRecord] = field(default_factory=dict)
+    records: dict[PackedKey, Record] = field(default_factory=dict)
+    rounds: dict[PackedKey, int] = field(default_factory=dict)
+    """The number of the last resync that included each record, if any has.
+
+    In a resync, a member resends all its records. Records that still have an older number are stale.
+    """
     summary: Summary = field(default_factory=Summary)
     """A checksum of the records received from this member, used to detect missing or stale records.
 
@@ -81,7 +77,7 @@ class Shard:
     def __init__(self, name: str) -> None:
         self._name = name
         self._holders: dict[str, Holder] = {}
-        self._by_key: dict[PackedKey, dict[str, StoredRecord]] = {}
+        self._by_key: MultiMap[PackedKey, str] = MultiMap()
         # Both are ordered by expiry, because new entries always expire last.
         self._foreign: dict[PackedKey, float] = {}
         self._gone: dict[str, float] = {}
@@ -115,7 +111,7 @@ class Shard:
         The records of keys that move to other members are still served for `FORMER_OWNER_INTERVAL` seconds.
         """
         self._ring = change.after
-        for key, handover in change.handovers_for(self._by_key):
+        for key, handover in change.handovers_for(self.keys):
             is_foreign = self._name in handover.lost
             if is_foreign == (key in self._foreign) or (not is_foreign and self._name not in handover.gained):
                 continue
@@ -123,9 +119,9 @@ class Shard:
                 self._foreign[key] = now + FORMER_OWNER_INTERVAL
             else:
                 del self._foreign[key]
-            for name, entry in self._by_key[key].items():
-                old, new = (entry.record, None) if is_foreign else (None, entry.record)
-                self._update_summary(self._holders[name], old=old, new=new)
+            for holder, record in self._records_of(key):
+                old, new = (record, None) if is_foreign else (None, record)
+                self._update_summary(holder, old=old, new=new)
 
     def advertised(self, name: str, message: Advertise, now: float) -> ReceiptStatus:
         """Store the records that a member advertises. Reordered and duplicate messages are harmless."""
@@ -141,8 +137,8 @@ class Shard:
 
     def has_record(self, name: str, key: PackedKey) -> bool:
         """Return whether the named member currently advertises a key."""
-        entry = self._by_key.get(key, {}).get(name)
-        return entry is not None and not entry.record.is_withdrawn
+        record = self._record(name, key)
+        return record is not None and not record.is_withdrawn
 
     def summary_of(self, name: str, boot: int | None = None) -> Summary:
         """Return the checksum of a member's records for the keys that this node currently owns.
@@ -159,10 +155,9 @@ class Shard:
 
     def live_records(self, key: PackedKey) -> Iterator[tuple[Holder, Record]]:
         """Yield each live node that advertises `key`, together with its record."""
-        for name, entry in self._by_key.get(key, {}).items():
-            holder = self._holders[name]
-            if holder.is_live and not entry.record.is_withdrawn:
-                yield holder, entry.record
+        for holder, record in self._records_of(key):
+            if holder.is_live and not record.is_withdrawn:
+                yield holder, record
 
     @property
     def keys(self) -> Collection[PackedKey]:
@@ -189,16 +184,25 @@ class Shard:
         """Remove the expired records of withdrawn keys, reassigned keys and members that died or left."""
         while self._tombstones and self._tombstones[0][0] <= now:
             _, name, key, sequence = heapq.heappop(self._tombstones)
-            entry = self._by_key.get(key, {}).get(name)
-            if entry is not None and entry.record.is_withdrawn and entry.record.sequence == sequence:
+            record = self._record(name, key)
+            if record is not None and record.is_withdrawn and record.sequence == sequence:
                 self._drop(self._holders[name], key)
         for key in [key for key, until in self._foreign.items() if until <= now]:
-            for name in list(self._by_key.get(key, {})):
+            for name in list(self._by_key.get(key)):
                 self._drop(self._holders[name], key)
         for name in [name for name, until in self._gone.items() if until <= now]:
             holder = self._holders.pop(name)
-            self._drop_all(holder, list(holder.entries))
+            self._drop_all(holder, list(holder.records))
             del self._gone[name]
+
+    def _record(self, name: str, key: PackedKey) -> Record | None:
+        holder = self._holders.get(name)
+        return None if holder is None else holder.records.get(key)
+
+    def _records_of(self, key: PackedKey) -> Iterator[tuple[Holder, Record]]:
+        for name in self._by_key.get(key):
+            holder = self._holders[name]
+            yield holder, holder.records[key]
 
     def _holder(self, name: str, boot: int, now: float) -> Holder | None:
         holder = self._holders.get(name)
@@ -209,33 +213,32 @@ class Shard:
             # The holder is not a live member yet, or not any more.
             self._gone[name] = now + GONE_HOLDER_INTERVAL
         elif boot > holder.boot:
-            self._drop_all(holder, list(holder.entries))
+            self._drop_all(holder, list(holder.records))
             holder.boot, holder.has_synced = boot, False
         return holder
 
     def _put(self, holder: Holder, record: Record, round_: int, now: float) -> None:
-        entry = holder.entries.get(record.key)
-        if entry is not None:
-            entry.round = max(entry.round, round_)
-            if record.sequence <= entry.record.sequence:
-                return
-            if self.owns(record.key):
-                self._update_summary(holder, old=entry.record, new=record)
-            self._kinds[entry.record.kind] -= 1
-            entry.record = record
-        else:
-            if self._records >= MAX_RECORDS or len(holder.entries) >= MAX_RECORDS_PER_HOLDER:
-                self.refused += 1
-                return
-            if record.key not in self._by_key and not self._owns(record.key):
-                # The sender may have a newer ring than we do.
-                self._foreign[record.key] = now + FORMER_OWNER_INTERVAL
-            entry = StoredRecord(record, round_)
-            self._by_key.setdefault(record.key, {})[holder.name] = entry
-            holder.entries[record.key] = entry
+        old = holder.records.get(record.key)
+        if old is None and (self._records >= MAX_RECORDS or len(holder.records) >= MAX_RECORDS_PER_HOLDER):
+            self.refused += 1
+            return
+        if known := next(self._records_of(record.key), None):
+            record = replace(record, key=known[1].key)  # one copy of the key for all of its holders
+        elif not self._owns(record.key):
+            # The sender may have a newer ring than we do.
+            self._foreign[record.key] = now + FORMER_OWNER_INTERVAL
+        if round_ > holder.rounds.get(record.key, 0):
+            holder.rounds[record.key] = round_
+        if old is None:
+            self._by_key.add(record.key, holder.name)
             self._records += 1
-            if record.key not in self._foreign:
-                self._update_summary(holder, old=None, new=record)
+        elif record.sequence > old.sequence:
+            self._kinds[old.kind] -= 1
+        else:
+            return
+        holder.records[record.key] = record
+        if record.key not in self._foreign:
+            self._update_summary(holder, old=old, new=record)
         self._kinds[record.kind] += 1
         if record.is_withdrawn:
             ends_at = now + TOMBSTONE_INTERVAL
@@ -253,10 +256,10 @@ class Shard:
         # Keep tombstones: they are never resent, and must still override a delayed older record.
         stale = [
             key
-            for key, entry in holder.entries.items()
-            if entry.round < round_
-            and not entry.record.is_withdrawn
-            and entry.record.sequence <= end_of_sync.last_sequence
+            for key, record in holder.records.items()
+            if holder.rounds.get(key, 0) < round_
+            and not record.is_withdrawn
+            and record.sequence <= end_of_sync.last_sequence
             and key not in self._foreign
         ]
         self._drop_all(holder, stale)
@@ -266,16 +269,15 @@ class Shard:
             self._drop(holder, key)
 
     def _drop(self, holder: Holder, key: PackedKey) -> None:
-        entry = holder.entries.pop(key)
+        record = holder.records.pop(key)
+        holder.rounds.pop(key, None)
         if key not in self._foreign:
-            self._update_summary(holder, old=entry.record, new=None)
-        entries = self._by_key[key]
-        del entries[holder.name]
-        if not entries:
-            del self._by_key[key]
+            self._update_summary(holder, old=record, new=None)
+        self._by_key.discard(key, holder.name)
+        if key not in self._by_key:
             self._foreign.pop(key, None)
         self._records -= 1
-        self._kinds[entry.record.kind] -= 1
+        self._kinds[record.kind] -= 1
 
     def _update_summary(self, holder: Holder, *, old: Record | None, new: Record | None) -> None:
         holder.summary = holder.summary.with_change(old=old, new=new, boot=holder.boot)
