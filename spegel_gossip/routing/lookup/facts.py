@@ -44,7 +44,8 @@ class FactTable:
         self._query = query
         self._purge_of = purge_of
         self._wake_driver = wake_driver
-        self._on_confirmation = on_confirmation
+        # Restoring the saved facts changes nothing, and the listener is built after this table.
+        self._on_confirmation: Callable[[str], None] = lambda _name: None
         self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
         self.state_file = SavedTable(
             state_dir and state_dir / FILE_NAME,
@@ -55,6 +56,7 @@ class FactTable:
         saved = self.state_file.read(_parse_untrusted) or []
         for key, fact in saved:
             self.publish(key, fact)
+        self._on_confirmation = on_confirmation
         self.state_file.mark_saved()
         if any(self._is_purged(key, fact) for key, fact in saved):
             self.state_file.changed()
