@@ -1,5 +1,7 @@
 """Shows operators the state of a node and what is wrong with it.
 
+Diagnostics only listen: a pull behaves the same if their tasks are dead or raise.
+
 inspected   the components that diagnostics read
 checks      readiness, and checks that span components
 pull_log    logs each pulled image
@@ -9,7 +11,6 @@ pull_proof  the test pulls of `doctor --pull`
 snapshots   the node's state as JSON
 explain     what a pull of an image would do, and why
 key_report  what the owners know about a blob or tag
-probing     the registry prober that the node and `doctor` share
 cluster     the state of all members: `doctor --cluster`, `images` and roll-outs
 doctor      checks of the host, an image and its registry
 status      the status page, its JSON API and /metrics

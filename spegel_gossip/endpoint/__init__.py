@@ -1,0 +1,26 @@
+"""The mirror's HTTP endpoint, which speaks the OCI distribution API to containerd and other clients.
+
+Here, as everywhere in the code, "the registry" is the upstream one. Flags and metrics call this endpoint the
+registry port. To *decline* a request is to leave it to the registry.
+
+In the order in which a request passes through:
+
+server      parses requests, and sends the responses
+hooks       the other parts of the node that the server consults first
+clients     tells which clients can fall back to the registry
+mirror      chooses the response: the filters, then the local store, then peers
+resolve     resolves image names for container runtimes
+manifests   loads manifests, and resolves tags for other clients
+blobs       serves blobs
+decline     declines a request so that a failed pull reports the registry's error
+responses   the response types, and the HTTP status of each exception
+
+Beside that path:
+
+rules       the endpoint's settings and image filters
+pause       which requests a paused mirror still serves
+sticky      checks that the cluster has a whole image, for podman, CRI-O and skopeo
+standalone  a router and a fetcher for `serve`, which has no cluster
+tag_lists   lists tags for `serve`
+metrics     Prometheus metrics
+"""

@@ -1,7 +1,9 @@
 """Networking shared by all components.
 
-http     the HTTP/1.1 server behind every listener
-wire     authenticated datagrams and requests between nodes
-splice   zero-copy transfer of blob bytes
-proxies  proxy selection from the environment
+http       the HTTP/1.1 server behind every listener
+wire       authenticated datagrams and requests between nodes
+splice     zero-copy transfer of blob bytes
+proxies    proxy selection from the environment
+buffers    budgets for the kernel's socket buffers
+tcp_table  the kernel's table of TCP sockets
 """

@@ -1,6 +1,5 @@
-"""Decides which node to fetch content from.
+"""Finds the nodes that hold a blob or tag.
 
-directory  tracks which nodes have each blob or tag, without I/O
-swarm      picks one node to fetch a new blob from the registry, and sources for the others, without I/O
+directory  the distributed table of holders, without I/O
 lookup     connects `directory` to the network, and implements `interfaces.routing`
 """

@@ -1,0 +1,6 @@
+"""The status port.
+
+server   routes its requests
+app      the status page and its JSON API
+metrics  `/metrics`
+"""

@@ -6,9 +6,10 @@ content. While the registry is down, the cluster resolves the names of the image
 - `decision`: decides whether the registry or the cluster resolves a name.
 - `resolver`: collects the inputs of that decision for a request, and applies the result.
 - `breaker`, `upstreams`: determine whether the registry is up.
-- `probe`, `prober`, `dial`: define and send the requests that this takes.
+- `probe`, `prober`, `dial`, `node_dns`: define and send the requests that this takes.
 - `access`: remembers what the responses prove about a repository.
 - `catalog`: finds the image, and determines whether it was pulled or imported.
+- `candidates`: chooses among the images that a name could mean.
 - `local_images`: publishes this node's images to the catalog.
 - `scope`: serves a manifest only under the repositories that it was pulled from.
 """

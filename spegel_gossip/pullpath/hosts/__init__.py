@@ -1,5 +1,7 @@
 """The `hosts.toml` files that point containerd at this mirror.
 
+`files.write_hosts` adds the mirror, and `files.remove_hosts` takes it out. Nothing else changes these files.
+
 files      writes, removes and inspects them
 plan       decides what to change, without I/O
 document   edits the text of one file

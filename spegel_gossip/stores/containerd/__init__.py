@@ -8,8 +8,12 @@ retention     keeps layers that containerd would discard
 spares        stores the extra image copies made for `--min-copies`
 spare_label   the label that marks those copies
 unpack        unpacks warm images into the snapshotter
+snapshots     the calls to the snapshotter
+placeholder   the image that CRI lists in place of a warm image
 space         the free-space floor and size budgets
 verifier      detects and aborts corrupt downloads
 puller        pulls images through CRI
 config        connection settings
+
+Where containerd pulls from, and its configuration files, are the subject of `pullpath`.
 """
