@@ -46,6 +46,6 @@ class Mesh:
         return sources
 
     def _places(self, name: str) -> list[tuple[_Cycle, tuple[bytes, str]]]:
-        """Return each cycle with a node's place on it."""
+        """Return each cycle, paired with the node's sort key in that cycle."""
         bits = blake2b(f"{self._seed} {name}".encode()).digest()
         return [(cycle, (bits[8 * at : 8 * at + 8], name)) for at, cycle in enumerate(self._cycles)]

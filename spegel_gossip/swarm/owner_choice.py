@@ -10,7 +10,7 @@ from spegel_gossip.swarm.messages import REPORT_INTERVAL
 from spegel_gossip.util.backoff import backoff
 
 RESEND_INTERVAL: Final = 0.15
-"""Seconds before a report is resent, until the owner has responded to the start or to a failure."""
+"""Seconds between reports while an urgent one is unanswered: the first, or one of a failed source."""
 
 MAX_UNANSWERED: Final = 4
 """How many reports in a row an owner may leave unanswered.
@@ -23,10 +23,10 @@ FIRST_POLL: Final = 0.1
 
 
 class OwnerChoice:
-    """Asks the owners in turn.
+    """Asks a key's owners one after another, because two owners at once could grant two leases.
 
-    All but the one in charge decline. If all decline or stay silent, the
-    first that responded must decide. Only one is asked at a time, because two could grant two leases.
+    Every owner declines, except the one that is in charge of the key. If all of them decline or stay silent,
+    the first that responded is asked again and must decide.
     """
 
     def __init__(self, owners: Sequence[str]) -> None:
@@ -53,7 +53,7 @@ class OwnerChoice:
         return self._unanswered >= MAX_UNANSWERED
 
     def hurry(self) -> None:
-        """Report as often as at the start, because the owner has just failed as a source."""
+        """Go back to frequent reports, because the owner has just failed as a source and may be dead."""
         self._deals = 0
 
     def sent(self, now: float) -> None:

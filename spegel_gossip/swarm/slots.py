@@ -20,7 +20,7 @@ DEFAULT_SLOTS: Final = 3
 """containerd's default. A pull that runs more downloads at once shows that there are more slots."""
 
 QUEUE_TIMEOUT: Final = 0.3
-"""Seconds without a byte after which a lease counts as waiting for a slot."""
+"""Seconds after which a lease that has downloaded nothing counts as waiting for a slot."""
 
 MAX_EMPTY_RESPONSES: Final = 2
 """Maximum number of responses without a byte in a row. containerd fails the pull after the fourth."""
@@ -35,7 +35,7 @@ class Slots:
         self._can_yield = can_yield
         self.leases: BoundedTable[Digest, Lease] = BoundedTable(MAX_BLOBS)
         self._ended: BoundedTable[Digest, tuple[float, int]] = BoundedTable(MAX_BLOBS)
-        """When a blob's request last stepped aside, and how many of its responses in a row were empty."""
+        """For each blob: when its request last ended early, and how many responses in a row were empty."""
 
         self.yields = 0
         self._is_redirecting = False
@@ -49,10 +49,11 @@ class Slots:
         return self._can_yield and (empty < MAX_EMPTY_RESPONSES or fetch.has_bytes)
 
     def needs_headers(self, fetch: Fetch, now: float) -> bool:
-        """Return whether a response must begin now, and could still end without a byte.
+        """Return whether to send a response's headers now, before its first byte has arrived.
 
-        containerd counts the end of a response with bytes as an empty one, so offset 0 has one to spare.
-        A small blob may turn out to be a manifest, which must be checked before its response begins.
+        Such a response may end empty, so containerd must still tolerate another empty one. It also counts the
+        early end of a response with bytes, so a request from offset 0 has one to spare. A small blob never
+        gets early headers: it may be a manifest, which must be checked first.
         """
         if fetch.has_bytes or fetch.is_small or now < fetch.started_at + HEADERS_AFTER:
             return False
@@ -69,7 +70,10 @@ class Slots:
         return _waits_for_queue(fetch, now) or any(self.blocks(fetch, lease) for lease in queued)
 
     def blocks(self, fetch: Fetch, lease: Lease) -> bool:
-        """A request that stepped aside after a lease was queued is behind that lease."""
+        """Return whether a request is ahead of a waiting lease in containerd's queue.
+
+        A request that stepped aside after the lease was queued is behind it.
+        """
         return lease.is_waiting and self._ended.get(fetch.digest, (-math.inf, 0))[0] < lease.queued_at
 
     def must_fetch_itself(self, fetch: Fetch, now: float) -> bool:
@@ -78,7 +82,7 @@ class Slots:
         return not fetch.sources and (is_waiting or _waits_for_queue(fetch, now))
 
     def is_queued(self, lease: Lease) -> bool:
-        """Return whether a lease has no byte while containerd is busy with this node's other leases."""
+        """Return whether a lease has not started, because containerd is busy with other leases."""
         running = (other.is_unfinished and other.has_bytes for other in self.leases.values())
         return not (lease.has_bytes or self._keeps_slot(lease)) and any(running)
 

@@ -29,7 +29,7 @@ class State(StrEnum):
 
 
 class Reason(StrEnum):
-    """The values are metric labels."""
+    """Why a pull changes its state. The values are metric labels."""
 
     LATE = auto()
     STALLED = auto()
@@ -77,7 +77,7 @@ class Decision(NamedTuple):
 
     reason: Reason
     cause: Reason
-    """Why the pull was dissatisfied with its peers."""
+    """Why the pull considered leaving its peers."""
 
     repository: str
     digest: Digest
@@ -89,7 +89,7 @@ class Decision(NamedTuple):
 
     @property
     def is_verdict(self) -> bool:
-        """Whether the transition settles if the pull leaves its peers."""
+        """Whether the transition is a trial's verdict, which decides whether the pull leaves its peers."""
         return State.TRYING in TRANSITIONS[self.reason].sources
 
     def __str__(self) -> str:

@@ -1,7 +1,9 @@
-"""A registry's ring owner rations the trials of each repository, so that a late herd does not stampede.
+"""Limits how many late pulls try the registry at once, so that a late herd does not overload it.
 
-One pull tries at a time, until its verdict. Each win allows one more at a time, as in TCP's slow start. The
-state comes from the pulls' reports and expires without them, so any owner can take over.
+A *trial* downloads one blob from the registry, to see whether that is faster than the peers. It needs a
+*turn*, which the registry's ring owner grants for each repository. At first, one trial runs at a time. Each
+trial that the registry wins allows one more, as in TCP's slow start. The owner's state comes from the pulls'
+reports and expires without them, so any owner can take over.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class TransferConfig:
     """Seconds that a request outside the swarm searches for a holder, or waits for a holder's check."""
 
     slow_timeout: float = 10.0
-    """Seconds that a stream may take for the smallest piece's worth of bytes before its peer is given up."""
+    """Seconds within which a stream must deliver `MIN_PIECE` bytes. Otherwise the next peer is tried."""
 
     max_sources: int = 5
     """The maximum number of peers tried per request outside the swarm."""

@@ -78,7 +78,7 @@ class PeerBlobFetcher:
     async def _sources(
         self, digest: Digest, *, start: int, may_lease: bool, is_manifest: bool = False
     ) -> Sources:
-        """Join the swarm if this is containerd's request for the rest of a blob, and otherwise search."""
+        """Return a swarm `Reader` if the request can join the swarm, or else a `HolderSearch`."""
         # Without a swarm, this is the first chance to tell a banned sender too.
         is_banned = self._peers.suspects.of(digest).values()
         if is_banned and not (self._swarm and all(is_banned)):

@@ -17,7 +17,7 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 VERDICT_TTL: Final = 60.0
-"""Seconds for which the check of a copy is valid. After a corrupt download, a whole herd asks for one."""
+"""Seconds for which the result of checking a copy is reused, because many readers ask at once."""
 
 MAX_VERDICTS: Final = 256
 
@@ -29,7 +29,7 @@ class CopyChecker:
         self._verdicts: BoundedTable[Digest, tuple[float, bool]] = BoundedTable(MAX_VERDICTS)
 
     async def may_send(self, digest: Digest, source: BlobReader, *, is_suspected: bool) -> bool:
-        """Return whether a copy is fit to send. A suspected one is not sent until a check has passed."""
+        """Return whether a copy may be sent. Once a reader suspects it, it must first pass a check."""
         until, is_intact = self._verdicts.get(digest, (0.0, True))
         if trio.current_time() < until or (is_intact and not is_suspected):
             return is_intact

@@ -34,7 +34,10 @@ from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.requests import PIECES_PATH, HolderFailedError, StopReason, send_request
 
 BATCH_TIMEOUT: Final = 0.2
-"""Seconds for which the kernel may collect a run before the task wakes. Waking once per run saves CPU."""
+"""Maximum seconds for which the task sleeps while a run's bytes accumulate in the socket.
+
+Waking once per run, instead of once per packet, saves CPU.
+"""
 
 FRAMES_PER_WAKE: Final = 16
 """Maximum number of frames that a link reads before other tasks get a turn."""
@@ -51,7 +54,7 @@ class PeerLink:
         self.peer, self.window = peer, window
         self.state = Link(peer.name)
         self.arrived: list[bytes] = []
-        """What has arrived of the piece that is under way."""
+        """The chunks received so far of the piece in transit."""
 
         self._digest, self._peers = digest, peers
         self._sock: trio.socket.SocketType | None = None
@@ -92,7 +95,7 @@ class PeerLink:
             raise HolderFailedError(StopReason.STALLED, f"the peer sent no data for {SILENCE_TIMEOUT:g} s")
 
     def send(self, want: Want) -> None:
-        """Send a frame. It always fits, because a link has at most one unanswered."""
+        """Send a frame without blocking. The socket has room, because at most one frame is unanswered."""
         if self._sock is not None:
             self._heard_at = trio.current_time()
             with suppress(OSError):  # the reading task reports it
@@ -156,13 +159,13 @@ class PeerLink:
             self._expect()
 
     async def _read_run(self, offer: Offer, receiver: PieceReceiver) -> None:
-        """Pass on a run's pieces as they arrive, all those of one wake-up together."""
+        """Read a run, and pass its pieces to the receiver, in one batch for each wake-up."""
         left = self.window.layout.length_of(*offer.sent)
         while left := left - self._read_pieces(left, offer, receiver):
             await self._wait_for(left)
 
     def _read_pieces(self, limit: int, offer: Offer, receiver: PieceReceiver) -> int:
-        """Read what has arrived of a run's last `limit` bytes, and return the count."""
+        """Read the available bytes of a run that has `limit` bytes left, and return their number."""
         size, left, count = self.window.layout.piece_size, limit, sum(map(len, self.arrived))
         pieces: list[bytes] = []
         try:
@@ -198,7 +201,7 @@ class PeerLink:
         return self._sock.fileno()
 
     def _expect(self) -> None:
-        """Wake the reading task when the run under way has arrived with its frame, or else at any byte."""
+        """Set the socket's low watermark to the requested run and its frame, or to one byte if idle."""
         run = self.state.taking
         self._wake_at(FRAME.size + self.window.layout.length_of(*run) if run.length else 1)
 

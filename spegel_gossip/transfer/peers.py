@@ -64,7 +64,7 @@ class Peers:
         metrics.ZONE_BYTES.labels(peer.zone if peer.zone in self._zones else "other", self._zone).inc(count)
 
     def decided(self, decision: Decision) -> None:
-        """Record a pull's transition. A verdict also reaches the log and `doctor`."""
+        """Count a pull's transition. Also log a trial's verdict, and keep it for `doctor`."""
         metrics.PULL_TRANSITIONS.labels(decision.reason.value).inc()
         if decision.is_verdict:
             self._downloads.tried_registry(decision.digest, str(decision))

@@ -44,7 +44,7 @@ class Suspects:
             del self.of(digest)[name]
 
     def of(self, digest: Digest) -> dict[str, bool]:
-        """Return whether each peer that may have corrupted a blob is banned, by name."""
+        """Return the peers that may have corrupted a blob. The value is whether the peer is banned."""
         until, accused = self._accused.get(digest, (0.0, {}))
         return accused if accused and self._clock() < until else {}
 

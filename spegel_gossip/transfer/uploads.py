@@ -86,7 +86,7 @@ class SourceLink:
                 self._unsent = self._unsent[os.write(self._writer.fileno(), self._unsent) :]
 
     def check(self, now: float) -> None:
-        """Offer what was held back or did not fit, and end an idle link. Call this periodically."""
+        """Send any offer that was delayed, and end the link if it is idle. Call this periodically."""
         self.tell()
         written = self._supply.layout.pieces_within(self._supply.stored)
         self._unwritten = {piece: data for piece, data in self._unwritten.items() if piece >= written}
@@ -94,7 +94,7 @@ class SourceLink:
             self.scope.cancel()
 
     async def _send_run(self, frame: bytes, run: Run) -> None:
-        """Send what containerd has written from its file, which copies nothing, and the rest from memory."""
+        """Send a run: the pieces that containerd has written with zero-copy, and the others from memory."""
         supply, layout, writer = self._supply, self._supply.layout, self._writer
         unwritten = range(max(run.first, layout.pieces_within(supply.stored)), sum(run))
         if supply.window is not None:
@@ -132,7 +132,7 @@ class ActiveUpload:
     reader: str
     writer: BodyWriter
     link: SourceLink | None
-    """None for a stream."""
+    """The upload's state in the engine. None if the peer reads one plain stream instead of pieces."""
 
 
 class Uploads:
@@ -160,13 +160,13 @@ class Uploads:
         return [upload.link for upload in self.by_blob.get(digest, ()) if upload.link is not None]
 
     def tell_readers(self, digest: Digest) -> None:
-        """Have a blob's readers told of its new pieces."""
+        """Schedule an offer of a blob's new pieces to its readers. `run` sends it."""
         if digest in self.by_blob:
             self._grown.add(digest)
             self._has_grown.unpark()
 
     async def run(self) -> None:
-        """Send the news. On a busy node, one frame then covers all pieces of a turn of the event loop."""
+        """Send the scheduled offers. On a busy node, one offer then covers several new pieces."""
         while True:
             while self._grown:
                 for link in self.links(self._grown.pop()):
