@@ -1,7 +1,19 @@
 """The encoding of messages between nodes: MessagePack arrays, declared as `msgspec` structs.
 
 Two releases share a cluster during an upgrade. A field is therefore never moved or removed, and a new one is
-appended with a default. Decoders skip the trailing fields that they do not know. SWIM has its own codec.
+appended with a default. Decoders skip the trailing fields that they do not know. msgspec also writes
+default values, so check that the previous release accepts the longer message. Golden tests pin the bytes.
+
+Each message is declared beside its component:
+
+    swarm/messages.py                  leases, sources and turns
+    routing/directory/messages.py      records and lookups
+    membership/declarations/table.py   pauses, outages and purges
+    replication/prefetch/messages.py   `prefetch`
+    replication/spares/                spares and warm images, in `offer`, `latest` and `grants`
+    diagnostics/cluster/reports.py     the reports behind the status page and `doctor --cluster`
+
+SWIM has its own codec, in `swim/codec.py`.
 """
 
 from __future__ import annotations

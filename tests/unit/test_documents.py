@@ -77,6 +77,17 @@ def test_architecture_names_every_package_and_only_existing_files():
     assert len(files) > 5
 
 
+def test_each_name_in_the_map_of_the_code_is_in_its_file():
+    places = re.findall(r"`([\w.]+)` in `([\w/]+\.py)`", (DOCS / "architecture.md").read_text())
+    missing = [
+        (name, file)
+        for name, file in places
+        if not set(name.split(".")) <= set(re.findall(r"\w+", (ROOT / "spegel_gossip" / file).read_text()))
+    ]
+    assert missing == []
+    assert len(places) > 10
+
+
 def test_the_reference_is_current():
     script = ROOT / "scripts" / "lib" / "render_reference.py"
     done = subprocess.run([sys.executable, script, "--check"], capture_output=True, text=True, check=False)

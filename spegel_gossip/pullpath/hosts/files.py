@@ -120,6 +120,9 @@ def remove_hosts(config: HostsConfig, *, marked_only: bool = False) -> tuple[lis
     This call blocks. It returns the changes, and the reason for each file that could not be edited.
     With `marked_only`, an entry without marker comments counts as the operator's and stays.
 
+    The callers are the command `hosts remove`, the chart's uninstall hook (`cli/cleanup.py`), `HostsKeeper`
+    in a pause or with `--remove-hosts-on-exit`, and a starting node whose registry port is taken.
+
     Raises:
         ConfigError: the directory is missing or a file is not writable.
     """
