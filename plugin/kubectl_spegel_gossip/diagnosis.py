@@ -59,10 +59,10 @@ def diagnose(pull: KubeletPull, mirror: MirrorAccount, *, node: str) -> Diagnosi
     level, reason, remedy = "ok", "", ""
     if pull.state is PullState.FAILED:
         level, (reason, remedy) = "fail", _why_failed(pull, mirror)
-    elif (bypass := _bypass(pull, mirror, record)) is not None:
-        level, reason, remedy = "warn", bypass["why"], bypass["remedy"]
-    if level == "ok" and (waited or _duration(record)) >= SLOW_SECONDS:
+    elif (waited or _duration(record)) >= SLOW_SECONDS:
         level, (reason, remedy) = "warn", _why_slow(pull, mirror, record, node)
+    elif record is None and (bypass := _bypass(pull, mirror, record)):
+        level, reason, remedy = "warn", bypass["why"], bypass["remedy"]
     return Diagnosis(
         image=pull.image,
         containers=pull.containers,
@@ -185,11 +185,13 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
         return f"it waited {took} behind other pulls on the node", remedy
     if _head_start(pull, mirror) and not record:
         return (
-            "the mirror was not running yet",
+            "the node's mirror was not running yet, or has restarted since",
             "hold pods back on new nodes with the chart's startupTaint.enabled",
         )
     if mirror.absence:
         return mirror.absence, f"see `{PROGRAM} doctor`"
+    if longest != unpacking and (bypass := _bypass(pull, mirror, record)):
+        return f"it had to come from the registry, because {bypass['why']}", bypass["remedy"]
     if found := _mirror_reasons(mirror):
         return found[0]
     if record and longest == download:

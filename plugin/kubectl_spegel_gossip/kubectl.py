@@ -13,14 +13,20 @@ from typing import Any, Final
 
 import click
 
+from kubectl_spegel_gossip.output import print_line
+
 Json = dict[str, Any]
 
 REQUEST_TIMEOUT: Final = 10
 """Seconds that one request to the API server may take. kubectl reads long lists in several requests."""
 
+PROMPT_DELAY: Final = 2.0
+
+_FIRST_TIMEOUT = re.compile(r"server API group list.*(i/o timeout|Client\.Timeout|deadline exceeded)")
 _FORBIDDEN = re.compile(r'cannot (\w+) resource "([^"]+)"(?:.* in the namespace "([^"]+)")?')
 _UNREACHABLE = re.compile(r"Unable to connect to the server|The connection to the server|Client\.Timeout")
 _LOG_LINE = re.compile(r"[EWI]\d{4} ")
+_NO_PROMPT = re.compile(rf"{_LOG_LINE.pattern}|[Ee]rror|{_UNREACHABLE.pattern}")
 
 
 class ClusterError(click.ClickException):
@@ -51,8 +57,13 @@ class Kubectl:
             return cls((*argv, f"--context={chosen['name']}"), chosen["name"], server, namespace)
         if not (kubeconfig or context) and "KUBERNETES_SERVICE_HOST" in os.environ:
             return cls(argv, "in-cluster", "", "default")
+        cause = (
+            "no context is current"
+            if "current-context must exist" in done.stderr
+            else error_line(done.stderr)
+        )
         raise ClusterError(
-            f"cannot choose a cluster ({error_line(done.stderr)}): set KUBECONFIG, or give --context with a "
+            f"cannot choose a cluster ({cause}): set KUBECONFIG, or give --context with a "
             "name from `kubectl config get-contexts`"
         )
 
@@ -123,7 +134,27 @@ def _argv(kubeconfig: str | None) -> tuple[str, ...]:
 
 
 def _run(*argv: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(argv, capture_output=True, encoding="utf-8", errors="replace", check=False)  # noqa: S603
+    """Run kubectl, and capture its output. While it waits, show what it says, such as a prompt to log in."""
+    shown = 0
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:  # noqa: S603
+        while True:
+            try:
+                stdout, stderr = (
+                    one.decode(errors="replace") for one in process.communicate(timeout=PROMPT_DELAY)
+                )
+                return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
+            except subprocess.TimeoutExpired as exc:
+                lines = (exc.stderr or b"").decode(errors="replace").splitlines()
+            if any(map(_FIRST_TIMEOUT.search, lines)):
+                # kubectl would try four more times.
+                process.kill()
+                return subprocess.CompletedProcess(
+                    argv, 1, "", "Unable to connect to the server: no response"
+                )
+            for line in lines[shown:]:
+                if not _NO_PROMPT.match(line):
+                    print_line(line, err=True)
+            shown = len(lines)
 
 
 def error_line(stderr: str) -> str:

@@ -106,6 +106,21 @@ def test_another_mirror_takes_the_command_unless_the_node_was_chosen(cluster, la
     assert laptop.run("members", "--node", "n1").sentence.startswith("cannot reach the mirror on node n1")
 
 
+@pytest.mark.parametrize(
+    ("said", "shown"),
+    [
+        ("To sign in, enter the code ABCD", "enter the code ABCD"),
+        ("E1229 02:00:00 couldn't get current server API group list: i/o timeout", "prod (no response)"),
+    ],
+)
+def test_the_user_learns_why_kubectl_waits(cluster, laptop, said, shown):
+    cluster.set(says_and_waits=said)
+
+    with laptop.start("status") as job:
+        job.wait_for(shown)
+        job.press_ctrl_c()
+
+
 def test_a_key_file_is_read_on_the_laptop(cluster, laptop, tmp_path):
     cluster.replace_command("import sys; print(sys.argv[1:], sys.stdin.read())")
     (tmp_path / "key").write_text("secret")

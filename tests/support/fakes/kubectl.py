@@ -7,6 +7,7 @@ Its messages are those of kubectl 1.35. tests/kube/test_plugin.py meets the same
 
 import json
 import os
+import signal
 import sys
 
 
@@ -73,6 +74,10 @@ def main(arguments):
     if verb == "config":
         contexts, server = [{"name": context, "context": {}}], {"server": f"https://{context}.test:6443"}
         return json.dumps({"contexts": contexts, "clusters": [{"cluster": server}]})
+    if "says_and_waits" in cluster:
+        os.write(2, f"{cluster['says_and_waits']}\n".encode())
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.pause()
     if context == "staging":
         sys.exit(
             'E1229 02:00:00.000000 1 memcache.go:265] "Unhandled Error"\nThe connection to the server '

@@ -80,14 +80,17 @@ def test_a_pull_before_the_mirror_is_named_as_the_reason():
     found = why([PULLING, pulled(30, "30s")], mirror_at=40)
 
     assert found.source.endswith("the pull began 40.0 s before this node's mirror ran")
-    assert found.reason == "the mirror was not running yet"
+    assert found.reason.startswith("the node's mirror was not running yet")
 
 
-def test_a_bypass_is_a_warning_only_if_peers_did_not_send_the_image():
+def test_a_bypass_is_the_reason_only_if_peers_did_not_send_the_image():
     paused = {"resolution": {"source": "upstream", "why": "the mirror is paused", "remedy": "resume it"}}
 
     assert why([PULLING, pulled(1, "1s")], paused).reason == "the mirror is paused"
-    assert why([PULLING, pulled(1, "1s")], paused | record(1, 1, peers=MB)).level == "ok"
+    assert why([PULLING, pulled(20, "20s")], paused | record(20, 20, upstream=MB)).reason.endswith(
+        "is paused"
+    )
+    assert why([PULLING, pulled(20, "20s")], paused | record(20, 20, peers=MB)).reason == "n2 and n3 are slow"
 
 
 @pytest.mark.parametrize(
