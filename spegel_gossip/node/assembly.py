@@ -272,7 +272,7 @@ async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSock
         zone=config.zone,
         version=__version__,
     )
-    wire = _make_wire(config, machine, peers, record)
+    wire = _make_wire(config, machine, peers, record, lambda name: gossip.request_failed(name))
     gossip: Gossip = Gossip(
         record,
         SwimConfig(),
@@ -303,7 +303,13 @@ async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSock
     )
 
 
-def _make_wire(config: NodeConfig, machine: Machine, peers: PeerSockets, record: MemberRecord) -> _Wire:
+def _make_wire(
+    config: NodeConfig,
+    machine: Machine,
+    peers: PeerSockets,
+    record: MemberRecord,
+    on_unreachable: Callable[[str], None],
+) -> _Wire:
     credentials = Credentials(
         name=record.name,
         boot=record.boot,
@@ -317,7 +323,7 @@ def _make_wire(config: NodeConfig, machine: Machine, peers: PeerSockets, record:
         tls,
         Datagrams(peers.udp, credentials),
         PeerServer(peers.tcp, credentials, clock=machine.wall_clock, tls=tls),
-        PeerClient(credentials, clock=machine.wall_clock, tls=tls),
+        PeerClient(credentials, clock=machine.wall_clock, tls=tls, on_unreachable=on_unreachable),
     )
 
 

@@ -129,7 +129,6 @@ class Gossip:
         self._inbound = InboundCheck(partial(request_connect_back, client), self._sample_peers)
         self._source_hosts: BoundedTable[str, str] = BoundedTable(MAX_WATCHED)
         server.route(CONNECT_BACK_PATH, partial(serve_connect_back, client, self._known_peer))
-        client.on_unreachable = self._tcp_watch.request_failed
         datagrams.handle(DatagramKind.GOSSIP, self._receive)
         server.route(PUSH_PULL_PATH, self._streams.serve_push_pull, method="POST")
         server.route(PING_PATH, self._streams.serve_ping)
@@ -256,6 +255,10 @@ class Gossip:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inbound.check)
             await self._tcp_watch.probe_now(peer.name for peer in self._sample_peers(MAX_SAMPLE))
+
+    def request_failed(self, name: str) -> None:
+        """Record that a request could not reach a member. Pass this to the `PeerClient`."""
+        self._tcp_watch.request_failed(name)
 
     def probe_soon(self, name: str) -> None:
         """Schedule a TCP probe of a member, after a transfer from it failed."""

@@ -177,9 +177,17 @@ class PeerClient:
     """The HTTP client for peers. Use one per process, so that connections are shared."""
 
     def __init__(
-        self, credentials: Credentials, *, clock: Callable[[], float], tls: PeerTls | None = None
+        self,
+        credentials: Credentials,
+        *,
+        clock: Callable[[], float],
+        tls: PeerTls | None = None,
+        on_unreachable: Callable[[str], None] = lambda _name: None,
     ) -> None:
-        """Create a client with an empty connection pool. `clock` returns the Unix time in seconds."""
+        """Create a client with an empty connection pool. `clock` returns the Unix time in seconds.
+
+        `on_unreachable` gets a peer's name after a connection failure or timeout. It must not block.
+        """
         self._credentials = credentials
         self._sealer = BodySealer(credentials)
         self._signer = Signer(credentials, self._sealer, clock)
@@ -187,8 +195,7 @@ class PeerClient:
         self._buffers = ReceiveBuffers()
         self._tls = tls
         self._last_good_address: BoundedTable[str, Address] = BoundedTable(MAX_CACHED_PEERS)
-        self.on_unreachable: Callable[[str], None] = lambda _name: None
-        """Called with a peer's name after a connection failure or timeout. Must not block."""
+        self._on_unreachable = on_unreachable
 
     async def call(
         self,
@@ -265,7 +272,7 @@ class PeerClient:
         try:
             yield
         except PeerUnreachableError:
-            self.on_unreachable(to.name)
+            self._on_unreachable(to.name)
             raise
 
     def _decrypt_response(

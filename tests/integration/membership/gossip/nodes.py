@@ -145,7 +145,7 @@ class Nodes:
         credentials = Credentials(name, record.boot, cluster, keyring, accepts_plaintext)
         datagrams = Datagrams(sockets.udp, credentials)
         server = PeerServer(sockets.tcp, credentials, clock=clock)
-        client = PeerClient(credentials, clock=clock)
+        client = PeerClient(credentials, clock=clock, on_unreachable=lambda name: gossip.request_failed(name))
 
         async def find_seeds() -> Sequence[Address]:
             return [*seeds, *(Address(host, address.port) for host in seed_hosts)]
