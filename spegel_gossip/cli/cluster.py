@@ -16,6 +16,7 @@ from spegel_gossip.cli.output import (
     print_level,
     print_line,
     print_table,
+    print_wrapped,
     short_digest,
 )
 from spegel_gossip.diagnostics.admin.client import admin_get
@@ -93,8 +94,8 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
         print_level(problem["level"], f"{problem['check']}: {problem['title']}")
         if printed < MAX_DETAILED:
             if not problem["title"].startswith(problem["summary"]):
-                print_line(f"{INDENT}{problem['nodes'][0]}: {problem['summary']}")
-            print_line(INDENT + problem["remedy"])
+                print_wrapped(f"{problem['nodes'][0]}: {problem['summary']}")
+            print_wrapped(problem["remedy"])
             print_line(INDENT + problem["link"])
     if len(problems) > MAX_DETAILED:
         print_line(f"{INDENT}use --json to see all {len(problems):,} problems with their remedies")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 import sys
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import redirect_stdout
@@ -36,6 +37,11 @@ The node may spend up to 10 seconds probing other cluster members before it resp
 
 _ROUTES = ("status", "members", "ring", "leases", "log")
 """The admin API routes whose responses go into a support bundle, in addition to the check results."""
+
+_OBJECT_NAME = re.compile(
+    r"(?:(?:pods?|po|nodes?|deploy|deployments?|ds|daemonsets?|sts|statefulsets?|jobs?)/)?([a-z0-9.-]+)"
+)
+"""An argument that may name a Kubernetes object, although it is a valid image name too."""
 
 _CHECKS = [check.value for check in Check]
 
@@ -178,6 +184,14 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
     from spegel_gossip.diagnostics.doctor.machine import full_disk
 
     explained = explained_image(socket, image)
+    is_unknown = not explained["parts"] and "unfinished" not in explained and "similar" not in explained
+    if is_unknown and (named := _OBJECT_NAME.fullmatch(image)):
+        yield Check.IMAGE.warn(
+            f"`doctor` takes an image, not a pod or a node, and no node has the image {explained['image']}",
+            f"for a pod, run `kubectl spegel-gossip why {named[1]}`, or give an image from `kubectl describe "
+            f"pod {named[1]}`; to ask Docker Hub for this image, add its tag: {image}:latest",
+        )
+        return
     settings = admin_get(socket, "/settings")
 
     def check(method: str) -> RegistryReport:

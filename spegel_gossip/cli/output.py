@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -25,6 +27,12 @@ _MAX_WRAPPED_ROWS = 1_000
 _LEVEL_MARKS = {"ok": ("ok    ", "green"), "warn": ("warn  ", "yellow"), "fail": ("FAIL  ", "red")}
 _SHOWN_HEX = 12
 INDENT = " " * 6
+_CONTINUATION = " " * 8
+_WIDTH = 120
+"""The width of `doctor`'s output if there is no terminal, as under `kubectl exec`."""
+
+_BREAKS = tuple(map(re.compile, (r"(?<=[;.]) ", r"(?<=:) ", r"(?<=,) | (?=\()", " ")))
+"""Where to break a long line, from best to worst."""
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 
@@ -150,7 +158,30 @@ def print_fields(fields: Mapping[str, str]) -> None:
 def print_level(level: str, text: str) -> None:
     """Print a line that starts with ok, warn or FAIL."""
     mark, colour = _LEVEL_MARKS.get(level, ("?     ", "yellow"))
-    print_line(text, mark=mark, colour=colour)
+    print_wrapped(text, mark=mark, colour=colour)
+
+
+def print_wrapped(text: str, *, mark: str = INDENT, colour: str | None = None) -> None:
+    """Print text after a mark, broken into lines that fit the terminal."""
+    width = shutil.get_terminal_size((_WIDTH, 0)).columns - len(_CONTINUATION)
+    for line in wrap(printable(text), width):
+        print_line(line, mark=mark, colour=colour)
+        mark, colour = _CONTINUATION, None
+
+
+def wrap(text: str, width: int) -> Iterator[str]:
+    """Break text between clauses where possible, and never within a word or a command in backticks."""
+    while len(text) > width:
+        spaces = [
+            [found.start() for found in pattern.finditer(text) if not text.count("`", 0, found.start()) % 2]
+            for pattern in _BREAKS
+        ]
+        fitting = (at for places in spaces for at in reversed(places) if width // 4 <= at <= width)
+        if not (at := next(fitting, 0) or next(filter(None, spaces[-1]), 0)):
+            break
+        yield text[:at]
+        text = text[at + 1 :]
+    yield text
 
 
 def print_finding(finding: FindingShape) -> None:
@@ -161,7 +192,7 @@ def print_finding(finding: FindingShape) -> None:
         since = f", {human_seconds(age)} ago"
     print_level(finding["level"], f"{finding['summary']}{since}")
     if finding["remedy"]:
-        print_line(f"{INDENT}{finding['remedy']}")
+        print_wrapped(finding["remedy"])
     for line in finding["diff"].splitlines():
         print_line(f"{INDENT}{line.expandtabs()}")
 

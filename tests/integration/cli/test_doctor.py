@@ -215,7 +215,7 @@ async def test_the_registry_response_is_reported_if_nothing_was_downloaded(
 
     await trio.to_thread.run_sync(run_cli, ["doctor", "r.lab/team/app:v1", "--state-dir", str(tmp_path)])
 
-    cause, what_to_do = capsys.readouterr().out.splitlines()
+    cause, what_to_do = capsys.readouterr().out.replace("\n" + " " * 8, " ").splitlines()
     assert f"127.0.0.1:{port}" in cause
     assert summary in cause
     assert remedy in what_to_do

@@ -160,7 +160,8 @@ class Node:
     def cli(self, *arguments: str) -> str:
         """Run a spegel-gossip command on this node and return its output."""
         environment = f"SPEGEL_GOSSIP_ADMIN_SOCKET={self._admin_socket}"
-        return run(*self.namespace.argv("env", environment, str(PROGRAM), *arguments))
+        # Without line breaks, tests can search the output for phrases.
+        return run(*self.namespace.argv("env", environment, "COLUMNS=1000", str(PROGRAM), *arguments))
 
     def cli_json(self, *arguments: str) -> Any:
         """Run a command with `--json` and return the document."""
