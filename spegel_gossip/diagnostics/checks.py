@@ -41,6 +41,8 @@ The score rises when the node's pings get no timely reply.
 STALL_WARNING_INTERVAL = 900.0
 """Seconds for which `doctor` keeps warning after the process stalled or ran out of a resource."""
 
+_WARNING_ENDS = f"the warning ends {STALL_WARNING_INTERVAL / 60:.0f} minutes after the last time"
+
 FILES_INTERVAL = 15.0
 FILES_TIMEOUT = 2.0
 
@@ -173,7 +175,8 @@ class NodeChecks:
         if (age := trio.current_time() - shortage().seen_at) < STALL_WARNING_INTERVAL:
             yield Check.NODE.warn(
                 f"this process ran out of {shortage().resource}; pulls bypass the mirror during a shortage",
-                "raise the limit of the mirror's service or pod, or find the program that uses them up",
+                "raise the limit of the mirror's service or pod, or find the program that uses them up; "
+                + _WARNING_ENDS,
                 age=age,
             )
 
@@ -214,7 +217,7 @@ class NodeChecks:
             return Check.NODE.warn(
                 f"this process stalled for {self._stall_seconds:.0f} s ({age:.0f} s ago); "
                 "peers may consider this node dead",
-                "check for a paused machine or container, or CPU starvation",
+                f"check for a paused machine or container, or CPU starvation; {_WARNING_ENDS}",
                 cause="the process stalled recently",
             )
         if self._local_health() > POOR_HEALTH:

@@ -91,7 +91,7 @@ class MirrorUse:
         yield from self._path_findings
         if unexplained := self._unexplained():
             yield self._bypass_finding(unexplained)
-        if self._pulls.has_requests:
+        if self._pulls.has_requests and not self._is_withdrawn():
             yield Check.HOSTS_READ.ok(f"{self._runtime} pulls through the mirror")
         if names := [str(pull.name) for pull in self._pulls.stalled(trio.current_time())]:
             yield Check.IMAGE.warn(
@@ -183,7 +183,7 @@ class MirrorUse:
         found = check_syntax(directories or self._path.visible_directories(), mirror, registry)
         # With --write-hosts, the hosts-written check covers the files in general.
         if found is None and (registry or not self._config.write_hosts):
-            return check_mirror_is_first(directories, mirror, registry)
+            found = check_mirror_is_first(directories, mirror, registry, is_written=self._config.write_hosts)
         return found
 
     def _directories(self) -> Sequence[Path]:

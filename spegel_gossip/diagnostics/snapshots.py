@@ -223,7 +223,8 @@ class Snapshots:
         Some checks send network requests, so this is available only on the admin socket.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._parts.diagnosis.refresh)
+            for refresh in self._parts.diagnosis.refreshers:
+                nursery.start_soon(refresh)
             nursery.start_soon(self._parts.gossip.check_connectivity)
         return await self.findings(query)
 

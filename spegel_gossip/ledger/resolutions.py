@@ -149,6 +149,9 @@ class Resolutions:
                 if len(self._failed(name, now_ms)) >= FAILING_AFTER:
                     yield name
 
+    def last_attempt_at_ms(self, name: Reference) -> int:
+        return max((pull.resolved_at_ms for pull in self._get(name).pulls if pull.name == name), default=0)
+
     def _failed(self, name: Reference, now_ms: int) -> list[DeferredPull]:
         return [
             pull

@@ -250,9 +250,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ledger_listeners=ledger_listeners,
         pause_changed=pause_changed,
         space_needed=space_needed,
-        diagnosis=_make_diagnosis(
-            failures, membership, readiness.findings, fetcher.findings, resolver.findings
-        ),
+        diagnosis=_make_diagnosis(failures, membership, readiness.findings, fetcher.findings),
     )
 
 

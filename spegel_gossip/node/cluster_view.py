@@ -69,7 +69,9 @@ class Reporter:
 
     async def checkup(self) -> bytes:
         with trio.move_on_after(REFRESH_TIMEOUT):
-            await self._parts.diagnosis.refresh()
+            async with trio.open_nursery() as nursery:
+                for refresh in self._parts.diagnosis.refreshers:
+                    nursery.start_soon(refresh)
         return await self.status()
 
     async def images(self) -> bytes | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 from spegel_gossip.config.values import parse_outage_duration, parse_outage_registry
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
@@ -47,16 +48,19 @@ class DeclarationControl:
 
     def findings(self) -> Iterator[Finding]:
         if (pause := self._declarations.get(PAUSE)) is not None:
-            yield Check.PAUSE.warn(
+            warning = Check.PAUSE.warn(
                 f"the mirror is paused, so pulls go to the registry; declared on {pause.issuer}",
                 "run `spegel-gossip resume` to use the mirror again",
                 age=pause.age,
                 cause="the mirror is paused",
             )
+            # No pull updates what the mirror knows of registries, and it covers no outage.
+            yield replace(warning, hides=(Check.REGISTRY,))
+        effect = "so after `resume` the cluster resolves" if pause else "so the cluster resolves"
         for outage in self._outages()["outages"]:
             registry, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
             yield Check.OUTAGE.warn(
-                f"an outage of {registry} is declared for another {minutes} min, so the cluster resolves the "
+                f"an outage of {registry} is declared for another {minutes} min, {effect} the "
                 f"images that it holds, without checking logins; declared on {outage['declared_on']}",
                 f"run `spegel-gossip outage stop {registry}` once the registry works",
                 cause=f"an outage of {registry} is declared",

@@ -32,7 +32,7 @@ from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.node.diagnosis import make_ledger_feed, make_pull_log
+from spegel_gossip.node.diagnosis import add_registry_checks, make_ledger_feed, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.mounts import MountWatch
@@ -214,6 +214,7 @@ def _start_diagnostics(
 ) -> None:
     checks = NodeChecks(parts.config, parts.store, lambda: parts.gossip.status().local_health)
     parts.diagnosis.add(checks.findings, refresh=checks.refresh)
+    add_registry_checks(parts)
     tasks.start_soon("file-checks", checks.run)
     tasks.start_soon("loop-lag", monitor_loop_lag, checks.record_stall)
     tasks.start_soon("findings", export_findings, parts.diagnosis.findings)

@@ -10,9 +10,16 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 
 MAX_ABOUT = 32
 """Maximum number of nodes in `Finding.about`."""
+
+RECHECK_INTERVAL = 5.0
+"""Age in seconds from which `doctor` tests a finding about a registry again."""
+
+RECHECK_TIMEOUT = 2.0
+"""Seconds for that test. A report to `doctor --cluster` is due soon after."""
 
 
 class Level(StrEnum):
@@ -175,11 +182,14 @@ class Diagnosis:
         if refresh is not None:
             self._refreshers.append(refresh)
 
-    async def refresh(self) -> None:
-        """Run the registered refresh callbacks, which update cached health check results."""
-        for refresh in self._refreshers:
-            with self._guard():
-                await refresh()
+    @property
+    def refreshers(self) -> list[Callable[[], Awaitable[None]]]:
+        """The functions that update cached results. They are independent, so they can run at once."""
+        return [partial(self._refresh, refresh) for refresh in self._refreshers]
+
+    async def _refresh(self, refresh: Callable[[], Awaitable[None]]) -> None:
+        with self._guard():
+            await refresh()
 
     def findings(self) -> list[Finding]:
         """Return the current health check results of all components, most severe first."""

@@ -7,21 +7,27 @@ recovers that error.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
 from spegel_gossip.config.values import Store
+from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer, is_trusted_by_containerd
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.puller import ContainerdPuller
+from spegel_gossip.stores.containerd.service import ContainerdLink
 from spegel_gossip.swim.address import Address
 
 TIMEOUT: Final = 15.0
@@ -45,13 +51,17 @@ def check_registry(name: Reference, settings: Mapping[str, str], method: str) ->
     directories = ConfigPath.parse(settings["hosts_dir"]).directories
     is_cri = (settings["store"], settings["containerd_namespace"]) == (Store.CONTAINERD, CRI_NAMESPACE)
     configuration = read_once(containerd, directories) if is_cri else None
-    prober = PullPath(
+    path = PullPath(
         hosts_dirs=directories,
         mirror=mirror,
         containerd_address=containerd,
         configuration=lambda: configuration,
-    ).prober
-    result = trio.run(_probe, prober, name, Depth.DOWNLOAD if method == "GET" else Depth.RESOLVE)
+    )
+    result = trio.run(_probe, path.prober, name, Depth.DOWNLOAD if method == "GET" else Depth.RESOLVE)
+    if result.has_unknown_issuer:
+        is_trusted = trio.run(_ask_containerd, containerd, name) if is_cri else None
+        finding = explain_unknown_issuer(path, name.registry, is_trusted=is_trusted)
+        return RegistryReport(RegistryStatus.FAILING, finding.summary, finding.remedy)
     return _report(name, result, _POD_CAVEAT if environment_of(containerd) is None else "")
 
 
@@ -61,6 +71,17 @@ async def _probe(prober: RegistryProber, name: Reference, depth: Depth) -> Probe
     return ProbeResult(
         ProbeOutcome.FAILED, f"{name.registry}: no result within {TIMEOUT:g} s", Progress.CONNECTED
     )
+
+
+async def _ask_containerd(address: Path, name: Reference) -> bool | None:
+    link = ContainerdLink(ContainerdConfig(address=address))
+    with trio.move_on_after(TIMEOUT), suppress(ContentStoreUnavailableError):
+        await link.connect()
+        try:
+            return await is_trusted_by_containerd(ContainerdPuller(link.config, link), name)
+        finally:
+            link.close("the test has ended")
+    return None
 
 
 def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport:
@@ -94,7 +115,7 @@ def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport
         case _ if server.outcome.is_failure and server.progress is Progress.NONE:
             summary, remedy = f"cannot connect to {detail}", f"check that it is running and reachable{caveat}"
         case _ if result.has_bad_certificate:
-            summary, remedy = detail, f"renew the certificate, or name its CA in hosts.toml{caveat}"
+            summary, remedy = detail, "renew the certificate, and check that it names this host"
         case _:
             summary, remedy = f"the registry fails ({detail})", _CHECK_PATH + caveat
     return RegistryReport(status, summary, remedy)

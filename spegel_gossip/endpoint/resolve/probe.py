@@ -105,6 +105,9 @@ class ProbeResult:
     has_bad_certificate: bool = False
     """Whether `detail` names a certificate error that is a likely reason for containerd to fail."""
 
+    has_unknown_issuer: bool = False
+    """Whether the mirror lacks the CA of the server's certificate. containerd may have it."""
+
     status: int = 0
     """The status of the last response, or 0 if there was none."""
 

@@ -182,8 +182,13 @@ async def _probe_url(exchange: partial[_Exchange], endpoint: RegistryEndpoint, d
     if unverified.outcome.is_failure:
         return unverified
     is_found = unverified.outcome is ProbeOutcome.FOUND and not depth.is_check
-    is_bad = error.verify_code not in _UNKNOWN_ISSUER or is_found
-    return replace(result, progress=unverified.progress, has_bad_certificate=is_bad)
+    is_unknown = error.verify_code in _UNKNOWN_ISSUER
+    return replace(
+        result,
+        progress=unverified.progress,
+        has_bad_certificate=is_found or not is_unknown,
+        has_unknown_issuer=is_unknown,
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -380,11 +380,14 @@ class Resolver:
         yield from self.upstreams.findings()
         failing = list(self._pulls.failing(self._unix_ms()))
         for registry in dict.fromkeys(name.registry for name in failing):
-            names = format_names([str(name) for name in failing if name.registry == registry])
+            names = [name for name in failing if name.registry == registry]
+            age = (self._unix_ms() - max(map(self._pulls.last_attempt_at_ms, names))) / 1000
             yield Check.REGISTRY.warn(
-                f"pulls of {names} keep failing at {registry}, although the cluster holds the images",
+                f"pulls of {format_names([*map(str, names)])} keep failing at {registry}, although the "
+                f"cluster holds the images (last tried {age:.0f} s ago)",
                 "check the pods' imagePullSecrets and that the tags exist; if the registry is at fault, run "
                 f"`spegel-gossip outage start {registry} --for 1h`",
+                cause=f"pulls of images that the cluster holds keep failing at {registry}",
             )
 
     async def _assess(self, name: Reference, candidate: Candidate | None, *, may_hang: bool) -> Assessment:

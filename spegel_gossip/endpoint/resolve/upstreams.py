@@ -42,7 +42,7 @@ from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned, repository_of
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -136,6 +136,9 @@ class _Probe:
     is_awaited: bool = False
     """Whether a pull asked for it. Other probes only collect facts, and do not move the breaker."""
 
+    is_outdated: bool = False
+    """Whether the same probe has since succeeded for `doctor`. Only reports heed that."""
+
 
 @dataclass(slots=True)
 class _Registry:
@@ -145,10 +148,15 @@ class _Registry:
     checked_at: float = -math.inf
     blocked_at_ms: int = 0
     has_pulled_images: bool = False
+    rechecked_at: float = -math.inf
 
     @property
     def result(self) -> ProbeResult:
         return _NO_RESULT if self.latest is None else self.latest.result
+
+    @property
+    def has_recovered(self) -> bool:
+        return self.latest is not None and self.latest.is_outdated
 
 
 class Upstreams:
@@ -343,40 +351,50 @@ class Upstreams:
         return known.result.is_silent or (known.result.outcome.is_failure and known.latest.is_slow)
 
     def considered_down(self) -> list[str]:
-        return [name for name in self._registries if self.last_assessment(name).state is RegistryState.DOWN]
+        return [
+            name
+            for name, registry in self._registries.items()
+            if self.last_assessment(name).state is RegistryState.DOWN and not registry.has_recovered
+        ]
+
+    def has_unknown_issuer(self, registry: str) -> bool:
+        return self._registries.get(registry, _Registry()).result.has_unknown_issuer
 
     def last_probe_age(self) -> float | None:
         """Return the seconds since a probe of any registry ended, or None if none has."""
         ends = [registry.ended_at for registry in self._registries.values() if registry.latest is not None]
         return trio.current_time() - max(ends) if ends else None
 
+    async def recheck(self) -> None:
+        """Repeat the probes on which warnings rest. Pulls go by their own probes, so no breaker moves."""
+
+        async def repeat(registry: _Registry, probe: _Probe) -> None:
+            depth = Depth.PING if probe.depth.is_check else probe.depth
+            result = await self._probe(probe.name, depth)
+            registry.rechecked_at = trio.current_time()
+            if result.progress >= Progress.RESPONDED and not (result.outcome.is_failure or result.doubt):
+                probe.is_outdated = True
+                self._publish(probe.name, depth, result)
+
+        now = trio.current_time()
+        with trio.move_on_after(RECHECK_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for name, registry in self._registries.items():
+                    is_due = now - max(registry.ended_at, registry.rechecked_at) >= RECHECK_INTERVAL
+                    if is_due and registry.latest is not None and self._problem(name, registry):
+                        nursery.start_soon(repeat, registry, registry.latest)
+
     def findings(self) -> Iterator[Finding]:
         air_gapped = []
         for name, registry in self._registries.items():
-            result, age = registry.result, trio.current_time() - registry.ended_at
-            if self._is_declared_down(name):
-                continue
-            if self.last_assessment(name).state is RegistryState.DOWN:
-                yield Check.REGISTRY.warn(
-                    f"{name} is considered down ({result.detail}, {age:.0f} s ago); "
-                    "the cluster serves the images that it holds",
-                    f"check the registry; if it is up, {_FIX_PROBES}",
-                )
-            elif result.doubt and registry.latest and registry.latest.is_awaited:
-                summary, remedy = result.doubt.value
-                yield Check.REGISTRY.warn(f"{summary.format(name)}, so outages go undetected", remedy)
-            elif self._trust(name) is not Trust.FULL and result.progress is Progress.NONE:
-                yield Check.REGISTRY.warn(
-                    f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
-                    _FIX_PROBES,
-                )
-            elif self._lacks_cover(name, result) and registry.has_pulled_images:
-                yield Check.REGISTRY.warn(
-                    f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
-                    "have no outage cover",
-                    f"{_FIX_PROBES}; in an outage, run `spegel-gossip outage start {name} --for 1h`",
-                )
-            elif self._lacks_cover(name, result):
+            if problem := self._problem(name, registry):
+                summary, remedy = problem
+                age = trio.current_time() - max(registry.ended_at, registry.rechecked_at)
+                dated = summary if registry.latest is None else f"{summary} (probed {age:.0f} s ago)"
+                yield Check.REGISTRY.warn(dated, remedy, cause=summary.partition(" (")[0])
+            elif self._lacks_cover(name, registry.result) and not (
+                registry.has_recovered or self._is_declared_down(name)
+            ):
                 air_gapped.append(name)
         yield Check.REGISTRY.ok(
             f"these registries have never responded, as expected in an air-gapped cluster: "
@@ -384,6 +402,30 @@ class Upstreams:
             if air_gapped
             else "no upstream registry outage detected"
         )
+
+    def _problem(self, name: str, registry: _Registry) -> tuple[str, str] | None:
+        """Return the summary and the remedy of a warning about a registry, if one is due."""
+        result = registry.result
+        if self._is_declared_down(name) or registry.has_recovered:
+            return None
+        if self.last_assessment(name).state is RegistryState.DOWN:
+            return (
+                f"{name} is considered down ({result.detail}); the cluster serves the images that it holds",
+                f"check the registry; if it is up, {_FIX_PROBES}",
+            )
+        if result.doubt and registry.latest and registry.latest.is_awaited:
+            summary, remedy = result.doubt.value
+            return f"{summary.format(name)}, so outages go undetected", remedy
+        if self._trust(name) is not Trust.FULL and result.progress is Progress.NONE:
+            summary = f"containerd reaches {name} but the mirror's probes do not, so outages go undetected"
+            return summary, _FIX_PROBES
+        if self._lacks_cover(name, result) and registry.has_pulled_images:
+            return (
+                f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
+                "have no outage cover",
+                f"{_FIX_PROBES}; in an outage, run `spegel-gossip outage start {name} --for 1h`",
+            )
+        return None
 
     def _lacks_cover(self, registry: str, result: ProbeResult) -> bool:
         best = self._progress(registry)

@@ -15,11 +15,17 @@ from typing import Final
 from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, read_folders
-from spegel_gossip.pullpath.hosts.document import UneditableFileError, hosts_of, mirror_url
+from spegel_gossip.pullpath.hosts.document import (
+    UneditableFileError,
+    hosts_of,
+    is_created_by_mirror,
+    mirror_url,
+)
 from spegel_gossip.pullpath.hosts.endpoints import parse_hosts_file, read_hosts
 from spegel_gossip.pullpath.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.node_files import NODE_ROOT
 from spegel_gossip.util.textfiles import parse_toml
 
 BYPASSED: Final = "containerd is bypassing the mirror"
@@ -59,15 +65,22 @@ def check_other_hosts(directories: Sequence[Path], mirror: Address) -> Iterator[
             return
 
 
-def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
+def check_mirror_is_first(
+    directories: Sequence[Path], mirror: Address, registry: str = "", *, is_written: bool = False
+) -> Finding | None:
     """Return a failed check if no hosts.toml has the mirror as its first host, or else None.
 
-    The check passes if the files cannot be read.
+    The check passes if the files cannot be read. `is_written` is whether the mirror maintains them.
     """
     files, url = _effective_files(directories, registry), mirror_url(mirror)
     if files is None:
         return None
-    default_remedy = remedy = "give --write-hosts, or add the mirror to hosts.toml as the first host"
+    default_remedy = remedy = (
+        "wait a minute if another program has just changed the folder; otherwise `spegel-gossip hosts show` "
+        "gives the reason"
+        if is_written
+        else "give --write-hosts, or add the mirror to hosts.toml as the first host"
+    )
     reason = (
         f"there is no hosts.toml for {registry or 'any registry'} in {format_names([*map(str, directories)])}"
     )
@@ -96,6 +109,14 @@ def has_other_hosts(directories: Sequence[Path], mirror: Address, registry: str)
             if folder.content and hosts_of(folder.content) == [mirror_url(mirror)]:
                 return bool(parse_toml(folder.content.decode()).get("server"))
     return True
+
+
+def file_created_by_mirror(directories: Sequence[Path], registry: str) -> str:
+    """Return the node's path of a registry's hosts.toml if the mirror created that file, or else ""."""
+    for file, folder in (_effective_files(directories, registry) or {}).items():
+        if is_created_by_mirror(folder.content or b"", with_folder=False):
+            return str(file).removeprefix(str(NODE_ROOT))
+    return ""
 
 
 def _reason_and_remedy(file: Path, error: UneditableFileError) -> tuple[str, str]:

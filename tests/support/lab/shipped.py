@@ -91,6 +91,9 @@ class ShippedNode(Node):
     more_flags = ("--no-bypass-slow-peers",)
     """Byte counts must not depend on the machine's load."""
 
+    image_has_lab_ca = True
+    """Whether the lab's CA stands for a public one, which the mirror's image has."""
+
     def __init__(self, lab, host, platform):
         directory = host.directory / "n"
         super().__init__(host.name, host.namespace, host.containerd, directory, directory, lab.key)
@@ -199,10 +202,12 @@ class ShippedNode(Node):
     def _container(self, container, volumes):
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         top = self.directory / "pod" / container["name"]
-        # The kubelet copies the first two. The lab's CA stands for a public one, which the image has.
+        # The kubelet copies the first two.
         for name in ("/etc/hosts", "/etc/resolv.conf", "/etc/nsswitch.conf", SYSTEM_CAS):
             _under(top, name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(self.path(name), _under(top, name))
+        if not self.image_has_lab_ca:
+            _under(top, SYSTEM_CAS).write_text("")
         mounts = [(Path(name), name, True) for name in _IMAGE if Path(name).exists()]
         mounts += [(Path(name), name, False) for name in ("/dev/null", "/dev/urandom", "/proc")]
         mounts += [
