@@ -1,11 +1,15 @@
 """Checks the generated reference, the links between documents, and those from the code to documents."""
 
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
+
+from kubectl_spegel_gossip.main import cli as plugin
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -65,6 +69,17 @@ def test_the_index_lists_every_page():
     }
     pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
     assert pages - listed - {"README.md"} == set()
+
+
+def test_the_plugin_accepts_each_command_in_a_code_block():
+    text = "".join(page.read_text() for page in PAGES)
+    lines = re.findall(r"^ *(?:\$ )?kubectl spegel-gossip (.*)", text, re.MULTILINE)
+    for line in lines:
+        command, arguments = plugin, shlex.split(line.partition("|")[0], comments=True)
+        while isinstance(command, click.Group):
+            command = command.commands[arguments.pop(0)]
+        command.make_parser(click.Context(command)).parse_args(arguments)
+    assert len(lines) > 30
 
 
 def test_architecture_names_every_package_and_only_existing_files():
