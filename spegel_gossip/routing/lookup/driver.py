@@ -56,6 +56,7 @@ class DirectoryDriver:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Fire due timers and send queued messages in a loop, until cancelled."""
         self._directory.start(trio.current_time())
+        metrics.RING_MEMBERS.set(1)
         async with trio.open_nursery() as nursery:
             task_status.started()
             while True:
