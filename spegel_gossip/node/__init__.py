@@ -4,6 +4,7 @@ lifecycle     startup, signals and graceful shutdown
 assembly      builds the components
 tasks         the table of long-lived tasks, and their supervisor
 watchdog      releases pulls when the event loop is stuck, from `watchdog_process`
+heap          returns freed memory to the kernel
 machine       the sockets, clocks and randomness that the components receive
 listeners     binds the registry and status ports
 status        serves the status port

@@ -33,6 +33,7 @@ from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import add_registry_checks, make_ledger_feed, make_pull_log
+from spegel_gossip.node.heap import trim_heap, use_one_heap
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.mounts import MountWatch
@@ -60,13 +61,14 @@ async def run_node(config: NodeConfig) -> None:
         ConfigError: an address, socket or file is unusable.
     """
     raise_open_file_limit()
+    use_one_heap()
     if config.write_hosts:
         _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         parts = await build(await with_zone(config), Machine(), stack)
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
-            status = await start(parts, stopping, nursery, has_watchdog=True)
+            status = await start(parts, stopping, nursery, owns_process=True)
             # Exclude startup objects from later collections, which would block the event loop for 30 ms.
             gc.collect()
             gc.freeze()
@@ -91,9 +93,9 @@ async def run_node(config: NodeConfig) -> None:
 
 
 async def start(
-    parts: Parts, stopping: trio.Event, nursery: trio.Nursery, *, has_watchdog: bool = False
+    parts: Parts, stopping: trio.Event, nursery: trio.Nursery, *, owns_process: bool = False
 ) -> StatusServers:
-    """Start all of the node's tasks in `nursery`. A watchdog needs a node with a process to itself."""
+    """Start all of the node's tasks in `nursery`. Simulated nodes do not own their process."""
     config, tasks = parts.config, Supervisor(nursery, parts.failures)
     configuration = parts.configuration
     use = (
@@ -138,7 +140,8 @@ async def start(
     status = StatusServers(parts, snapshots, stopping)
     await tasks.start("status", status.run)
     await tasks.start("registry", parts.registry.run)
-    if has_watchdog:
+    if owns_process:
+        tasks.start_soon("heap", trim_heap)
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
     if is_in_pod():
         mounts = MountWatch()

@@ -65,6 +65,7 @@ TASKS: Final = {
     "peer-tls": Task("encrypts connections between nodes", is_essential=True),
     # Upkeep.
     "watchdog": Task("releases pulls if the event loop is stuck"),
+    "heap": Task("returns freed memory to the kernel"),
     "hosts": Task("keeps the mirror in hosts.toml"),
     "mounts": Task("restarts the mirror when the node replaces a mounted directory"),
     "containerd-config": Task("reads containerd's configuration"),

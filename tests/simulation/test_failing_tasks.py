@@ -11,7 +11,9 @@ HELD = Image("registry.test/held:v1", layers("held", MB), held_by=(0,))
 NEW = Image("registry.test/new:v1", layers("new", MB))
 FAILS_AT = 0.3
 
-SIMULATED = [name for name in TASKS if name not in {"peer-tls", "watchdog", "startup-taint", "ledger"}]
+SIMULATED = [
+    name for name in TASKS if name not in {"peer-tls", "watchdog", "heap", "startup-taint", "ledger"}
+]
 """The simulation has no TLS, processes or API server. The ledger only has a listener."""
 
 ON_EVERY_CHANGE = {"registry", "store", "status", "admin", "retention", "tcp-watch", "facts-file"}
