@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol, Self
 
 from spegel_gossip.oci.errors import InvalidDigestError
+from spegel_gossip.util.strings import shared
 
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})|sha512:([0-9a-f]{128})")
 
@@ -50,8 +51,7 @@ class Digest:
         match = _DIGEST.fullmatch(text)
         if match is None:
             return None
-        # Literals, so that all digests share one string for their algorithm.
-        return cls("sha256", match[1]) if match[1] else cls("sha512", match[2])
+        return cls("sha256", shared(match[1])) if match[1] else cls("sha512", shared(match[2]))
 
     @classmethod
     def of(cls, data: bytes) -> Self:

@@ -11,7 +11,6 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
-from functools import lru_cache
 from itertools import islice
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
+from spegel_gossip.util.strings import shared
 
 MAX_MANIFEST_BYTES = 4 * 1024 * 1024
 """The maximum manifest size. distribution-spec recommends 4 MiB, and containerd reads at most 8 MiB."""
@@ -287,13 +287,7 @@ def _list(document: Mapping[str, Any], key: str) -> list[Any]:
 def _media_type(value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
         raise InvalidManifestError("a media type in the manifest is not a string, or is too long")
-    return _interned(value)
-
-
-@lru_cache(maxsize=64)
-def _interned(text: str) -> str:
-    """Return one object for equal strings. `sys.intern` would never free them on Python 3.12."""
-    return text
+    return shared(value)
 
 
 def _text(document: Mapping[str, Any], key: str) -> str:

@@ -14,6 +14,7 @@ from typing import Self
 from spegel_gossip.errors import redact_url
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError, InvalidTagError
+from spegel_gossip.util.strings import shared
 
 DOCKER_HUB = "docker.io"
 _DOCKER_HUB_ALIASES = frozenset({"docker.io", "index.docker.io", "registry-1.docker.io"})
@@ -54,7 +55,7 @@ def normalize_registry(text: str) -> str:
     if match[1] is not None and not 0 < int(match[1]) <= MAX_PORT:
         raise InvalidReferenceError(text, f"the port must be a number from 1 to {MAX_PORT}")
     lowered = text.lower()
-    return DOCKER_HUB if lowered in _DOCKER_HUB_ALIASES else lowered
+    return DOCKER_HUB if lowered in _DOCKER_HUB_ALIASES else shared(lowered)
 
 
 def without_transport(text: str) -> str:
@@ -73,7 +74,7 @@ def check_repository(text: str) -> str:
             text,
             "the repository must consist of lowercase letters and digits, separated by '/', '.', '_' or '-'",
         )
-    return text
+    return shared(str(text))  # a subclass of str cannot be interned
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -223,7 +223,8 @@ class Shard:
             self.refused += 1
             return
         if known := next(self._records_of(record.key), None):
-            record = replace(record, key=known[1].key)  # one copy of the key for all of its holders
+            # This node's own records are in memory anyway.
+            record = record if holder.name == self._name else _sharing_fields(record, known[1])
         elif not self._owns(record.key):
             # The sender may have a newer ring than we do.
             self._foreign[record.key] = now + FORMER_OWNER_INTERVAL
@@ -284,3 +285,10 @@ class Shard:
 
     def _owns(self, key: PackedKey) -> bool:
         return self._name in self._ring.preference_list(token_of(key))
+
+
+def _sharing_fields(record: Record, other: Record) -> Record:
+    """Return `record` with the objects of another holder's record for the same key, where they are equal."""
+    if (record.size, record.digest) == (other.size, other.digest):
+        return replace(record, key=other.key, size=other.size, digest=other.digest)
+    return record
