@@ -140,18 +140,16 @@ class Resolver:
         if policy is ResolvePolicy.REGISTRY:
             self._defer(name, [], _NOT_PROBED)
             raise DeferredToRegistryError(_STRICT)
-        async with trio.open_nursery() as nursery:
-            if policy is ResolvePolicy.FALLBACK:
-                nursery.start_soon(self.upstreams.refresh, name.registry)
-            known = await self.catalog.find(name)
         if policy is ResolvePolicy.CLUSTER:
+            known, is_in_scope = await self.catalog.find(name), True
             registry, (candidate, why) = _NOT_PROBED, await self._choose_by_policy(name, known)
             action = Action.DEFER if candidate is None else Action.SERVE_POLICY
             if candidate is None and name.tag_name is not None:
                 self._count_refusal(name.tag_name, known)
         else:
+            known, is_in_scope = await self._look_up(name)
             candidate = next(iter(known), None)
-            registry = await self._assess(name, candidate, may_hang=may_hang)
+            registry = await self._assess(name, candidate, is_in_scope=is_in_scope, may_hang=may_hang)
             action = decide(registry.state, _origin_of(candidate))
             why = _REASONS.get(action, _REGISTRY_DECIDES)
         is_held = policy is ResolvePolicy.FALLBACK and _is_pulled(name, candidate)
@@ -160,7 +158,7 @@ class Resolver:
         if candidate is not None and action not in {Action.DEFER, Action.REPORT_OUTAGE}:
             why_not = "no node could supply the manifest"
             with suppress(RoutingError, NotAManifestError):
-                if policy is ResolvePolicy.CLUSTER or await self._is_in_scope(name, candidate):
+                if is_in_scope:
                     manifest = await manifests.get(candidate.digest, may_lease=False)
                     registry, why_not = await self._confirm(name, candidate, registry), _REGISTRY_DECIDES
                     if policy is ResolvePolicy.CLUSTER or decide(registry.state, candidate.origin) is action:
@@ -172,6 +170,19 @@ class Resolver:
         if action is Action.REPORT_OUTAGE:
             raise RegistryDownError(_describe(name.registry, registry, is_held=is_held))
         raise DeferredToRegistryError(why, None if candidate is None else candidate.digest)
+
+    async def _look_up(self, name: Reference) -> tuple[list[Candidate], bool]:
+        """Return the images that a name could mean, and whether the cluster may serve them under it."""
+        known: list[Candidate] = []
+
+        async def find() -> None:
+            known.extend(await self.catalog.find(name))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.upstreams.refresh, name.registry)
+            nursery.start_soon(find)
+            is_in_scope = name.digest is None or await self.scope.allows(name, name.digest)
+        return known, is_in_scope
 
     async def _confirm(self, name: Reference, candidate: Candidate, registry: Assessment) -> Assessment:
         """Have containerd confirm an outage, unless the cluster would resolve the name anyway."""
@@ -390,25 +401,24 @@ class Resolver:
                 cause=f"pulls of images that the cluster holds keep failing at {registry}",
             )
 
-    async def _assess(self, name: Reference, candidate: Candidate | None, *, may_hang: bool) -> Assessment:
+    async def _assess(
+        self, name: Reference, candidate: Candidate | None, *, is_in_scope: bool, may_hang: bool
+    ) -> Assessment:
         origin = _origin_of(candidate)
         if origin in {Origin.IMPORTED, Origin.RETAGGED}:
             # An import is served in doubt, so it never waits at a silent registry.
             return await self.upstreams.assess_for_import(
                 name, may_hang=may_hang and origin is Origin.RETAGGED
             )
-        is_retry = self._pulls.is_retry(name, self._unix_ms())
         # Probing and waiting help only if the cluster can step in.
-        if candidate is None or not await self._is_in_scope(name, candidate):
+        if candidate is None or not is_in_scope:
             return await self.upstreams.assess_briefly(name)
+        is_retry = self._pulls.is_retry(name, self._unix_ms())
         registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
         if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
             # Another pull has just got through, so the limit does not apply to containerd.
             return replace(registry, state=RegistryState.UNDISCLOSED)
         return registry
-
-    async def _is_in_scope(self, name: Reference, candidate: Candidate) -> bool:
-        return name.tag is not None or await self.scope.allows(name, candidate.digest)
 
     def _may_probe(self, name: Reference) -> bool:
         is_strict = effective_policy(name, self._config) is ResolvePolicy.REGISTRY
