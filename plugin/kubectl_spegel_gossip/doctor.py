@@ -22,6 +22,7 @@ from kubectl_spegel_gossip.output import (
     print_json,
     print_level,
     print_line,
+    print_wrapped,
     write_new_file,
 )
 from kubectl_spegel_gossip.pod_checks import PodProblem, check_nodes_without_pod, check_pod
@@ -129,8 +130,8 @@ def _print_problems(problems: Sequence[PodProblem]) -> None:
     findings = _findings(problems)
     for finding in findings[:MAX_LISTED]:
         print_level(finding["level"], f"{CHECK}: {finding['title']}")
-        print_line(INDENT + finding["summary"])
-        print_line(INDENT + finding["remedy"])
+        print_wrapped(INDENT, finding["summary"])
+        print_wrapped(INDENT, finding["remedy"])
     if len(findings) > MAX_LISTED:
         print_line(f"{INDENT}use --json to see all {len(findings):,} problems with pods")
 

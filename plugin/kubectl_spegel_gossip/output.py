@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -23,6 +25,17 @@ def print_line(text: str = "", *, err: bool = False, colour: str | None = None) 
 def print_level(level: str, text: str) -> None:
     """Print a line that starts with ok, warn or FAIL."""
     click.echo(_styled(*_MARKS[level]) + printable(text))
+
+
+def print_wrapped(label: str, text: str) -> None:
+    """Print text after a label. A terminal gets indented lines, in which commands stay whole for copying."""
+    width = os.get_terminal_size().columns if sys.stdout.isatty() else 0
+    lines = [label]
+    for word in re.findall(r"(?:`[^`]*`|\S)+", printable(text)):
+        if 0 < width < len(lines[-1]) + len(word) and len(lines[-1]) > len(label):
+            lines.append(" " * len(label))
+        lines[-1] += f"{word} "
+    click.echo("\n".join(line.rstrip() for line in lines))
 
 
 def print_fields(*fields: str) -> None:

@@ -22,6 +22,7 @@ from kubectl_spegel_gossip.output import (
     print_json,
     print_level,
     print_line,
+    print_wrapped,
 )
 from kubectl_spegel_gossip.releases import Mirror
 from kubectl_spegel_gossip.target import Target
@@ -92,7 +93,9 @@ def _ask(kubectl: Kubectl, mirror: Mirror | None, pull: KubeletPull) -> MirrorAc
         return MirrorAccount(absence=absence, now=time.time())
     if pull.state in {PullState.PRESENT, PullState.WAITING}:
         return MirrorAccount(now=time.time())
-    account = _explain(kubectl, mirror, pull.image)
+    # `doctor` would take a bare name such as nginx for that of a pod.
+    is_bare = ":" not in pull.image.rpartition("/")[2]
+    account = _explain(kubectl, mirror, f"{pull.image}:latest" if is_bare else pull.image)
     digest = (account.explained or {}).get("tag", {}).get("digest")
     has_tag_moved = digest is not None and "@" in pull.image_id and not pull.image_id.endswith(f"@{digest}")
     if has_tag_moved and record_of(pull, account) is None:
@@ -140,4 +143,4 @@ def _print(diagnosis: Diagnosis) -> None:
     print_level(diagnosis.level, f"{diagnosis.image} ({format_names(diagnosis.containers) or 'a volume'})")
     for name, text in fields.items():
         if text:
-            print_line(f"{INDENT}{name + ':':<8}{text}")
+            print_wrapped(f"{INDENT}{name + ':':<8}", text)

@@ -76,6 +76,8 @@ def test_why_says_that_a_pull_came_before_the_mirror(cluster, laptop):
     assert result.code == 0
     assert result.stdout.startswith(f"pod shop/api on node n1\n\nok    {image} (app)\n      waited: 3.0 s\n")
     assert "the pull began 30.0 s before this node's mirror ran" in result.stdout
+    screen = laptop.run("why", "api", "-n", "shop", terminals=["stdout"]).screen
+    assert screen.endswith("before this\n              node's mirror ran\n")
 
 
 def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster, laptop):
