@@ -2,22 +2,25 @@
 
 lifecycle     startup, signals and graceful shutdown
 assembly      builds the components
+signals       connects components that call each other
 tasks         the table of long-lived tasks, and their supervisor
 watchdog      releases pulls when the event loop is stuck, from `watchdog_process`
 heap          returns freed memory to the kernel
+mounts        notices when the node replaces a mounted directory
 machine       the sockets, clocks and randomness that the components receive
 listeners     binds the registry and status ports
 status        serves the status port
 advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
+ledger        feeds the pull ledger, and passes its reports to diagnostics
 resolution    wiring for image name resolution
 transfers     wiring for the swarm and the routes that serve peers
 storage       wiring for `--keep-layers` and for corrupt downloads
 spares        wiring for `--min-copies`
 warming       wiring for `--warm`
 cluster_view  wiring for cluster-wide reports
-diagnosis     wiring for the checks of the container runtime
+diagnosis     wiring for the observers of this node's pulls
 """
 
 from spegel_gossip.node.lifecycle import run_node
