@@ -50,7 +50,7 @@ class Archive(Protocol):
 
 
 def open_archive(architecture: str, work: Path) -> Archive:
-    default = get_download_url("pkg:deb/debian/base-files@12?arch=all").partition("/pool/")[0]
+    default = get_download_url("pkg:deb/debian/base-files@12?arch=all").partition("/pool/")[0]  # type: ignore[no-untyped-call]
     mirror = (os.environ.get("DEBIAN_MIRROR") or default).rstrip("/")
     if not mirror.startswith(("https://", "http://")) or len(mirror.split()) > 1:
         raise BuildError("DEBIAN_MIRROR must be a URL, such as https://mirror.example.com/debian.")
