@@ -40,7 +40,7 @@ BACKOFF = 10
 PATIENCE = 130
 """Seconds after which a pull, with its retries, is given up."""
 
-BUSY_SLICE, BUSY_WAIT = 0.05, 0.5
+BUSY_SLICES = 10
 
 
 @dataclass
@@ -211,7 +211,7 @@ class Cluster:
                 self._write_hosts()
             case plan.NodeFault(kind="cpu busy"):
                 with trio.move_on_after(event.duration):
-                    await node.compete_for_cpu()
+                    await node.compete_for_cpu(event.time_slice)
             case _:
                 with self._fault(event, node):
                     await trio.sleep(event.duration)
@@ -266,14 +266,7 @@ class SimulatedNode:
             discards_layers=settings.discards_layers,
         )
         trace = partial(cluster.trace, number, is_detail=True)
-        self.puller = Puller(
-            self.containerd,
-            cluster.network,
-            self._directory and MIRROR,
-            trace,
-            slots=settings.slots,
-            disk=settings.disk,
-        )
+        self.puller = Puller(self.containerd, cluster.network, self._directory and MIRROR, trace, settings)
         self.puller.caches = cluster.caches
         self._rng = random.Random(f"{cluster.scenario.seed} {number}")
         self.clock_offset = settings.clock
@@ -406,12 +399,12 @@ class SimulatedNode:
         if self._parts is not None:
             await DeclarationControl(self._parts.declarations).commands()[path](arguments)
 
-    async def compete_for_cpu(self):
+    async def compete_for_cpu(self, time_slice):
         rng = random.Random(f"{self._cluster.scenario.seed} {self.number} busy")  # the same in both runs
         while True:
             with self.fault("mirror hangs"), self.fault("containerd hangs"):
-                await trio.sleep(rng.uniform(0, BUSY_WAIT))
-            await trio.sleep(BUSY_SLICE)
+                await trio.sleep(rng.uniform(0, BUSY_SLICES * time_slice))
+            await trio.sleep(time_slice)
 
     @contextmanager
     def fault(self, kind):

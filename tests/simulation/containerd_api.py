@@ -12,8 +12,10 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from simulation.clock import block_on
-from simulation.content import NAMESPACE, UNPACK_RATE, DigestMismatchError, Record
+from simulation.content import NAMESPACE, DigestMismatchError, Record
+from simulation.network import MBIT
 from simulation.registry import diff_id_of
+from simulation.scenario import Node
 from spegel_gossip.stores.containerd.api import (
     content_pb2,
     cri_pb2,
@@ -247,7 +249,7 @@ class Channel:
 
     def diff_apply(self, request, call):
         size = _find(self.containerd.blobs, request.diff.digest).size
-        call.wait(lambda: False, until=trio.current_time() + size / UNPACK_RATE)
+        call.wait(lambda: False, until=trio.current_time() + size / (Node.unpack * MBIT))
         _find(self.containerd.snapshots, request.mounts[0].decode()).size = size
         return diff_pb2.ApplyResponse(applied={"digest": diff_id_of(request.diff.digest)})
 

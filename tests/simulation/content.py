@@ -16,8 +16,6 @@ from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN
 NAMESPACE = "k8s.io"
 GC_CONTENT = "containerd.io/gc.ref.content."
 GC_SNAPSHOT = "containerd.io/gc.ref.snapshot.overlayfs"
-UNPACK_RATE = 200e6
-"""Bytes of a compressed layer that containerd unpacks in a second."""
 
 
 @dataclass
@@ -50,6 +48,7 @@ class Containerd:
         self.is_running = True
         self.hangs = Counter()
         """The number of faults that have stopped the "containerd", and its "disk"."""
+        self._frozen_for = self._checked_at = 0
         self.changed = trio.lowlevel.ParkingLot()
         """Woken by each event, and when containerd stops or thaws."""
         if root:
@@ -62,12 +61,26 @@ class Containerd:
 
     @contextmanager
     def hanging(self, part):
+        self.running_time()
         self.hangs[part] += 1
         try:
             yield
         finally:
+            self.running_time()
             self.hangs[part] -= 1
             self.changed.unpark_all()
+
+    def running_time(self):
+        """Return the time on a clock that stands still while containerd is frozen."""
+        now = trio.current_time()
+        self._frozen_for, self._checked_at = self._frozen_for + self.is_frozen * (now - self._checked_at), now
+        return now - self._frozen_for
+
+    async def use_cpu(self, seconds):
+        done_at = self.running_time() + seconds
+        while (left := done_at - self.running_time()) > 1e-6:
+            await self.wait_until_thawed()
+            await trio.sleep(left)
 
     async def wait_until_thawed(self, part="containerd"):
         while self.hangs[part]:

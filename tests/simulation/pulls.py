@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from simulation.content import UNPACK_RATE, DigestMismatchError, Record, chain_of
+from simulation.content import DigestMismatchError, Record, chain_of
 from simulation.messages import Connection, Request, UnexpectedEofError
 from simulation.network import MBIT, MemoryEnd
 from simulation.registry import INDEX, LOGIN, MANIFEST
@@ -24,6 +24,9 @@ SAMPLE_BYTES = 2 << 20
 
 DISK_SECONDS = 0.003
 """The time for opening or committing a blob, which containerd's database does one at a time."""
+
+INFLATION = 2
+"""The size of an unpacked layer, relative to its download."""
 
 
 class PullError(Exception):
@@ -59,7 +62,7 @@ class Log:
 
 
 class Puller:
-    def __init__(self, containerd, network, mirror, trace, *, slots=Node.slots, disk=Node.disk):
+    def __init__(self, containerd, network, mirror, trace, node=Node()):  # noqa: B008 - immutable
         """`mirror` is the address that hosts.toml lists before each registry, if any."""
         self.containerd, self.network, self.mirror, self.trace = containerd, network, mirror, trace
         self.locks = defaultdict(trio.Lock)
@@ -74,12 +77,24 @@ class Puller:
         self.running = 0
         self._synced_at = 0
         self._numbers = itertools.count()
-        self._slots, self._shared_slots = slots, trio.Semaphore(slots)
-        self._disk_rate = disk * MBIT
+        self._node, self._shared_slots = node, trio.Semaphore(node.slots)
+        self._hashing = trio.StrictFIFOLock()
+
+    async def store(self, size):
+        if seconds := size / (self._node.ingest * MBIT):
+            async with self._hashing:
+                await self.containerd.use_cpu(seconds)
+        await self.use_disk(size=size)
+
+    async def unpack(self, size):
+        for offset in range(0, size, WRITE_BYTES):
+            count = min(WRITE_BYTES, size - offset)
+            await self.containerd.use_cpu(count / (self._node.unpack * MBIT))
+            await self.use_disk(size=INFLATION * count)
 
     async def use_disk(self, *, seconds=0, size=0):
         await self.containerd.wait_until_thawed("disk")
-        if seconds := seconds + size / self._disk_rate:
+        if seconds := seconds + size / (self._node.disk * MBIT):
             self._synced_at = max(self._synced_at, trio.current_time()) + seconds
             await trio.sleep_until(self._synced_at)
 
@@ -87,7 +102,7 @@ class Puller:
         """Return the digest that the name resolves to, or raise `PullError`."""
         containerd, lease = self.containerd, f"pull-{next(self._numbers)}"
         await containerd.wait_until_thawed()
-        slots = self._shared_slots if containerd.release >= (2, 1) else trio.Semaphore(self._slots)
+        slots = self._shared_slots if containerd.release >= (2, 1) else trio.Semaphore(self._node.slots)
         containerd.leases[lease] = set()  # A cancelled pull keeps its lease, and so its ingests.
         failure = None
         self.running += 1
@@ -153,7 +168,7 @@ class _Pull:
                 containerd.leases[self._lease].add(self._extraction)
                 containerd.snapshots[self._extraction] = Record(containerd.wall_clock())
                 await arrived[layer["digest"]].wait()
-                await trio.sleep(layer["size"] / UNPACK_RATE)
+                await self._puller.unpack(layer["size"])
                 del containerd.snapshots[self._extraction]
                 parent = chain[at - 1] if at else ""
                 containerd.snapshots[chain[at]] = Record(
@@ -211,7 +226,7 @@ class _Pull:
         containerd.label_source(digest, self._name)
 
     async def _download(self, ingest, path):
-        buffer, empty_responses = _WriteBuffer(ingest, self._puller.use_disk), 0
+        buffer, empty_responses = _WriteBuffer(ingest, self._puller.store), 0
         while (offset := buffer.offset) < ingest.total:
             try:
                 await self._read_from_first_host(path, buffer)
@@ -377,8 +392,8 @@ class _Pull:
 class _WriteBuffer:
     """containerd writes a blob in steps of 1 MiB."""
 
-    def __init__(self, ingest, use_disk):
-        self.ingest, self.offset, self._use_disk = ingest, ingest.offset, use_disk
+    def __init__(self, ingest, store):
+        self.ingest, self.offset, self._store = ingest, ingest.offset, store
         self._chunks = []
 
     async def add(self, data):
@@ -387,7 +402,7 @@ class _WriteBuffer:
             self._chunks.append(data[:room])
             self.offset += len(self._chunks[-1])
             if len(data) >= room or self.offset >= self.ingest.total:
-                await self._use_disk(size=self.offset - self.ingest.offset)
+                await self._store(self.offset - self.ingest.offset)
                 self.ingest.write(self._chunks)
                 self._chunks = []
             data = data[room:]

@@ -48,7 +48,11 @@ class Node(_Value):
     containerd: str = "2.4.3"
     discards_layers: bool = False
     disk: float = inf
-    """The rate at which containerd writes blobs."""
+    """The rate at which containerd writes. Unpacking writes twice a layer's size."""
+    unpack: float = 1600
+    """The rate at which containerd's CPU time unpacks a layer, counted in compressed bytes."""
+    ingest: float = inf
+    """The rate at which its CPU time hashes and stores a download."""
     slots: int = 3
     """containerd's `max_concurrent_downloads`."""
 
@@ -197,7 +201,7 @@ class RemoveCache(_Value):
 class NodeFault(_Value):
     """What dies or stops is started again after `duration`. Only a mirror that stops says goodbye.
 
-    On a busy CPU, both the mirror and containerd run for 50 ms at a time, and wait up to 0.5 s in between.
+    On a busy CPU, the mirror and containerd run for a `time_slice`, and then wait for up to ten more.
     """
 
     at: float
@@ -215,6 +219,7 @@ class NodeFault(_Value):
         "udp blocked",
     ]
     duration: float = inf
+    time_slice: float = 0.05
 
 
 @value
