@@ -71,6 +71,7 @@ def make_transfers(
         layers_after=ledger.layers_after,
         registry_serves=partial(_registry_serves, resolver),
         save_history=restore_history(engine.pulls.history, config.state_dir, machine.wall_clock).run,
+        wall_clock=machine.wall_clock,
     )
     lookup.carry_swarm(swarm.receive)
     lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)

@@ -14,6 +14,7 @@ On a node that downloads a blob:
     pulls     groups the requests into pulls, and reports them to their registry's owner
     pull      one pull's state machine, and `transitions`, its table
     schedule  how long a pull can afford to wait
+    writes    how fast containerd stores what it is sent
     history   the rates that registries have given the cluster
 
 On a ring owner:

@@ -204,6 +204,10 @@ class SwarmNode:
         """Record that a response has begun or ceased to wait for containerd."""
         fetch.is_blocked = is_blocked
 
+    def sent(self, fetch: Fetch, offset: int, now: float) -> None:
+        """Record the moment from which containerd can read the blob up to `offset`."""
+        fetch.sends.append((offset, now))
+
     def delivered(self, fetch: Fetch, offset: int) -> None:
         """Record that containerd has been sent the blob up to `offset`."""
         fetch.offset = offset
@@ -238,11 +242,13 @@ class SwarmNode:
 
     # The store.
 
-    def ingest_changed(self, digest: Digest, offset: int, now: float) -> None:
-        """Record how many bytes of a blob containerd has written."""
+    def ingest_changed(self, digest: Digest, offset: int, now: float, *, age: float | None = None) -> None:
+        """Record how many bytes of a blob containerd has written, the last of them `age` seconds ago."""
         if (supply := self.supplies.get(digest)) is not None:
             supply.stored = max(supply.stored, offset)
         if (fetch := self.fetches.get(digest) or self._committing.get(digest)) is not None:
+            if fetch.is_open and age is not None:
+                self.pulls.of(fetch).stored(fetch, offset, now - age)
             fetch.stored = offset
             self._move_window(fetch)
         lease = self.slots.leases.get(digest)

@@ -19,6 +19,7 @@ from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule, Work
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Failure, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swarm.transitions import TRANSITIONS, Decision, Reason, State
+from spegel_gossip.swarm.writes import WriteTimer
 from spegel_gossip.util.bounded import BoundedTable
 
 PATIENCE: Final = 10.0
@@ -141,6 +142,7 @@ class Pull:
         """The latest request for each blob, or its lease once that has delivered."""
 
         self._manifests = 0
+        self._writes = WriteTimer()
         self._peers = Meter()
         """The bytes per second and request since the pull last kept pace."""
 
@@ -180,6 +182,10 @@ class Pull:
         self.schedule.record(received=count)
         self._peers.add(count)
         self._from_peers += count
+
+    def stored(self, fetch: Fetch, offset: int, written_at: float) -> None:
+        """Record that containerd has written a request's bytes from `fetch.stored` up to `offset`."""
+        self._writes.written(fetch.sends, offset=offset, count=offset - fetch.stored, at=written_at)
 
     def source_failed(self, source: str, failure: Failure) -> None:
         self._failures[source] = failure
@@ -319,6 +325,7 @@ class Pull:
             in_transit=sum(fetch.in_transit for fetch in self._reading()),
             round_trips=serial + math.ceil((len(self._sizes) - serial) / self.slots),
             slots=self.slots,
+            write_pace=self._writes.pace,
         )
 
     def _expected(self, now: float) -> Rates:

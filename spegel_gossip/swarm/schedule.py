@@ -3,6 +3,9 @@
 A pull has a deadline: `FACTOR` times what the registry would need for all of its blobs, plus `SLACK`. It is
 *late* when the registry could only just deliver the rest by then, and it is still falling behind. The
 schedule compares quantities, and never asks why a pull is slow.
+
+With no mirror, containerd would also have to unpack the layers. A download that takes no longer than that at
+most doubles the pull's time, so the deadline is never shorter than the unpacking.
 """
 
 from __future__ import annotations
@@ -22,6 +25,12 @@ SLACK: Final = BOUND / 2
 
 RESERVE: Final = 1 / 3
 """The share that is added to the registry's time for the rest, because a herd is slower than one download."""
+
+UNPACK_RATIO: Final = 4.0
+"""How many times longer containerd needs to unpack a layer than to store it, on the same CPUs and disk.
+
+Storing hashes and writes each byte once. Unpacking inflates it to about three, and does the same with those.
+"""
 
 SLIP_TIMEOUT: Final = SLACK / 2
 """Seconds that a pull may lose before it looks for better peers."""
@@ -61,6 +70,8 @@ class Work(NamedTuple):
 
     round_trips: int
     slots: int
+    write_pace: float = 0.0
+    """The seconds that containerd needs to store a byte."""
 
 
 class Schedule:
@@ -109,9 +120,10 @@ class Schedule:
 
     def spare(self, work: Work, rates: Rates, *, reserve: float = RESERVE) -> float:
         """Return the seconds for which the pull can still wait without a byte."""
-        with_no_mirror = rates.seconds_for(work.sizes, work.slots) + work.round_trips * rates.latency
-        rest = rates.seconds_for(work.remaining, work.slots)
-        return FACTOR * with_no_mirror + SLACK - self.waited - rest * (1 + reserve)
+        download = rates.seconds_for(work.sizes, work.slots) + work.round_trips * rates.latency
+        unpacking = UNPACK_RATIO * work.write_pace * sum(work.sizes)
+        rest = max(rates.seconds_for(work.remaining, work.slots), work.write_pace * sum(work.remaining))
+        return max(FACTOR * download, unpacking) + SLACK - self.waited - rest * (1 + reserve)
 
     def is_late(self, spare: float) -> bool:
         return self.behind >= SLACK and spare <= 0

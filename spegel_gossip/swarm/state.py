@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -14,6 +15,7 @@ from spegel_gossip.swarm.history import Stopwatch
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
 from spegel_gossip.swarm.schedule import Rates
+from spegel_gossip.swarm.writes import MAX_SENDS, Sends
 
 MAX_BLOBS: Final = 1_024
 """Maximum number of blobs for which a node remembers a lease or an early end, or a pull its size."""
@@ -85,6 +87,8 @@ class Fetch:
 
     stored: int = 0
     """The number of bytes that containerd has written."""
+
+    sends: Sends = field(default_factory=lambda: deque(maxlen=MAX_SENDS))
 
     @property
     def is_open(self) -> bool:

@@ -83,6 +83,9 @@ class PeerDownload:
                 self._stream = HolderStream(self._wanted.digest, source, opened, self._sources, self._peers)
                 return self._stream
 
+    def sent(self, offset: int) -> None:
+        self._sources.sent(offset)
+
     def blocked(self, *, is_blocked: bool) -> None:
         self._sources.blocked(is_blocked=is_blocked)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -54,6 +55,7 @@ class Swarm:
         layers_after: Callable[[Digest], dict[Digest, int]] = lambda _digest: {},
         registry_serves: Callable[[Digest], Awaitable[bool]] = _is_assumed_to_serve,
         save_history: Callable[[], Awaitable[None]] = trio.sleep_forever,
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:
         """Create the driver.
 
@@ -66,11 +68,12 @@ class Swarm:
             layers_after: returns the sizes of the layers that containerd needs after that blob
             registry_serves: probes whether the registry would send the blob
             save_history: a task that runs as long as the driver
+            wall_clock: the clock that dates containerd's files
         """
         self.engine, self.peers = engine, peers
         self._store, self._send, self._save_history = store, send, save_history
         self._upstream_of, self._registry_serves = upstream_of, registry_serves
-        self._layers_after = layers_after
+        self._layers_after, self._wall_clock = layers_after, wall_clock
         self._readers: dict[Fetch, Reader] = {}
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
@@ -162,7 +165,8 @@ class Swarm:
         now = trio.current_time()
         match event:
             case PartialChanged(digest, status):
-                self.engine.ingest_changed(digest, status.offset, now)
+                age = None if status.written_at is None else max(0.0, self._wall_clock() - status.written_at)
+                self.engine.ingest_changed(digest, status.offset, now, age=age)
             case BlobAdded(digest):
                 self.engine.ingest_ended(digest, now, is_done=True)
                 self.peers.suspects.forget_senders(digest)

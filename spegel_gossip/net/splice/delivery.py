@@ -140,6 +140,8 @@ class BodyWriter:
         self.on_blocked: Callable[..., None] = lambda **_: None
         """Called before and after each wait for the client, like `BlobStream.blocked`."""
 
+        self.on_sent: Callable[[], None] = lambda: None
+
         self.moved = 0
         self._permitted = 0
         self._throttle = throttle
@@ -193,9 +195,10 @@ class BodyWriter:
 
     def record_sent(self, count: int) -> None:
         """Record that `count` bytes were written to the client's socket, and restart the progress timeout."""
+        self.moved += count
         if count:
             self.queue_limit = self._queues.renew(self._sock)
-        self.moved += count
+            self.on_sent()
         self._progress_at = trio.current_time()
 
     async def wait_writable(self) -> None:
