@@ -15,6 +15,7 @@ On a node that downloads a blob:
     pull      one pull's state machine, and `transitions`, its table
     schedule  how long a pull can afford to wait
     writes    how fast containerd stores what it is sent
+    bandwidth how fast this node's link is, and each source's
     history   the rates that registries have given the cluster
 
 On a ring owner:

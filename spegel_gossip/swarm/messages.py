@@ -79,6 +79,9 @@ class Report(WireStruct, frozen=True, tag=40):
     slot: Unsigned = 0
     """Differs among a node's concurrent requests, so that they stream from different holders."""
 
+    limit: Unsigned = 0
+    """The most bytes per second that a lease holder can download, or 0 if it does not know."""
+
 
 class Verdict(IntEnum):
     READ = 0
@@ -98,13 +101,19 @@ class Deal(WireStruct, frozen=True, tag=41):
     verdict: Verdict
     sources: Names = ()
     origins: Names = ()
-    """Reserved."""
+    """All entry points behind the sources, if there are no more than a deal has sources."""
 
     holders: Names = ()
     """Those of `sources` that have a complete copy."""
 
     is_queued: bool = False
     """Whether every entry point's lease is queued."""
+
+    reserved: bool = False
+    """Release 0.4.0 sends a flag here."""
+
+    wait_ms: Unsigned = 0
+    """The least time until one of `origins` has the whole blob, as far as their limits show."""
 
 
 Rate = Annotated[int, Meta(ge=1)]

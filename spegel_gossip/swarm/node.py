@@ -365,6 +365,7 @@ class SwarmNode:
             must_decide=fetch.owner.must_decide,
             wants_pieces=fetch.wants_pieces,
             slot=fetch.slot,
+            limit=self.pulls.limit_of(fetch, now) if role is NodeRole.FETCHING else 0,
         )
         # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
         # A second lease for a small layer costs less than these reports. Manifests count against quotas.
@@ -401,6 +402,10 @@ class SwarmNode:
             self._names(deal.holders),
             key=lambda name: (self.pulls.of(fetch).has_failed(name), self._was_silent(name, now)),
         )
+        fetch.origins = tuple(self._names(deal.origins))
+        if self.pulls.of(fetch).outpaces_origins(fetch, deal.wait_ms / 1000, now):
+            unusable |= dict.fromkeys(fetch.origins, Failure.FINAL)
+            fetch.failed |= unusable
         self._set_sources(fetch, sources, holders)
         if unusable:
             self._ask(fetch, now)
@@ -428,7 +433,8 @@ class SwarmNode:
         else:
             fetch.wants_pieces = True
             if fetch.window is None:
-                fetch.window = Window(Layout(fetch.size), fetch.offset, self._run_bytes)
+                on_run = self.pulls.bandwidth.run_timed
+                fetch.window = Window(Layout(fetch.size), fetch.offset, self._run_bytes, on_run)
                 self._move_window(fetch)
                 if (supply := self.supplies.get(fetch.digest)) and supply.layout.size == fetch.size:
                     supply.window = fetch.window
@@ -444,15 +450,12 @@ class SwarmNode:
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         is_full = self.pulls.is_full
         blocks_trial = pull.trial is not None and is_full and slots.blocks(fetch, pull.trial.lease)
+        is_in_the_way = blocks_trial or slots.is_in_the_way(fetch, now, is_full=is_full)
         must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
         must_free_slot = (blocks_trial and not can_step_aside) or self._blocks_other_pull(fetch)
         if pull.prefers_registry(fetch) or must_fetch_itself or must_free_slot:
             self._take_lease(fetch, now)
-        elif (
-            fetch.has_deal
-            and can_step_aside
-            and (blocks_trial or slots.is_in_the_way(fetch, now, is_full=is_full))
-        ):
+        elif fetch.has_deal and can_step_aside and is_in_the_way:
             self._finish(fetch, Ending.STEP_ASIDE)
         elif pull.is_impatient and not fetch.wants_pieces:
             fetch.wants_pieces = True

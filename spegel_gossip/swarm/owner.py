@@ -11,16 +11,20 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
+
+from msgspec.structs import replace
 
 from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
+    MAX_U64,
     DownloadProgress,
     SwarmState,
 )
-from spegel_gossip.swarm.mesh import Mesh
+from spegel_gossip.swarm.mesh import SOURCES, Mesh
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, NodeRole, Report, Verdict
 from spegel_gossip.swarm.pieces import WINDOW, piece_size
 from spegel_gossip.swim.names import name_hash
@@ -69,6 +73,13 @@ class Participant:
         """A lease that has sent bytes outlasts a pause, because its readers decide how long they can wait."""
         has_readers = self.role is NodeRole.FETCHING and self.can_serve and self.report.offset > 0
         return self.reported_at + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
+
+    @property
+    def wait_ms(self) -> int:
+        """The least time that an entry point still needs for the blob, or 0 if unknown."""
+        report = self.report
+        is_known = self.role is NodeRole.FETCHING and report.limit
+        return min(MAX_U64, max(0, report.size - report.offset) * 1000 // report.limit) if is_known else 0
 
     def is_behind(self, reader: Participant) -> bool:
         """Return whether this node is too far behind to have a piece that `reader` lacks.
@@ -246,13 +257,24 @@ class Owner:
                 node, reader
             )
 
+        origins = self._origins(rollout, reader, upstream.zone)
+        deal = Deal(
+            reader.report.id,
+            Verdict.READ,
+            origins=tuple(name_hash(node.name) for node in origins),
+            wait_ms=min((node.wait_ms for node in origins), default=0),
+        )
         if upstream.report.is_queued:
-            return Deal(reader.report.id, Verdict.READ, is_queued=True)  # links would carry nothing yet
+            return replace(deal, is_queued=True)  # links would carry nothing yet
         names = self._own_copy(rollout, reader, upstream.zone)
         names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
         holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is NodeRole.HOLDING)
-        sources = tuple(map(name_hash, names))
-        return Deal(reader.report.id, Verdict.READ, sources, holders=holders)
+        return replace(deal, sources=tuple(map(name_hash, names)), holders=holders)
+
+    def _origins(self, rollout: Rollout, reader: Participant, zone: str) -> list[Participant]:
+        usable = (node for node in rollout.entry_points[zone].values() if self._is_usable(node, reader))
+        origins = list(islice(usable, SOURCES + 1))
+        return origins if len(origins) <= SOURCES else []
 
     def _own_copy(self, rollout: Rollout, reader: Participant, zone: str) -> list[str]:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import struct
 from collections import defaultdict, deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -178,9 +179,19 @@ class Window:
     containerd has written them, so that peers can read them meanwhile.
     """
 
-    def __init__(self, layout: Layout, offset: int, run_bytes: dict[str, int] | None = None) -> None:
-        """A node's windows share `run_bytes`, the size of each source's runs, so that links start warm."""
+    def __init__(
+        self,
+        layout: Layout,
+        offset: int,
+        run_bytes: dict[str, int] | None = None,
+        on_run: Callable[[str, int, float, float], None] = lambda *_: None,
+    ) -> None:
+        """A node's windows share `run_bytes`, the size of each source's runs, so that links start warm.
+
+        `on_run` gets the source, the bytes and the seconds of each run that arrives, and the time.
+        """
         self.layout, self._run_bytes = layout, {} if run_bytes is None else run_bytes
+        self._on_run = on_run
         self.links: dict[str, Link] = {}
         self.pieces: dict[int, bytes] = {}
         self.have = 0
@@ -255,7 +266,9 @@ class Window:
         if offer.sent != NONE or link.taking == NONE:  # otherwise the offer crossed this reader's take
             link.taking, link.is_asking = NONE, False
         if offer.sent.length:
-            fitting = int(offer.sent.length * RUN_SECONDS / max(now - link.asked_at, 1e-6))
+            seconds = max(now - link.asked_at, 1e-6)
+            self._on_run(link.source, self.layout.length_of(*offer.sent), seconds, now)
+            fitting = int(offer.sent.length * RUN_SECONDS / seconds)
             link.longest = self._limited(min(fitting, 2 * link.longest))
             self._run_bytes[link.source] = min(fitting, link.longest) * self.layout.piece_size
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.bandwidth import SLOW_RATIO, Bandwidth
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
 from spegel_gossip.swarm.mesh import SOURCES
 from spegel_gossip.swarm.messages import TICK_INTERVAL, PullReport, Turn
@@ -68,6 +69,7 @@ class Trial(NamedTuple):
     """The bytes that the peers had under way when the trial began. They count in the peers' favour."""
 
     holders: frozenset[str]
+    origins: tuple[str, ...]
 
 
 @dataclass(slots=True)
@@ -108,13 +110,15 @@ class Pull:
         pull_id: int,
         upstream: Upstream,
         history: History,
+        bandwidth: Bandwidth,
         now: float,
         *,
         waited: float,
         on_decision: Callable[[Pull, Decision], None],
     ) -> None:
         self.id = pull_id
-        self.upstream, self._history, self._on_decision = upstream, history, on_decision
+        self.upstream, self._on_decision = upstream, on_decision
+        self._history, self._bandwidth = history, bandwidth
         self.state, self._cause = State.READING, Reason.LATE
         self.fallback = upstream.fallback
         self.schedule = Schedule(waited)
@@ -140,6 +144,9 @@ class Pull:
 
         self._downloads: BoundedTable[Digest, Fetch | Lease] = BoundedTable(MAX_BLOBS)
         """The latest request for each blob, or its lease once that has delivered."""
+
+        self._is_tested = bandwidth.is_tested(upstream.registry, now)
+        """Only earlier pulls count. Otherwise a slow spell would make each new lease holder look slow."""
 
         self._manifests = 0
         self._writes = WriteTimer()
@@ -217,7 +224,7 @@ class Pull:
             self._move(Reason.REGISTRY_FAILED, now)
         elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
             in_transit = sum(one.in_transit for one in self._reading() if one.has_bytes or one is fetch)
-            self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders))
+            self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders), fetch.origins)
             self._tally.trials += 1
             self._tally.spent += fetch.remaining
             self._move(Reason.TRIAL_STARTED, now)
@@ -264,6 +271,22 @@ class Pull:
         if self.state is not State.LEFT:
             return False
         return not self.slow_holders or (fetch.has_deal and self.slow_holders.issuperset(fetch.holders))
+
+    def limit(self, now: float) -> float:
+        """Return the best rate that this node has ever reached, or infinity if it may be faster."""
+        return max(self._history.capacity, self._bandwidth.best(now)) if self._is_tested else math.inf
+
+    def outpaces_origins(self, fetch: Fetch, wait: float, now: float) -> bool:
+        """Return whether a request's entry points are known to be too slow to begin with them.
+
+        By their own limits, they need `wait` seconds more.
+        """
+        if self.fallback is not Fallback.WHEN_LATE or fetch.has_begun or fetch.is_small:
+            return False
+        wait = max(wait, fetch.remaining / (self._bandwidth.beaten_rate(fetch.origins, now) or math.inf))
+        rates = self._history.expected(self.upstream.registry, now)
+        at_registry = rates.latency + fetch.remaining / min(rates.for_requests(1), self.limit(now))
+        return rates.total < math.inf and wait > SLOW_RATIO * at_registry
 
     def has_failed(self, source: str) -> bool:
         return source in self._failures
@@ -376,7 +399,25 @@ class Pull:
             return None
         if rates.total < math.inf and schedule.is_late(self._spare(now)):
             return Reason.LATE
-        return Reason.UNMEASURED if not is_measured and schedule.may_be_late(work) else None
+        if is_measured:
+            return None
+        if (link := self._unused_link(now)) and schedule.spare(work, Rates(link, link)) <= 0:
+            return Reason.LATE
+        return Reason.UNMEASURED if schedule.may_be_late(work) else None
+
+    def _unused_link(self, now: float) -> float | None:
+        """Return the rate of this node's link, if the entry points' own links hold the pull far below it.
+
+        Behind a slow registry, an entry point sends its pieces as fast as any peer, and is idle in between.
+        """
+        reading = self._reading()
+        slow = self._bandwidth.slow_rate({name for fetch in reading for name in fetch.origins}, now)
+        if slow is None:
+            return None
+        flow = sum((one.offset - one.start) / max(TICK_INTERVAL, now - one.started_at) for one in reading)
+        # An entry point has about as many readers as a reader has sources.
+        uplink, link = slow * max(len(fetch.sources) for fetch in reading), self._bandwidth.best(now)
+        return link if uplink <= WIN_RATIO * flow and SLOW_RATIO * flow <= link else None
 
     # Trials.
 
@@ -401,7 +442,7 @@ class Pull:
     def _judge_trial(self, now: float) -> None:
         if self.trial is None:
             return
-        lease, in_transit, holders = self.trial
+        lease, in_transit, holders, origins = self.trial
         # A trial that takes far longer for one write than the peers would must not keep the others waiting.
         write_seconds = self._expected(now).latency + STEP_BYTES / max(1.0, self._peers.mean())
         timeout = min(PATIENCE, TRIAL_GRACE + write_seconds)
@@ -411,6 +452,7 @@ class Pull:
         if is_measuring and not is_over:
             return
         if lease.rate > WIN_RATIO * self._peers.mean(plus=in_transit):
+            self._bandwidth.beaten(origins, now)
             self._trial_rate = lease.rate if is_measuring and lease.rates else 0.0
             can_wait = self._history.is_measured(self.upstream.registry, now) and self._can_wait(now)
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)

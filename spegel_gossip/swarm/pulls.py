@@ -9,6 +9,7 @@ from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.history import History
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
@@ -50,6 +51,7 @@ class Pulls:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
         self.history = History(name_hash(name))
+        self.bandwidth = Bandwidth()
         self.active: dict[int, _Entry] = {}
         self.checks: list[tuple[Pull, Digest]] = []
         """The blobs whose registry the driver must probe. It passes each result to `checked`."""
@@ -92,7 +94,13 @@ class Pulls:
             others = (entry.pull for entry in self.active.values() if entry.active_at >= self._ticked_at)
             waited = max([0.0, *(other.schedule.behind for other in others)])
             pull = Pull(
-                next(self._ids), upstream, self.history, now, waited=waited, on_decision=self._decided
+                next(self._ids),
+                upstream,
+                self.history,
+                self.bandwidth,
+                now,
+                waited=waited,
+                on_decision=self._decided,
             )
             owner = self._choose_owner(pack_key(Digest.of(upstream.registry.encode())), now)
             self._latest[upstream], self.active[pull.id] = pull, _Entry(pull, owner, now)
@@ -118,9 +126,15 @@ class Pulls:
         self._ingested += count
         rates = lease.written(offset, now, total=self._ingested)
         if entry := self.active.get(lease.fetch.pull_id):
-            if rates and entry.pull.upstream.registry:
-                self.history.measured(entry.pull.upstream.registry, rates, now)
+            if rates and lease.stopwatch and (registry := entry.pull.upstream.registry):
+                self.history.measured(registry, rates, now)
+                self.bandwidth.lap_timed(registry, lease.stopwatch.seconds, now)
             entry.pull.ingested(lease, count, now)
+
+    def limit_of(self, fetch: Fetch, now: float) -> int:
+        """Return the value for `Report.limit`."""
+        limit = entry.pull.limit(now) if (entry := self.active.get(fetch.pull_id)) else math.inf
+        return math.ceil(limit) if limit < math.inf else 0
 
     def lease_failed(self, lease: Lease, now: float) -> None:
         if entry := self.active.get(lease.fetch.pull_id):

@@ -70,6 +70,9 @@ class Fetch:
 
     sources: tuple[str, ...] = ()
     holders: tuple[str, ...] = ()
+    origins: tuple[str, ...] = ()
+    """The entry points behind the sources, if the owner has named them."""
+
     is_queued: bool = False
     wants_pieces: bool = False
     failed: dict[str, Failure] = field(default_factory=dict)
@@ -104,13 +107,13 @@ class Fetch:
         return self.offset > self.start
 
     @property
-    def remaining(self) -> int:
-        return max(0, self.size - self.offset)
-
-    @property
     def has_begun(self) -> bool:
         """Whether the request can no longer be declined, so that its response could only end early."""
         return self.has_bytes or self.has_early_headers
+
+    @property
+    def remaining(self) -> int:
+        return max(0, self.size - self.offset)
 
     @property
     def in_transit(self) -> int:

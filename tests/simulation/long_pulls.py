@@ -235,3 +235,17 @@ config_wins_a_trial = Scenario(  # node 0 has its lease, and node 2 has the laye
         Pull(5.3, 1, APP.name),
     ),
 )
+BUSY = Image("registry.test/busy:v1", layers("busy", 7 * MB, 13 * MB))
+unpacking_shares_busy_cpus = measured(
+    [Node(down=100, unpack=33, ingest=165)] * 3,
+    BUSY,
+    *(NodeFault(4, node, "cpu busy", time_slice=0.01) for node in range(3)),
+    *herd(BUSY, range(3)),
+)
+THIRTY = Image("registry.test/thirty:v1", layers("thirty", 30 * MB))
+slow_node_leads_the_first_herd = Scenario(
+    (Node(down=20), *[Node(down=200)] * 2), (THIRTY,), (*herd(THIRTY, [0], 0), *herd(THIRTY, [1, 2], 0.25))
+)
+slow_registry_in_the_first_herd = replace(
+    slow_node_leads_the_first_herd, nodes=(Node(down=200),) * 3, registries=(Registry(rate=20),)
+)

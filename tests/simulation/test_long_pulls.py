@@ -48,6 +48,9 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("lease_holder_is_slow_and_a_trial_hangs", 3),
         ("config_wins_a_trial", 0),
         ("first_herd", 1.05),
+        ("unpacking_shares_busy_cpus", 1),
+        ("slow_node_leads_the_first_herd", 2),
+        ("slow_registry_in_the_first_herd", 1),
         ("crossed_leases_queue_again", 1),
     ],
 )

@@ -152,6 +152,35 @@ def test_a_slow_node_with_the_leases_costs_a_second_copy_and_little_time(first, 
     assert ours.copies(image) <= 2
 
 
+@pytest.mark.parametrize("layers", [[20 * MB] * 3, [MB, 60 * MB]], ids=["three", "dominant"])
+@pytest.mark.parametrize("first", [(40, 40), (400, 20)])
+def test_a_first_herd_leaves_a_slow_link_and_the_next_does_not_wait_for_it(first, layers):
+    ours, theirs = (cluster(4, first=first, registry=10_000, has_mirrors=has) for has in (True, False))
+    bounds = {"first": lambda seconds: 2 * seconds + 3, "next": lambda seconds: 1.25 * seconds}
+    for name, bound in bounds.items():
+        image = Image.of(name, layers)
+        seconds, alone = (seconds_of_others(cold(one, image, head_start=0.25)) for one in (ours, theirs))
+
+        assert seconds <= bound(alone)
+        assert ours.copies(image) <= 2
+        for node in (*ours.nodes.values(), *theirs.nodes.values()):
+            node.started_at = None
+
+
+@pytest.mark.parametrize(("count", "registry"), [(4, 200), (8, 130), (12, 80)])
+def test_a_first_herd_does_not_take_a_slow_registry_for_a_slow_link(count, registry):
+    swarm = cold(cluster(count, registry=registry), LAYER)
+    swarm.run()
+    assert swarm.copies(LAYER) == 1
+
+
+def test_nodes_that_are_equally_slow_share_one_copy():
+    swarm = cluster(5, rate=40, first=(400, 400)).measure_registry()
+    swarm.pull(list(swarm.nodes.values())[1:], image := Image.of("app", [10 * MB] * 2))
+    swarm.run()
+    assert swarm.copies(image) == 1
+
+
 @pytest.mark.parametrize("reason", ["the setting", "blobs fail"])
 def test_a_slow_holder_is_kept(reason):
     swarm = warm(cluster(3, first=(400, 40)).measure_registry(), image := Image.of("app", [20 * MB]))

@@ -42,12 +42,17 @@ MESSAGES = {
         ),
         "turn": Turn(1, SOLO, True, (), 8, 9, Sample(1, 2), 12),
     },
+    "0.8.0": {
+        "report": Report(1, KEY, NodeRole.FETCHING, 2, 3, True, (4,), False, False, True, True, 2, 5_000),
+        "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), True, False, 6_000),
+    },
 }
+LATEST = {name: release for release in MESSAGES for name, message in MESSAGES[release].items() if message}
 
 
-@pytest.mark.parametrize("name", MESSAGES["0.6.0"])
+@pytest.mark.parametrize("name", LATEST)
 def test_a_message_keeps_its_bytes(name):
-    assert encode(MESSAGES["0.6.0"][name]).hex() == GOLDEN["0.6.0"][name]
+    assert encode(MESSAGES[LATEST[name]][name]).hex() == GOLDEN[LATEST[name]][name]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,98 @@
+"""What a node knows about the speed of links: its own, and those of its sources.
+
+A source sends only pieces that it has already, so a run shows the link's rate and not the registry's.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Final
+
+from spegel_gossip.swarm.history import CAP_TTL, HISTORY_TTL, LAP_SECONDS, MAX_REGISTRIES
+from spegel_gossip.swarm.pieces import MAX_PIECE
+from spegel_gossip.util.bounded import BoundedTable
+
+SLOW_RATIO: Final = 3.0
+"""A node is slow for a peer that is this many times faster. A long pull would be late behind it."""
+
+MIN_RUNS: Final = 3
+MAX_RUNS: Final = 8
+"""A source's usual rate is the median of its latest runs."""
+
+SUSTAINED_SECONDS: Final = LAP_SECONDS / 2
+"""A download that ends sooner may not have reached the node's limit."""
+
+MAX_TIMED_SOURCES: Final = 256
+
+
+@dataclass(slots=True)
+class _TimedSource:
+    runs: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_RUNS))
+    usual: float = 0.0
+    best: float = 0.0
+    """Only long runs count, because a rate limiter lets a short burst through."""
+
+    timed_at: float = -math.inf
+    beaten_at: float = -math.inf
+    """When a trial last beat the source while its link was slow."""
+
+
+class Bandwidth:
+    """Rates are bytes per second."""
+
+    def __init__(self) -> None:
+        self._sources: BoundedTable[str, _TimedSource] = BoundedTable(MAX_TIMED_SOURCES)
+        self._sustained_at: BoundedTable[str, float] = BoundedTable(MAX_REGISTRIES)
+
+    def run_timed(self, name: str, count: int, seconds: float, now: float) -> None:
+        source = self._sources[name] = self._source(name, now)
+        source.runs.append(rate := count / seconds)
+        source.usual = median(source.runs) if len(source.runs) >= MIN_RUNS else 0.0
+        source.best, source.timed_at = max(source.best, rate * (count >= MAX_PIECE)), now
+
+    def lap_timed(self, registry: str, seconds: float, now: float) -> None:
+        if seconds >= SUSTAINED_SECONDS:
+            self._sustained_at[registry] = now
+
+    def beaten(self, names: Collection[str], now: float) -> None:
+        """Record that the registry was faster than these sources."""
+        for name in names:
+            if self.slow_rate([name], now):
+                self._sources[name].beaten_at = now
+
+    def best(self, now: float) -> float:
+        """Return the best rate of any link, which this node's own link can therefore carry."""
+        return max((source.best for source in self._fresh(now)), default=0.0)
+
+    def is_tested(self, registry: str, now: float) -> bool:
+        """Return whether this node could have reached its limit, at this registry or with two peers."""
+        is_sustained = now < self._sustained_at.get(registry, -math.inf) + HISTORY_TTL
+        return is_sustained or sum(source.best > 0 for source in self._fresh(now)) > 1
+
+    def slow_rate(self, names: Collection[str], now: float) -> float | None:
+        """Return the usual rate of the fastest of some sources, if other links are far faster.
+
+        They must be so both usually and at their best, because a run's rate depends on what shares the link.
+        """
+        sources = [self._source(name, now) for name in names]
+        if not (sources and all(source.usual for source in sources)):
+            return None
+        usual, best = max(source.usual for source in sources), max(source.best for source in sources)
+        is_outdone = any(other.usual >= SLOW_RATIO * usual for other in self._fresh(now))
+        return usual if is_outdone and self.best(now) >= SLOW_RATIO * best else None
+
+    def beaten_rate(self, names: Collection[str], now: float) -> float | None:
+        """Return `slow_rate` if a trial has also beaten each of the sources lately."""
+        were_beaten = all(now < self._source(name, now).beaten_at + CAP_TTL for name in names)
+        return self.slow_rate(names, now) if were_beaten else None
+
+    def _source(self, name: str, now: float) -> _TimedSource:
+        source = self._sources.get(name)
+        return source if source is not None and now < source.timed_at + HISTORY_TTL else _TimedSource()
+
+    def _fresh(self, now: float) -> list[_TimedSource]:
+        return [source for source in self._sources.values() if now < source.timed_at + HISTORY_TTL]
