@@ -1,11 +1,20 @@
 """Nodes that pull one image at different times read from those that began before them."""
 
+import threading
+from contextlib import closing
+from http import HTTPStatus
+
+import pytest
+
 from e2e import herds
 from e2e.herds import Herd, Links
 from lab import images
 from lab.cluster import Lab
+from lab.front import Front, delay
 from lab.images import Artifact
 from lab.once import assert_sent_once
+from lab.process import wait_until
+from spegel_gossip.swarm.slots import QUEUE_TIMEOUT
 
 NODES = 4
 LINKS = Links(registry=200.0, node=400.0)
@@ -59,3 +68,35 @@ def test_one_node_that_pulls_alone_fetches_everything_once(lab: Lab) -> None:
     assert herd.result().failed == []
     assert herd.result().egress == 1.0
     assert sum(value for name, value in alone.metrics().items() if name.endswith("_yields_total")) == 0
+
+
+@pytest.mark.parametrize("status", [403, pytest.param(429, marks=pytest.mark.matrix)])
+def test_a_node_that_waited_for_a_refused_layer_reports_the_registrys_status(lab: Lab, status: int) -> None:
+    """The second node's own lease has no byte for a while, which must not end its other request."""
+    first, second = lab.nodes[:2]
+    _, refused, delayed = images.image(940 + status, [images.MIB] * 2).blobs
+    layers = [(blob, blob.digest) for blob in (refused, delayed)]
+    names = [
+        lab.registry.push(images.image_of(layers[:count], f"{status}-{count}", "amd64"), f"herd/of{count}")
+        for count in (1, 2)
+    ]
+    herds.start(lab)
+
+    def rule(request):
+        if request.method == "GET" and request.path.endswith(str(delayed.digest)):
+            delay(5 * QUEUE_TIMEOUT)(request)
+            has_waited.set()
+        elif request.method == "GET" and request.path.endswith(str(refused.digest)):
+            has_waited.wait(20)
+            return status
+        return None
+
+    has_waited, logs = threading.Event(), [lab.directory / f"refused-{one}.log" for one in (1, 2)]
+    with closing(Front(lab.registry)) as front, front.intercepting(rule):
+        pulls = [first.containerd.begin_pull(names[0], log=logs[0])]
+        wait_until(lambda: str(refused.digest) in str(front.requests), what="the first lease")
+        pulls.append(second.containerd.begin_pull(names[1], log=logs[1]))
+        wait_until(lambda: not any(pull.is_running() for pull in pulls), what="the pulls to fail")
+
+    for log in logs:
+        assert f"{status} {HTTPStatus(status).phrase}" in log.read_text().strip().splitlines()[-1]
