@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import count
 
 from benchmarks import contestants
+from benchmarks.busy import busy_cpus
 from benchmarks.harness import Bench, run
 from e2e import herds
 from e2e.herds import Herd, HerdResult, Links
@@ -83,16 +83,6 @@ def _pause(pid: int, seconds: float) -> None:
         os.kill(pid, signal.SIGCONT)
 
 
-@contextmanager
-def _busy_cpus() -> Iterator[None]:
-    """Run sixteen busy loops on each core. Each has its own session, as the lab's programs do."""
-    with ExitStack() as stack:
-        for _ in range(16 * len(os.sched_getaffinity(0))):
-            loop = subprocess.Popen(["sh", "-c", "ulimit -t 60; while :; do :; done"], start_new_session=True)
-            stack.callback(stack.enter_context(loop).kill)
-        yield
-
-
 def holder_pauses(lab: Lab) -> HerdResult:
     _measure_registry(lab)
     return _pull(_held(lab), lab.nodes[1:2], partial(_pause, lab.nodes[0].process.pid, 3))
@@ -143,14 +133,14 @@ def registry_recovers(lab: Lab) -> HerdResult:
 def busy_herd(lab: Lab) -> HerdResult:
     _measure_registry(lab, FAST_LINK)
     herd = _new_herd(lab, LAYERS)
-    with _busy_cpus():
+    with busy_cpus(16):
         return _pull(herd, lab.nodes)
 
 
 def busy_readers(lab: Lab) -> HerdResult:
     _measure_registry(lab, FAST_LINK)
     herd = _held(lab)
-    with _busy_cpus():
+    with busy_cpus(16):
         return _pull(herd, lab.nodes[1:])
 
 

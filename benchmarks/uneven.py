@@ -1,10 +1,10 @@
 """Real containerds pull one image while a node or a link between sites is slow.
 
 Parts are named CASE-CONTESTANT, such as `slow_link-ours`. The cases are `slow_link`, `slow_link_first`,
-`slow_upload`, `slow_upload_first`, `quarter_link_first`, `small_image_first`, `sites`, `uniform`, `all_slow`,
-`slow_holder`, `slow_holder_small_layers` and `quarter_holder`. In the `_first` cases the slow node starts
-first; otherwise all nodes start together. The contestants are `no_mirror`, `spegel`, `ours`, and `mixed`, in
-which every other node runs the checkout at $BEFORE.
+`slow_upload`, `slow_upload_first`, `quarter_link_first`, `small_image_first`, `large_layers_first`, `sites`,
+`uniform`, `all_slow`, `slow_holder`, `slow_holder_small_layers` and `quarter_holder`. In the `_first` cases
+the slow node starts first; otherwise all nodes start together. The contestants are `no_mirror`, `spegel`,
+`ours`, and `mixed`, in which every other node runs the checkout at $BEFORE.
 """
 
 from __future__ import annotations
@@ -38,6 +38,15 @@ CASES = {
     "slow_upload_first": replace(SLOW_UPLOAD, head_start=HEAD_START),
     "quarter_link_first": replace(SLOW_LINK, slow_link=(100.0, 100.0), head_start=HEAD_START),
     "small_image_first": replace(SLOW_LINK, layers=(7 * MB,) * 4, head_start=HEAD_START),
+    "large_layers_first": replace(
+        SLOW_LINK,
+        nodes=4,
+        links=Links(registry=10_000.0, node=400.0),
+        layers=(20 * MB,) * 3,
+        head_start=HEAD_START,
+        has_next_image=True,
+        max_ratios={},
+    ),
     "sites": Case(
         nodes=6, has_sites=True, limits={"copies between sites": 1.2}, max_ratios={"no_mirror": 1.0}
     ),
