@@ -19,11 +19,11 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.mirror_use import check_port
-from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.decline import decline_test
 from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
@@ -82,14 +82,10 @@ class PullProof:
         """For each running test pull, whether it has reached the mirror."""
 
     async def intercept(
-        self,
-        request: ManifestRequest | BlobRequest,
-        *,
-        is_head: bool,
-        containerd: ContainerdRelease | None,  # noqa: ARG002 - an `Interceptor`
+        self, request: ManifestRequest | BlobRequest, head: Request
     ) -> RegistryResponse | None:
         """Record and decline the first request of a test pull."""
-        if not is_head or request.name not in self._was_requested:
+        if head.method != "HEAD" or request.name not in self._was_requested:
             return None
         self._was_requested[request.name] = True
         return decline_test(request)

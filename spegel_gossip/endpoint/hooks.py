@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.responses import RegistryResponse
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
@@ -33,6 +33,6 @@ class Interceptor(Protocol):
     """Starts test pulls through containerd, and responds to their requests, which leave no other trace."""
 
     async def intercept(
-        self, request: ManifestRequest | BlobRequest, *, is_head: bool, containerd: ContainerdRelease | None
+        self, request: ManifestRequest | BlobRequest, head: Request
     ) -> RegistryResponse | None:
         """Return the response, or None if the request belongs to another pull."""

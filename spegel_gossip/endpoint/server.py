@@ -214,11 +214,8 @@ class RegistryServer:
             parsed, client = self._parse(request, client)
             kind = _KINDS[type(parsed)]
             if not isinstance(parsed, ApiRequest):
-                is_head = request.method == "HEAD"
                 for interceptor in self._interceptors:
-                    if response := await interceptor.intercept(
-                        parsed, is_head=is_head, containerd=containerd
-                    ):
+                    if response := await interceptor.intercept(parsed, request):
                         return response
                 if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
                     return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)

@@ -18,12 +18,13 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.endpoint.clients import ContainerdRelease
+from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, url_at
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeResult
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
@@ -58,15 +59,15 @@ class _Test:
     ended_at: float = -math.inf
     has_download: bool = False
 
-    def redirect(self, request: ManifestRequest | BlobRequest) -> str:
+    def redirect(self, request: ManifestRequest | BlobRequest, *, is_head: bool) -> str:
         """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
         failure, route = self.failure, "manifests"
         if isinstance(request, BlobRequest):  # If a cache has had the first turn, the registry gets this one.
             if failure.server is None or failure.server.endpoint == failure.endpoint:
                 return ""
             failure, route = failure.server, "blobs"
-        self.requests[route] += 1
-        # containerd repeats its request here when the host responds with a challenge.
+        self.requests[route] += is_head
+        # containerd repeats its HEAD here when the host responds with a challenge.
         if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
             self.end(Opinion.DISAGREES)
         if (host := failure.endpoint) is None or self.scope.cancel_called:
@@ -125,19 +126,23 @@ class ContainerdOpinion:
             await self._discard(test.digest)
 
     async def intercept(
-        self, request: ManifestRequest | BlobRequest, *, is_head: bool, containerd: ContainerdRelease | None
+        self, request: ManifestRequest | BlobRequest, head: Request
     ) -> RegistryResponse | None:
         test = self._tests.get(request.registry)
         if test is None or request.name.digest != test.digest:
             return None
-        if not is_head:
+        # A download accepts one media type. Other GETs fetch the text of a 403, or a missing length.
+        if head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
             # A host claims to have the digest, as a web page does. The pull ends before it stores that.
             test.has_download = True
             test.end(Opinion.AGREES)
             await test.done.wait()
+        containerd = ContainerdRelease.of(user_agent_of(head))
         # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
         harmless = f"{MESSAGE_SCHEME}:test" if containerd and containerd.ranks_errors else ""
-        return decline_test(request, location=test.redirect(request) or harmless)
+        return decline_test(
+            request, location=test.redirect(request, is_head=head.method == "HEAD") or harmless
+        )
 
 
 def _interpret(error: PullFailedError, failure: ProbeResult) -> Opinion:

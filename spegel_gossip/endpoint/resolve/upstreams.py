@@ -431,7 +431,9 @@ class Upstreams:
         best = self._progress(registry)
         if result.outcome.is_failure:
             return not is_outage(result.progress, best)
-        return result is not _NO_RESULT and best < Progress.RESPONDED
+        # A check that has given up says nothing about the more patient probe that follows a pull.
+        latest = self._registries.get(registry, _Registry()).latest
+        return latest is not None and not latest.depth.is_check and best < Progress.RESPONDED
 
     # -- verdicts -------------------------------------------------------------------------------
 
