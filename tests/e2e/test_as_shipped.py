@@ -10,11 +10,10 @@ import pytest
 
 from integration.net.wire.certificates import Authority
 from lab import images
-from lab.containerd import containerd_build
 from lab.front import Front
-from lab.kubelet import back_off, enable_cri, pull
+from lab.kubelet import enable_cri, pull
 from lab.platforms import CERTS, DEPLOY, DISCARDS, DOCKER_CERTS, MIRROR, PLATFORMS, Platform, gke_file
-from lab.process import run, wait_until
+from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 from lab.shipped import herd_copies
 from lab.stock_registry import SYSTEM_CAS
@@ -24,7 +23,6 @@ SINCE = "2.2.6"
 
 LOGIN = (USER, PASSWORD)
 LOCAL_PULLS = "max_concurrent_downloads = 10"
-OLD_ADDRESS = "10.77.9.9"
 
 
 def matrix(*values):
@@ -137,73 +135,6 @@ def test_a_healthy_cache_behind_the_mirror_decides_while_the_registry_fails(lab,
     lab.registry.stop()
     assert (pull(node, name, LOGIN).image_id is None) == (kind == "unmounted")
     assert ("cannot read /etc/else" in str(node.problems())) == (kind == "unmounted")
-
-
-@pytest.mark.parametrize(
-    "case", ["refused", *map(matrix, ["dropped", "public", "private CA", "containerd 1.6"])]
-)
-def test_the_registry_decides_after_it_gets_a_new_address_in_etc_hosts(lab, boot, monkeypatch, case):
-    if case == "containerd 1.6":
-        monkeypatch.setattr(lab, "build", containerd_build("debian"))
-    address, name = lab.registry.namespace.address, f"{HOST}/team/app:latest"
-    files = {"/etc/hosts": lab.registry.hosts_file.read_text().replace(address, OLD_ADDRESS)}
-    lab.registry.start(is_private=case != "public")
-    (node,) = boot(
-        Platform(None, CERTS, files=files | (private_ca(lab, CERTS) if case == "private CA" else {})), 1
-    )
-    forward = f"OUTPUT -t nat -d {OLD_ADDRESS} -j DNAT --to-destination {address}".split()
-    node.namespace.run("iptables", "-A", *forward)
-    node.namespace.run(
-        "iptables", "-I", "OUTPUT", "-d", OLD_ADDRESS, "-j", "DROP" if case == "dropped" else "REJECT"
-    )
-    lab.start_nodes(nodes=[node])
-    push(lab, 5)
-    hold(node, name, LOGIN)
-    new = push(lab, 6)
-
-    run("sed", "-i", f"s/{OLD_ADDRESS}/{address}/", str(node.path("/etc/hosts")))
-    back_off()  # containerd caches the file for 5 s
-    node.namespace.run("iptables", "-D", *forward)
-
-    assert pull(node, name).image_id == (new if case == "public" else None)
-    assert pull(node, name, LOGIN).image_id == new
-    assert f"containerd reaches {HOST} but the mirror's probes do not" in str(node.problems())
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("case", ["dropped", "token service", "private CA", "containerd 1.6"])
-def test_containerd_confirms_a_real_outage(lab, boot, monkeypatch, request, case):
-    if case == "containerd 1.6":
-        monkeypatch.setattr(lab, "build", containerd_build("debian"))
-    (node,) = boot(Platform(None, CERTS, files=private_ca(lab, CERTS) if case == "private CA" else {}), 1)
-    lab.start_nodes(nodes=[node])
-    image, name = push(lab, 9), f"{HOST}/team/app:latest"
-    hold(node, name)
-
-    if case == "dropped":
-        rule = f"OUTPUT -d {lab.registry.namespace.address} -j DROP".split()
-        node.namespace.run("iptables", "-I", *rule)
-        request.addfinalizer(lambda: node.namespace.run("iptables", "-D", *rule))
-    else:
-        monkeypatch.setattr(lab.registry.tokens, "failure", 503)
-        pull(node, name)
-        back_off()
-
-    assert pull(node, name).image_id == image
-
-
-@pytest.mark.matrix
-def test_a_rate_limit_is_covered_where_docker_hub_is_listed_as_a_host(lab, boot, monkeypatch):
-    (node,) = boot(PLATFORMS["microk8s"], 1)
-    lab.start_nodes(nodes=[node])
-    image, name = push(lab, 7), "docker.io/team/app:latest"
-    hold(node, name)
-
-    monkeypatch.setattr(lab.registry.tokens, "anonymous_failure", 429)
-    pull(node, name)
-    back_off()
-
-    assert pull(node, name).image_id == image
 
 
 def test_the_old_copy_of_a_moved_store_is_not_used(lab, boot):

@@ -113,17 +113,6 @@ def bench(cri_lab, monkeypatch, tmp_path):
         yield bench
 
 
-def test_a_single_503(bench):
-    front = bench.front()
-    bench.start(front.url)
-    new = bench.hold_then_move()
-
-    for node in (bench.puller, bench.control):
-        errors = iter([503])
-        front.rule = lambda _request, errors=errors: next(errors, None)
-        assert pull(node, bench.name("v1"), LOGIN) == result(new)
-
-
 def serve_names(server, address, lost):
     with suppress(OSError):
         while (received := server.recvfrom(512))[0]:
@@ -339,27 +328,6 @@ def test_503_behind_a_ca_that_only_containerd_has(bench):
     bench.start(front.url)
     image = bench.hold("v1")
     front.rule = lambda _request: 503
-
-    bench.assert_covered(image)
-
-
-def test_a_server_that_is_a_web_site(bench):
-    registry, site = bench.front(), bench.front()
-    site.rule = lambda _request: WEB_PAGE
-    bench.start(registry.url, site.url)
-    image = bench.hold("v1")
-    registry.close()
-
-    bench.assert_covered(image)
-
-
-def test_a_cache_that_answers_404_while_the_registry_is_down(bench):
-    cache, registry = bench.front(), bench.front()
-    bench.start(cache.url, registry.url)
-    image = bench.hold("v1")
-    wait_until(lambda: registry.requests, what="the check of the registry behind the cache")
-    cache.rule = lambda request: 404 if request.is_manifest else None
-    registry.close()
 
     bench.assert_covered(image)
 

@@ -25,6 +25,7 @@ trap 'exit 130' INT TERM
 run sh scripts/test
 run sh scripts/test newest-python
 run sh scripts/test e2e
+run sh scripts/test twin
 run "$venv/bin/pytest" -q tests/chaos
 run sh scripts/test deploy
 run sh scripts/test browser

@@ -1,0 +1,12 @@
+# Two real containerds, with and without the mirror, on drawn nodes and registries.
+#
+# Fails if a pull differs in a way that the manual does not list. Needs root, and Go 1.26 for containerd and helm.
+#   scripts/test twin                       the fixed seeds and examples, as CI runs them
+#   scripts/test twin SEED|FIRST-LAST|FILE.py [--containerd VERSION] [--jobs N] [--quick] [--shrink] [--logs DIR] [-v]
+need_lab
+ensure_venv
+sh scripts/make containerd 2.4.3
+sh scripts/make helm
+# The scenarios mostly wait, so more run at once than there are processors.
+[ $# -gt 0 ] || exec "$venv/bin/pytest" -q -n 4 --timeout 600 -m "not matrix" tests/twin
+PYTHONPATH=tests:tests/support exec "$venv/bin/python" -u -m twin "$@"

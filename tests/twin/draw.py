@@ -1,0 +1,137 @@
+"""Turns a seed into a scenario. The dimensions are independent, so that they meet in unplanned ways."""
+
+import random
+from dataclasses import replace
+
+from twin.places import NAMES, SINGLE_NAMES
+from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, STATUSES, Change, Fault, Pull, Scenario, Setup, Story
+
+STORIES, QUICK_STORIES = 8, 4
+
+PLATFORMS = ("aks", "eks", "k0s", "k3s", "kubeadm", "microk8s", "rke2", "talos", "unit", "unit-k3s")
+_CHANGES = {
+    "tag moves": 8,
+    "registry moves, old address refuses": 3,
+    "registry moves, old address drops": 5,
+    "registry moves, old address fails": 2,
+    "hosts.toml is written again": 2,
+    "hosts.toml follows its folder": 2,
+    "certs.d is created again": 2,
+    "containerd restarts": 1,
+    "mirror restarts": 1,
+    "mirror dies": 1,
+    "pause": 1,
+    "loopback dropped": 1,
+}
+
+
+def draw(seed, *, is_quick=False):
+    """Return a seed's scenario. A quick one is shorter, and waits for no timeout of containerd."""
+    dice = _Dice(seed)
+    setup, stories = dice.setup(), []
+    for _ in range(QUICK_STORIES if is_quick else STORIES):
+        story = dice.story(setup, taken={one.name for one in stories} & SINGLE_NAMES)
+        stories.append(replace(story, steps=tuple(filter(_is_quick, story.steps))) if is_quick else story)
+    return Scenario(tuple(stories), setup)
+
+
+def _is_quick(step):
+    if isinstance(step, Change):
+        return step.what != "loopback dropped"
+    return not any(fault.response in LONG_FAULTS for fault in step.faults)
+
+
+class _Dice:
+    def __init__(self, seed):
+        self._rng = random.Random(seed)
+
+    def _chance(self, probability):
+        return self._rng.random() < probability
+
+    def _pick(self, weights):
+        return self._rng.choices(list(weights), list(weights.values()))[0]
+
+    def setup(self):
+        return Setup(
+            platform=self._rng.choice(PLATFORMS),
+            is_old_format=self._chance(0.25),
+            discards_layers=self._chance(0.2),
+            pulls_locally=self._chance(0.2),
+            header=self._pick({"none": 14, "X-Team": 2, "Authorization": 3, "User-Agent": 1}),
+            proxy=self._pick({"none": 8, "optional": 1, "required": 1}),
+        )
+
+    def story(self, setup, taken):
+        weights = dict.fromkeys(NAMES, 1) | {"name": 6, "name:port": 2, "Docker Hub": 3}
+        name = self._pick({name: weight for name, weight in weights.items() if name not in taken})
+        story = Story(
+            name=name,
+            access=self._pick({"open": 2, "public": 3, "private": 4, "members": 2, "Basic": 2}),
+            quirk=self._pick({"none": 12, "no digest": 1, "no HEAD": 1, "redirects": 2}),
+            has_node_login=self._chance(0.06),
+            streams_pages=self._chance(0.5),
+            has_cdn=self._chance(0.3),
+            in_etc_hosts=self._chance(0.5),
+            latency=self._pick({0.0: 3, 0.3: 1}),
+            layers=self._pick({1: 2, 2: 3, 4: 1, 15: 2}),
+            has_index=self._chance(0.3),
+            is_held=self._chance(0.6),
+        )
+        story = self._hub(story) if name == "Docker Hub" else self._own_registry(story)
+        if story.hosts_file not in {"none", "kubespray", "MicroK8s"} and self._chance(0.45):
+            caches = {"full": 2, "empty": 2, "slow to miss": 2, "dead": 1, "private": 1}
+            story = replace(story, cache=self._pick(caches), cache_resolves=self._chance(0.75))
+        # Without `server`, the containerd of k3s never contacts the registry. These containerds would.
+        if "k3s" in setup.platform or setup.platform == "rke2":
+            story = replace(story, hosts_file="k3s") if story.hosts_file == "Talos" else story
+        return replace(story, steps=tuple(self._steps(story)))
+
+    def _hub(self, story):
+        styles = {"none": 3, "server": 1, "kubespray": 2, "MicroK8s": 2, "k3s": 1, "Talos": 1}
+        return replace(story, hosts_file=self._pick(styles))
+
+    def _own_registry(self, story):
+        style = self._pick({"none": 10, "server": 4, "k3s": 3, "Talos": 1, "GKE": 1})
+        trusts = {"public": 12, "node's store": 2, "unknown": 0.5, "expired": 0.5}
+        trusts |= {"ca.crt": 2} if style == "none" else {"ca": 6, "skip_verify": 2}
+        # A name alone means TLS, except on loopback.
+        may_be_plain = story.is_loopback or style not in {"none", "GKE"}
+        return replace(
+            story,
+            hosts_file=style,
+            trust=self._pick(trusts),
+            speaks=self._pick({"TLS": 5, "both": 3, "HTTP": 2 if may_be_plain else 0.2}),
+            needs_header=style != "none" and self._chance(0.15),
+        )
+
+    def _steps(self, story):
+        for _ in range(self._rng.randint(4, 10)):
+            changes = [Change(self._pick(_CHANGES)) for _ in range(self._pick({0: 15, 1: 4, 2: 1}))]
+            yield from changes
+            # A fault would hide what a change does.
+            faults = self._pick({0: 20 if changes else 8, 1: 10, 2: 1})
+            yield Pull(
+                login=self._pick({"right": 6, "none": 3, "wrong": 1}),
+                by_digest=self._chance(0.2),
+                faults=tuple(self._fault(story) for _ in range(faults)),
+                is_retried=self._chance(0.1),
+                keeps_image=self._chance(0.1),
+            )
+
+    def _fault(self, story):
+        host = "cache" if story.cache != "none" and self._chance(0.25) else "registry"
+        response = self._pick(
+            dict.fromkeys(STATUSES, 2)
+            | {503: 5, "web page": 3, "slow": 3, "closed": 2, "refused": 3, "no such host": 1.5}
+            | dict.fromkeys(LONG_FAULTS, 0.8)
+        )
+        if response in NETWORK_FAULTS:
+            return Fault(response, host=host)
+        delays = {0.8: 2, 2.0: 2, 5.0: 0.5} if response == "slow" else {0.0: 5, 0.8: 1.5, 2.0: 1.5}
+        return Fault(
+            response,
+            self._pick({"all": 7, "name": 3, "token": 2, "manifest": 2, "blobs": 4, "layer": 1, "check": 1}),
+            host,
+            delay=self._pick(delays),
+            is_once=self._chance(0.1),
+        )

@@ -1,0 +1,91 @@
+"""Faults that pulls have had, and outages that the manual promises to cover, as fixed scenarios."""
+
+from twin.scenario import Change, Fault, Pull, Scenario, Setup, Story
+
+
+def _failing(*faults, **pull):
+    return (Pull(faults=faults, **pull),)
+
+
+_REFUSALS = (Pull(login="none"), Pull(login="wrong"), Pull(login="none", by_digest=True), Pull())
+
+mistakes = Scenario(
+    (
+        Story(_REFUSALS, access="private", is_held=False),
+        Story(_REFUSALS, access="Basic"),
+        Story(trust="expired", is_held=False),
+        Story(
+            tuple(
+                Pull(faults=(fault,), by_digest=by_digest)
+                for fault in (
+                    *(Fault(response) for response in (403, 404, 429, 503, "refused", "no such host")),
+                    Fault(502, "token"),
+                    Fault(429, "manifest"),
+                    *(Fault(status, "blobs") for status in (403, 404, 503)),
+                )
+                for by_digest in (False, True)
+            ),
+            access="private",
+            is_held=False,
+        ),
+        Story(_failing(Fault(403, "blobs", delay=2.0)), layers=15, is_held=False),
+        Story((Change("tag moves"), *_failing(Fault(503, is_once=True)))),
+        Story((Pull(), Pull(login="none")), access="private", hosts_file="server", needs_header=True),
+    )
+)
+
+schemes = Scenario(
+    tuple(
+        Story(name=name, speaks=speaks, access="Basic")
+        for name, speaks in [
+            ("name:80", "both"),
+            ("localhost", "both"),
+            ("localhost:port", "TLS"),
+            ("localhost:port", "HTTP"),
+            ("127.0.0.1:port", "both"),
+        ]
+    )
+)
+
+authorization_header = Scenario(
+    (Story((Pull(login="none"),), access="members", is_held=False),), Setup(header="Authorization")
+)
+
+own_user_agent = Scenario((Story(_REFUSALS, access="private"),), Setup(header="User-Agent"))
+
+outages = Scenario(
+    (
+        Story(_failing(Fault(503)), name="Docker Hub", access="public", hosts_file="kubespray"),
+        Story(_failing(Fault("web page")), access="private", streams_pages=True),
+        Story(_failing(Fault(503, delay=0.8)), access="private"),
+        Story(_failing(Fault(503, "token")), access="private", trust="ca.crt"),
+        Story(_failing(Fault("refused")), hosts_file="server", cache="empty"),
+    )
+)
+
+moved_registries = Scenario(
+    tuple(
+        Story(
+            (Change(f"registry moves, old address {verb}"), Pull(login="none"), Pull()),
+            access="private",
+            in_etc_hosts=True,
+            **more,
+        )
+        for verb, more in [
+            ("drops", {"latency": 0.3}),
+            ("drops", {"hosts_file": "server", "needs_header": True}),
+            ("refuses", {"trust": "ca.crt"}),
+            ("fails", {"hosts_file": "server", "cache": "empty"}),
+        ]
+    )
+)
+
+long_waits = Scenario(
+    (
+        Story(hosts_file="server", cache="slow to miss", is_held=False),
+        Story(_failing(Fault(429, "token")), name="Docker Hub", access="public", hosts_file="MicroK8s"),
+        Story(_failing(Fault("dropped")), access="private"),
+        Story(_failing(Fault("silent")), access="private"),
+        Story((Change("loopback dropped"), Pull(), Pull())),
+    )
+)

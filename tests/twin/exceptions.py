@@ -1,0 +1,76 @@
+"""The only ways in which a pull may differ with the mirror. The manual prints this list."""
+
+from twin.oracle import ALLOWANCE, OUTAGES
+from twin.scenario import NETWORK_FAULTS
+
+
+def _outage_cover(attempt, difference):
+    situation, plain = attempt.situation, attempt.plain
+    is_public = attempt.story.access in {"open", "public"}
+    is_down = any(
+        fault.response in OUTAGES or (fault.response == 429 and is_public) for fault in attempt.lasting_faults
+    )
+    has_met_fault = any(one.met_fault for one in plain.requests) or any(
+        fault.response in NETWORK_FAULTS for fault in attempt.lasting_faults
+    )
+    expected = situation.current if attempt.pull.by_digest else situation.confirmed
+    is_covered = is_down and has_met_fault and not plain.is_resolved and attempt.mirrored.image == expected
+    return difference.kind == "not refused" and is_covered
+
+
+def _other_source(attempt, difference):
+    has_met_fault = bool(attempt.pull.faults)
+    is_allowed = attempt.mirrored.is_resolved and attempt.mirrored.image == attempt.situation.current
+    return difference.kind == "not refused" and has_met_fault and is_allowed
+
+
+def _hidden_cause(attempt, difference):
+    story = attempt.story
+    has_settings = story.trust in {"ca", "ca.crt", "skip_verify"} or story.needs_header or story.is_loopback
+    has_more_hosts = story.cache != "none" or story.hosts_file in {"Talos", "kubespray", "MicroK8s"}
+    # The mirror has waited for a check in vain, now or just before.
+    is_slow = "(timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1
+    has_many_failures = "left this download" in attempt.mirrored.error and story.layers > 5
+    is_unsafe = has_settings or has_more_hosts or attempt.setup.header == "Authorization"
+    has_reason = is_unsafe or is_slow or has_many_failures
+    return difference.kind == "other error" and attempt.mirrored.cause == "hidden" and has_reason
+
+
+def _dead_mirror(attempt, difference):
+    is_gone = attempt.situation.mirror in {"mirror dies", "loopback dropped"}
+    return difference.kind == "other error" and is_gone and attempt.mirrored.cause == "the mirror's port"
+
+
+def _wait_for_evidence(attempt, difference):
+    is_held = attempt.situation.at_peer or attempt.situation.may_be_local
+    is_in_doubt = attempt.lasting_faults or attempt.are_probes_blocked or attempt.retry
+    is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + 12 + ALLOWANCE
+    return difference.kind == "late" and is_held and is_in_doubt and is_bounded
+
+
+def _queue(attempt, difference):
+    has_failed_download = any(one.has_failed and one.step == "blobs" for one in attempt.plain.requests)
+    has_others = any(one.step == "blobs" and one.status == 200 for one in attempt.mirrored.requests)
+    return difference.kind == "late" and attempt.plain.error and has_failed_download and has_others
+
+
+def _new_firewall(attempt, difference):
+    situation = attempt.situation
+    is_new = situation.mirror == "loopback dropped" and situation.began_at - situation.changed_at < 6
+    is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + 30 + ALLOWANCE
+    return difference.kind == "late" and is_new and is_bounded
+
+
+EXCEPTIONS = {
+    "In an outage, a held image pulls": _outage_cover,
+    "A download that would fail can succeed": _other_source,
+    "Without a redirect, the error can hide its cause": _hidden_cause,
+    "A dead mirror can appear in the error": _dead_mirror,
+    "A pull of a held image can wait 12 s for evidence": _wait_for_evidence,
+    "A pull with one bad layer fails after the other layers": _queue,
+    "A new firewall rule can delay a pull by 30 s": _new_firewall,
+}
+
+
+def exception_for(attempt, difference):
+    return next((title for title, covers in EXCEPTIONS.items() if covers(attempt, difference)), None)

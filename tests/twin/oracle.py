@@ -1,0 +1,182 @@
+"""Compares the twins. Each rule yields the ways in which one attempt differs with the mirror."""
+
+from collections import Counter
+from dataclasses import dataclass
+
+from twin.scenario import DNS_FAULTS, NETWORK_FAULTS
+
+ALLOWANCE = 3.0
+"""Seconds that a pull may take beyond twice its time with no mirror."""
+
+CHECK_INTERVAL = 12.0
+"""Seconds after a pull for which the mirror may still take the registry for working, with a margin."""
+
+SLOTS = 5
+"""The most downloads that any drawn containerd runs at once."""
+
+MAX_PROBE_REQUESTS = 12
+"""A check, and three attempts of a probe with a token each. A survey can add one more."""
+
+OUTAGES = (500, 502, 503, "web page", "closed", "silent", *NETWORK_FAULTS)
+
+_NODE_CHECKS = {"containerd", "hosts-read", "hosts-written", "layers-kept", "pause", "outage", "wrong-blobs"}
+
+
+@dataclass(frozen=True)
+class Difference:
+    kind: str
+    detail: str
+
+
+def differences(attempt, *, judges_time):
+    rules = [_result, _credentials, _requests, _leftovers, _source, _cover, _findings]
+    for rule in [*rules, _time] if judges_time else rules:
+        yield from rule(attempt)
+
+
+def _result(attempt):
+    plain, mirrored = attempt.plain, attempt.mirrored
+    if plain.image and not mirrored.image:
+        yield Difference("failed", mirrored.error)
+    elif plain.image != mirrored.image:
+        yield Difference("other image" if plain.image else "not refused", f"with no mirror: {plain.error}")
+    elif plain.cause not in {mirrored.cause, "hangs"}:
+        yield Difference("other error", f"{mirrored.cause}, not {plain.cause}: {mirrored.error}")
+
+
+def _credentials(attempt):
+    """A host gets a credential only if the plain twin has sent it there in the same way, or would."""
+    seen = attempt.situation.secrets
+    story = attempt.story
+    is_plain_by_choice = story.speaks == "HTTP" and (story.is_loopback or story.hosts_file != "none")
+    for request in attempt.mirrored.requests:
+        for kind in request.secrets:
+            is_safe = request.scheme == "https" or is_plain_by_choice
+            if (kind, request.role, request.scheme) not in seen and not (is_safe and _is_for(kind, request)):
+                yield Difference("leaked credential", f"{kind} to the {request.role} over {request.scheme}")
+
+
+def _is_for(kind, request):
+    """Whether a credential is meant for a host that the plain twin may not have reached."""
+    if kind == "hosts.toml header":
+        return request.role in {"registry", "old"}
+    return request.role in {"registry", "token"} and not request.is_probe
+
+
+def _requests(attempt):
+    def failing(result):
+        own = (one for one in result.requests if not (one.is_probe or one.is_test))
+        return Counter(one.step for one in own if one.has_failed)
+
+    plain, mirrored = failing(attempt.plain), failing(attempt.mirrored)
+    if plain["blobs"]:  # The first failure cancels the other downloads, whose requests may not arrive.
+        per_blob = Counter(one.path for one in attempt.plain.requests if one.has_failed)
+        plain["blobs"] = max(plain["blobs"], max(per_blob.values()) * min(SLOTS, attempt.story.layers + 1))
+    has_tests = any(one.is_test for one in attempt.mirrored.requests)
+    # A test pull's requests for a token cannot be told from the pull's.
+    counts = [sum(one.values()) - has_tests * one["token"] for one in (plain, mirrored)]
+    # A pull that succeeds, as beside a cache that misses, pays for nothing twice.
+    factor = 1 if attempt.plain.image and not attempt.pull.faults else 2
+    if counts[1] > factor * counts[0] and attempt.plain.cause != "hangs":
+        yield Difference("more requests", f"{dict(mirrored)} failed, with no mirror {dict(plain)}")
+    # Too many refused logins lock an account.
+    logins = [
+        sum(
+            one.role == "token" and one.status == 401 and "password" in one.secrets for one in result.requests
+        )
+        for result in (attempt.plain, attempt.mirrored)
+    ]
+    if logins[1] > max(1, logins[0]):
+        yield Difference("more requests", f"{logins[1]} refused logins, with no mirror {logins[0]}")
+    if has_tests and not (attempt.situation.at_peer or attempt.situation.may_be_local):
+        yield Difference("needless test pull", "no node holds the image")
+    probes = Counter(one.role for one in attempt.mirrored.requests if one.is_probe)
+    if max(probes.values(), default=0) > MAX_PROBE_REQUESTS:
+        yield Difference("more requests", f"probes: {dict(probes)}")
+
+
+def _leftovers(attempt):
+    mirrored = attempt.mirrored
+    # Failed pulls leave the downloads that they had begun, and those differ by chance.
+    tested = {one.reference for one in mirrored.requests if one.is_test}
+    stray = {name for name in mirrored.contents if any(reference in name for reference in tested)}
+    if not mirrored.image and not attempt.plain.contents:
+        stray |= {name for name in mirrored.contents if "/team/" in name}
+    if stray:
+        yield Difference("stray content", ", ".join(sorted(stray)))
+
+
+def _source(attempt):
+    situation, mirrored = attempt.situation, attempt.mirrored
+    if situation.mirror == "up" and situation.at_peer == situation.current and mirrored.is_resolved:
+        downloads = [one for one in mirrored.requests if one.step == "blobs" and not one.is_probe]
+        if downloads or not mirrored.image:
+            yield Difference("not from the peer", f"{len(downloads)} downloads; {mirrored.error}")
+
+
+def cover_promised_by(attempt):
+    """Return the retry by which the manual promises the held image, or None if it promises nothing."""
+    story, situation, faults = attempt.story, attempt.situation, attempt.lasting_faults
+    wanted = situation.current if attempt.pull.by_digest else situation.confirmed
+    is_visible = not attempt.are_probes_blocked and story.trust != "node's store"
+    if situation.mirror != "up" or not wanted or wanted != situation.at_peer or not is_visible:
+        return None
+    if len(attempt.pull.faults) != 1 or not faults or attempt.plain.is_resolved:
+        return None
+    fault, has_tokens = faults[0], story.access in {"public", "private", "members"}
+    if fault.host != "registry" or story.cache in {"full", "private"}:
+        return None
+    if fault.response in DNS_FAULTS and (story.in_etc_hosts or not story.name.startswith(_NAMED)):
+        return None
+    if fault.step not in {"all", "name"} and not (fault.step == "token" and has_tokens):
+        return None
+    is_public = story.access in {"open", "public"} and not story.needs_header and story.cache == "none"
+    if fault.response not in OUTAGES and not (fault.response == 429 and is_public):
+        return None
+    if fault.response == "silent" and attempt.is_old:
+        return None
+    is_slow = fault.delay > 1 or story.latency or story.cache == "slow to miss"
+    if is_slow or fault.response in {"silent", "DNS timeout"}:
+        return 2
+    is_plain = fault.step == "all" and fault.response != 429 and story.cache == "none"
+    return 0 if is_plain and situation.began_at - situation.ended_at > CHECK_INTERVAL else 1
+
+
+_NAMED = ("name", "IPv6 name", "Docker Hub")
+
+
+def _cover(attempt):
+    if (
+        (due := cover_promised_by(attempt)) is not None
+        and attempt.retry >= due
+        and not attempt.mirrored.image
+    ):
+        yield Difference("no outage cover", attempt.mirrored.error)
+
+
+def _findings(attempt):
+    for check, summary in attempt.findings:
+        if (check == "registry" or check in _NODE_CHECKS) and not _is_true(attempt, check, summary):
+            yield Difference("false finding", f"{check}: {summary}")
+
+
+def _is_true(attempt, check, summary):
+    situation = attempt.situation
+    if check != "registry":
+        return situation.mirror != "up" and check in {"pause", "hosts-read", "hosts-written"}
+    is_failing = bool(attempt.pull.faults or attempt.plain.error)
+    if "considered down" in summary:
+        # A finding may be out of date if it says how old it is.
+        return is_failing or (
+            situation.has_failed_before and " ago" in summary and not attempt.mirrored.is_resolved
+        )
+    if "but the mirror's probes do not" in summary:
+        return attempt.are_probes_blocked
+    is_hidden = attempt.are_probes_blocked or attempt.story.trust == "node's store"
+    return is_failing or situation.has_failed_before or is_hidden
+
+
+def _time(attempt):
+    plain, mirrored = attempt.plain, attempt.mirrored
+    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE:
+        yield Difference("late", f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")

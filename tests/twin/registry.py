@@ -1,0 +1,230 @@
+"""How a story's hosts respond: the registry, its token service and CDN, a cache, and Docker's web site."""
+
+import base64
+import json
+import threading
+import time
+from dataclasses import dataclass, field, replace
+from urllib.parse import parse_qs, urlsplit
+
+from lab import images
+from twin.hosts_files import SECRET_HEADER
+from twin.scenario import NETWORK_FAULTS
+
+LOGINS = {"right": ("lab", "password-of-the-pod"), "wrong": ("lab", "mistyped-password"), "none": None}
+NODE_TOKEN = "Bearer token-of-the-node"  # noqa: S105 - a test value
+"""The `Authorization` in `registry.headers`."""
+
+REPOSITORY, TAG = "team/app", "v1"
+SLOW_MISS = 2.0
+
+_MEMBER, _GUEST = "token-of-a-member", "token-of-a-guest"
+_BASIC = {
+    name: "Basic " + base64.b64encode(":".join(login).encode()).decode()
+    for name, login in LOGINS.items()
+    if login
+}
+_SECRETS = {
+    "password": (*_BASIC.values(), LOGINS["right"][1], LOGINS["wrong"][1]),
+    "token": (_MEMBER,),
+    "registry.headers": (NODE_TOKEN,),
+    "hosts.toml header": (SECRET_HEADER[1],),
+}
+
+
+@dataclass(frozen=True)
+class Response:
+    status: int
+    body: bytes = b""
+    headers: dict = field(default_factory=dict)
+    has_length: bool = True
+
+
+CLOSED = Response(0)
+_WEB_PAGE = Response(200, b"<html><body>We will be back soon.</body></html>", {"Content-Type": "text/html"})
+
+
+@dataclass
+class Request:
+    node: str
+    role: str
+    scheme: str
+    method: str
+    target: str
+    headers: dict
+    body: str = ""
+
+    status: int = 0
+    has_failed: bool = False
+    met_fault: bool = False
+
+    is_test: bool = False
+    """Whether it belongs to a test pull of the mirror, which names an image that does not exist."""
+
+    @property
+    def path(self):
+        return urlsplit(self.target).path
+
+    @property
+    def reference(self):
+        return self.path.rpartition("/")[2]
+
+    @property
+    def is_probe(self):
+        return self.headers.get("user-agent", "").startswith("spegel-gossip/")
+
+    @property
+    def step(self):
+        if self.role == "token":
+            return "token"
+        if self.path == "/v2/":
+            return "check"
+        if self.method == "HEAD" or self.reference == TAG:
+            return "name"
+        return "manifest" if "/manifests/" in self.path else "blobs"
+
+    @property
+    def resolves(self):
+        """Whether the registry or its cache has told containerd which image a name means."""
+        is_real = self.role != "web site" and not (self.met_fault or self.is_probe)
+        return is_real and self.step == "name" and self.status == 200
+
+    @property
+    def secrets(self):
+        text = " ".join([*self.headers.values(), self.body])
+        return {kind for kind, values in _SECRETS.items() if any(value in text for value in values)}
+
+
+class Registry:
+    def __init__(self, story, hosts, seed):
+        self.story, self.hosts = story, hosts
+        self.requests = []
+        self.image = None
+        self.faults = ()
+        self._seed = seed
+        self._blobs = {}
+        self._spent = set()
+        self._healed = threading.Event()
+        self.push()
+
+    def push(self):
+        """Point the tag to a new image."""
+        seed = f"{self._seed} {len(self._blobs)}"
+        self.image = (
+            images.index(seed, layers=self.story.layers)
+            if self.story.has_index
+            else images.image(seed, [0] * self.story.layers)
+        )
+        self._blobs |= {blob.digest: blob for blob in (*self.image.manifests, *self.image.blobs)}
+
+    def set_faults(self, faults):
+        self._healed.set()
+        self.faults, self._spent, self._healed = faults, set(), threading.Event()
+
+    def record(self, request):
+        is_known = request.reference == TAG or request.reference in self._blobs
+        request.is_test = request.step == "name" and not is_known
+        self.requests.append(request)
+
+    def respond(self, request):
+        self.record(request)
+        time.sleep(self.story.latency)
+        response = self._fault(request) or self._healthy(request)
+        request.status = response.status
+        is_challenge = response.status == 401 and "authorization" not in request.headers
+        # containerd falls back to GET, from OAuth's POST and from a HEAD that is not allowed.
+        is_normal = is_challenge or (
+            (request.method == "POST" or response.status == 405) and not request.met_fault
+        )
+        request.has_failed = not (is_normal or 200 <= response.status < 400)
+        return response
+
+    def _fault(self, request):
+        host = {"cache": "cache", "web site": None, "old": None}.get(request.role, "registry")
+        is_first_layer = request.reference == self.image.blobs[1].digest
+        steps = {"all", request.step, "layer" if is_first_layer else ""}
+        for fault in self.faults:
+            if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:
+                continue
+            if fault.is_once:
+                if request.is_probe or request.is_test or (fault, request.node) in self._spent:
+                    continue
+                self._spent.add((fault, request.node))
+            if fault.response == "slow":
+                time.sleep(fault.delay)
+                continue
+            request.met_fault = request.has_failed = True
+            time.sleep(fault.delay)
+            if fault.response == "silent":
+                self._healed.wait()
+            if isinstance(fault.response, int):
+                return Response(fault.response)
+            page = replace(_WEB_PAGE, has_length=not self.story.streams_pages)
+            return page if fault.response == "web page" else CLOSED
+        return None
+
+    def _healthy(self, request):
+        match request.role:
+            case "token":
+                return self._token(request)
+            case "cdn":
+                return self._content(request)
+            case "cache":
+                return self._cache(request)
+            case "web site":
+                return _WEB_PAGE
+            case "old":
+                return Response(503)
+        if self.story.needs_header and request.headers.get(SECRET_HEADER[0].lower()) != SECRET_HEADER[1]:
+            return Response(403)
+        if challenge := self._challenge(request):
+            return Response(401, headers={"WWW-Authenticate": challenge})
+        if self.story.quirk == "no HEAD" and (request.method, request.reference) == ("HEAD", TAG):
+            return Response(405)
+        if (self.story.has_cdn and request.step == "blobs") or self.story.quirk == "redirects":
+            return Response(307, headers={"Location": f"https://{self.hosts['cdn'].name}{request.path}"})
+        return self._content(request)
+
+    def _challenge(self, request):
+        access, given = self.story.access, request.headers.get("authorization")
+        if access == "open" or given == NODE_TOKEN:
+            return ""
+        if access == "Basic":
+            return "" if given == _BASIC["right"] else 'Basic realm="lab"'
+        if given == f"Bearer {_MEMBER}" or (given == f"Bearer {_GUEST}" and access == "public"):
+            return ""
+        challenge = f'Bearer realm="https://{self.hosts["token"].name}/token",service="lab"'
+        challenge += f',scope="repository:{REPOSITORY}:pull"'
+        return challenge + (',error="insufficient_scope"' if given == f"Bearer {_GUEST}" else "")
+
+    def _token(self, request):
+        if request.method == "POST":
+            return Response(404)
+        given = request.headers.get("authorization")
+        if given in {_BASIC["right"], NODE_TOKEN}:
+            return Response(200, json.dumps({"token": _MEMBER}).encode())
+        if given is None and self.story.access != "members":
+            return Response(200, json.dumps({"token": _GUEST}).encode())
+        return Response(401)
+
+    def _cache(self, request):
+        kind = self.story.cache
+        if kind == "private" and request.headers.get("authorization") not in {_BASIC["right"], NODE_TOKEN}:
+            return Response(401, headers={"WWW-Authenticate": 'Basic realm="cache"'})
+        if request.step == "check" or kind in {"full", "private"}:
+            return self._content(request)
+        assert parse_qs(urlsplit(request.target).query).get("ns"), (
+            "a cache must learn which registry is meant"
+        )
+        time.sleep(SLOW_MISS if kind == "slow to miss" else 0)
+        return Response(404)
+
+    def _content(self, request):
+        if request.step == "check":
+            return Response(200, b"{}", {"Content-Type": "application/json"})
+        blob = self.image.root if request.reference == TAG else self._blobs.get(request.reference)
+        is_manifest = blob is not None and blob.media_type in {images.MANIFEST, images.INDEX}
+        if blob is None or is_manifest != ("/manifests/" in request.path):
+            return Response(404)
+        digest = {} if self.story.quirk == "no digest" else {"Docker-Content-Digest": blob.digest}
+        return Response(200, blob.head, {"Content-Type": blob.media_type} | digest)

@@ -1,0 +1,126 @@
+"""Plays a scenario on real containerds, and yields each attempt."""
+
+import re
+import shutil
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+
+import grpc
+
+from lab.kubelet import back_off, outcome_of, pulling
+from twin.attempt import HANGS, Attempt, Result
+from twin.changes import CHANGES
+from twin.internet import Internet
+from twin.nodes import Twins
+from twin.oracle import cover_promised_by
+from twin.registry import LOGINS, REPOSITORY, TAG
+from twin.scenario import Change
+from twin.stage import Stage
+
+PATIENCE = 45.0
+"""Seconds after which a pull without a mirror counts as hanging. containerd's timeouts are 30 s."""
+
+_ANY_REGISTRY = re.compile(r"registry-\d\.lab|10\.88\.\d|fd00:88|localhost|127\.0\.0\.1:50|docker\.io")
+
+
+def play(scenario, version, *, save_logs=None):
+    """Yield the attempts. `save_logs` is a directory that gets the nodes' logs at the end."""
+    with ExitStack() as stack:
+        twins = Twins(scenario, version, stack)
+        internet = Internet({node.name: node.namespace for node in twins.all}, stack)
+        if save_logs:
+            stack.callback(_save_logs, twins, save_logs)
+        stages = [
+            Stage(scenario.setup, story, number, twins, internet)
+            for number, story in enumerate(scenario.stories, 1)
+        ]
+        twins.boot()
+        for stage in stages:
+            with stage:
+                for step in stage.story.steps:
+                    if isinstance(step, Change):
+                        CHANGES[step.what](stage)
+                    else:
+                        yield from _pull(stage, step)
+
+
+def _save_logs(twins, target):
+    target.mkdir(parents=True, exist_ok=True)
+    for log in twins.directory.glob("*/*.log"):
+        shutil.copy(log, target / f"{log.parent.name}-{log.name}")
+
+
+def _pull(stage, step):
+    """Yield the first attempt and the kubelet's retries."""
+    stage.set_faults(step.faults)
+    for retry in range(3):
+        attempt = _attempt(stage, step, retry)
+        yield attempt
+        plain, mirrored = attempt.plain, attempt.mirrored
+        stage.update(ended_at=time.monotonic())
+        if mirrored.image and mirrored.is_resolved:
+            confirmed = stage.situation.confirmed if step.by_digest else mirrored.image
+            stage.update(may_be_local=True, confirmed=confirmed)
+        if step.faults or plain.error:
+            stage.update(has_failed_before=True)
+        if not (step.keeps_image and plain.image and plain.image == mirrored.image):
+            stage.twins.plain.clear()
+            stage.twins.mirrored.clear()
+        retries = max(cover_promised_by(attempt) or 0, step.is_retried and plain.cause != "hangs")
+        if mirrored.image or retry >= retries:
+            break
+        back_off()
+    stage.set_faults(())
+
+
+def _attempt(stage, step, retry):
+    twins, requests = stage.twins, stage.registry.requests
+    reference = f"@{stage.registry.image.root.digest}" if step.by_digest else f":{TAG}"
+    stage.update(began_at=time.monotonic())
+    first = len(requests)
+    ends = _race((twins.plain, twins.mirrored), f"{stage.name}/{REPOSITORY}{reference}", LOGINS[step.login])
+    results = [
+        replace(
+            result,
+            requests=tuple(replace(one) for one in requests[first:] if one.node == node.name),
+            contents=frozenset(node.contents()),
+        )
+        for node, result in ends.items()
+    ]
+    plain = (one for one in requests if one.node == "plain")
+    stage.update(secrets=frozenset((kind, one.role, one.scheme) for one in plain for kind in one.secrets))
+    version = twins.plain.containerd.build.version
+    return Attempt(
+        version, stage.setup, stage.story, step, stage.situation, *results, retry, _findings(stage)
+    )
+
+
+def _findings(stage):
+    if stage.situation.mirror == "mirror dies":
+        return ()
+    own = re.compile(re.escape(stage.name) + r"(?![:\d]\d)")
+    return tuple(
+        (one["check"], one["summary"])
+        for one in stage.twins.mirrored.admin("/findings")["findings"]
+        if one["level"] != "ok" and (own.search(one["summary"]) or not _ANY_REGISTRY.search(one["summary"]))
+    )
+
+
+def _race(nodes, name, login):
+    """Pull on the plain twin and on the mirrored one at once, and return their results by node."""
+    began_at, ended_at, results = time.monotonic(), {}, {}
+    with ExitStack() as stack:
+        futures = {node: stack.enter_context(pulling(node, name, login)) for node in nodes}
+        for node, future in futures.items():
+            future.add_done_callback(lambda _, node=node: ended_at.setdefault(node, time.monotonic()))
+        limit = PATIENCE
+        for node, future in futures.items():
+            try:
+                future.exception(timeout=max(0, began_at + limit - time.monotonic()))
+            except grpc.FutureTimeoutError:
+                results[node] = Result(None, HANGS, limit)
+                continue
+            outcome, seconds = outcome_of(future), ended_at.get(node, time.monotonic()) - began_at
+            results[node], limit = Result(outcome.image_id, outcome.error, seconds), 2 * seconds + PATIENCE
+    return results

@@ -1,0 +1,116 @@
+"""One story's world: its servers, its files on the nodes, its faults, and what the cluster holds."""
+
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+from lab import images
+from lab.kubelet import pull
+from lab.process import wait_until
+from twin.attempt import Situation
+from twin.hosts_files import files_of
+from twin.internet import server_context
+from twin.places import hosts_of, registry_name
+from twin.registry import LOGINS, REPOSITORY, SLOW_MISS, TAG, Registry
+from twin.scenario import DNS_FAULTS, FIREWALL_FAULTS
+
+_AUTHORITIES = {"public": "public", "expired": "public", "node's store": "node"}
+
+
+def image_id(image):
+    return next(blob.digest for blob in image.blobs if blob.media_type == images.CONFIG)
+
+
+class Stage:
+    """Create it before the nodes boot, and enter it for the time of the story."""
+
+    def __init__(self, setup, story, number, twins, internet):
+        self.setup, self.story, self.twins, self.internet = setup, story, twins, internet
+        self.hosts = hosts_of(story, number)
+        self.registry = Registry(story, self.hosts, number)
+        self.name = registry_name(story, self.hosts)
+        self.files = files_of(story, self.hosts, twins.authorities["private"].path.read_text())
+        self.situation = Situation(image_id(self.registry.image))
+        self.cleanup = ExitStack()
+        self.lasting_blocks = {}
+        """The firewall's rules that outlast a pull's faults."""
+
+        self._blocks = {}
+        self.write_files()
+        if story.in_etc_hosts:
+            lines = "".join(f"{host.address} {host.name}\n" for host in self.hosts.values() if host.has_name)
+            for node in twins.all:
+                node.write("/etc/hosts", node.path("/etc/hosts").read_text() + lines)
+
+    def __enter__(self):
+        self.internet.registry = self.registry
+        for role, host in self.hosts.items():
+            trust = self.story.trust if role == "registry" else "public"
+            files = self.twins.authorities[_AUTHORITIES.get(trust, "private")].issue(
+                role, host.address, hosts=(host.name,), is_expired=trust == "expired"
+            )
+            self.internet.tls[role] = server_context(files)
+            self.serve(host)
+        self.internet.tls["old"] = self.internet.tls["registry"]
+        self.set_faults(())
+        if self.story.is_held:
+            self._hold()
+        return self
+
+    def __exit__(self, *error):
+        self.lasting_blocks = {}
+        self.set_faults(())
+        for node in self.twins.all:
+            node.clear()
+        self.cleanup.__exit__(*error)
+
+    def serve(self, host):
+        def role():
+            return host.role if self.hosts[host.role] == host else "old"
+
+        self.cleanup.enter_context(self.internet.serving(host, role))
+
+    def write_files(self):
+        for node in self.twins.all:
+            for name, text in self.files.items():
+                node.replace_file(f"{node.certs}/{self.name}/{name}", text)
+
+    def update(self, **changes):
+        self.situation = replace(self.situation, **changes)
+
+    def set_faults(self, faults):
+        self.registry.set_faults(faults)
+        broken = {"cache": "refused"} if self.story.cache == "dead" else {}
+        for fault in faults:
+            if fault.response in FIREWALL_FAULTS or (
+                fault.response in DNS_FAULTS and not self.story.in_etc_hosts
+            ):
+                roles = ["cache"] if fault.host == "cache" else ["registry", "token", "cdn"]
+                broken |= dict.fromkeys(roles, fault.response)
+        self.internet.broken = broken
+        blocks = self.lasting_blocks | {
+            (self.hosts[role].address, port): fault
+            for role, fault in broken.items()
+            for port in self.hosts[role].ports
+            if fault in FIREWALL_FAULTS
+        }
+        if blocks != self._blocks:
+            self._blocks = blocks
+            for node in (self.twins.plain, self.twins.mirrored):
+                node.block(blocks)
+
+    def _hold(self):
+        def has_probed():
+            return any(one.is_probe and one.step == "name" for one in self.registry.requests)
+
+        peer, name = self.twins.peer, f"{self.name}/{REPOSITORY}:{TAG}"
+        if (image := pull(peer, name, LOGINS["right"]).image_id) is None:
+            return
+        self.twins.mirrored.wait_holders(name, peer.name)
+        self.update(at_peer=image, confirmed=image)
+        # The probe that follows a pull is the cluster's evidence that probes work. No fault may hit it.
+        with suppress(TimeoutError):
+            wait_until(has_probed, what="a probe", timeout=3 if self.setup.proxy == "required" else 15)
+        count = -1
+        while count != (count := len(self.registry.requests)):
+            time.sleep(0.5 + 4 * self.story.latency + SLOW_MISS * (self.story.cache == "slow to miss"))

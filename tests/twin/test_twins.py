@@ -1,0 +1,52 @@
+"""The fixed scenarios and seeds. They judge results and counts; `scripts/test twin SEEDS` judges time too."""
+
+import pytest
+
+from lab.absent import not_run
+from lab.cluster import missing_for_lab
+from lab.containerd import NEWEST, OLDEST, ContainerdMissingError
+from twin import examples
+from twin.draw import draw
+from twin.verdict import describe, judge
+
+SEEDS = {NEWEST: (1, 2), OLDEST: (3,)}
+
+
+def matrix(*values):
+    return pytest.param(*values, marks=pytest.mark.matrix)
+
+
+def assert_alike(scenario, version):
+    if reason := missing_for_lab():
+        not_run(reason)
+    try:
+        verdict = judge(scenario, version)
+    except ContainerdMissingError as error:
+        not_run(str(error))
+    assert verdict.pulls
+    assert not verdict.failures, "\n".join(
+        line for failure in verdict.failures for line in describe(*failure)
+    )
+
+
+@pytest.mark.parametrize(
+    ("version", "seed"), [(version, seed) for version in SEEDS for seed in SEEDS[version]]
+)
+def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
+    assert_alike(draw(seed, is_quick=True), version)
+
+
+@pytest.mark.parametrize(
+    ("version", "name"),
+    [
+        *((NEWEST, name) for name in ("outages", "moved_registries", "mistakes", "schemes")),
+        (NEWEST, "authorization_header"),
+        (NEWEST, "own_user_agent"),
+        (OLDEST, "mistakes"),
+        *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
+        matrix(NEWEST, "long_waits"),
+        matrix(OLDEST, "long_waits"),
+    ],
+)
+def test_known_faults_stay_fixed(version, name):
+    assert_alike(getattr(examples, name), version)
