@@ -1,7 +1,8 @@
 """Judges how often the registries send each image.
 
 A layer costs one copy, or none if a node holds it from the start. Each lasting fault may cost two more. A
-pause that the bound can absorb costs nothing.
+pause that the bound can absorb costs nothing, and neither do CPUs that are busy on all nodes, if unpacking
+takes most of the time.
 """
 
 import math
@@ -18,6 +19,9 @@ COPIES_PER_FAULT = 2
 MIN_SIZE = MB
 RECOVERY_SECONDS = 10
 """For how long nodes avoid a peer that has failed."""
+
+BOUND_BY_UNPACKING = 3
+"""How many times longer than the download unpacking must take, so that a busy node can afford its peers."""
 
 MAX_PAUSE = 10
 """A longer pause counts as a lasting fault, whatever the pull could afford."""
@@ -75,14 +79,20 @@ class _Rollout:
         pauses = [one for one in self._faults if name_of(one, None).endswith("hangs")]
         if sum(one.duration for one in pauses) > self._affordable_pause():
             pauses = []
+        busy = [one for one in self._faults if name_of(one, None).endswith("cpu busy")]
+        if len(busy) < len(scenario.nodes) or not all(map(self._is_bound_by_unpacking, scenario.nodes)):
+            busy = []
         losses = {Corrupt: "corrupt copy", Remove: "removed copy", ChangeRate: "registry changes its rate"}
         return [
-            *(name_of(one, None) for one in self._faults if one not in pauses),
+            *(name_of(one, None) for one in self._faults if one not in (*pauses, *busy)),
             *(losses[type(one)] for one in scenario.all(*losses) if one.at < self._end),
             *("slow node" for _ in slow_nodes(scenario)),
             *("cancelled pull" for one in self._pulls.values() if one.cancel_after < math.inf),
             *(["dead cache"] if cache and cache.kind == "dead" else []),
         ]
+
+    def _is_bound_by_unpacking(self, node):
+        return BOUND_BY_UNPACKING * node.unpack <= min(self._registry_rate(), node.ingest)
 
     def _affordable_pause(self):
         """Return half of the least time that the largest layer takes from the registry."""

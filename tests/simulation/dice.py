@@ -13,6 +13,11 @@ class Dice:
     def _pick(self, *options):
         return self._rng.choice(options)
 
+    def _unpacking(self, *rates):
+        """Return the fields of a `Node` for one of these rates. Layers that inflate more unpack slower."""
+        rate = self._pick(*rates)
+        return {"unpack": rate, "ingest": rate * self._pick(2, 5, 5, 10)}
+
     def _containerd(self):
         """Return the fields of a `Node` that describe its containerd."""
         return {

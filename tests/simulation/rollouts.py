@@ -60,6 +60,7 @@ class Rollout(Dice):
                 registry = replace(registry, per_connection=self._rate)
             case "registry":
                 registry = replace(registry, rate=self._rate)
+        node = replace(node, **self._unpacking(*[Node.unpack] * 2, 3 * self._rate, self._rate))
         zones = self._pick([""], [""], "abc")
         self._nodes, self._registry = [replace(node, zone=self._pick(*zones)) for _ in range(count)], registry
 
@@ -144,6 +145,7 @@ class SlowHolder(Dice):
 
     def scenario(self):
         node, shape = Node(down=100, **self._containerd() | {"discards_layers": False}), self._pick(*SHAPES)
+        node = replace(node, **self._unpacking(Node.unpack, 100, 33))
         scale = self._pick(50, 150) * MB / sum(SHAPES[shape])
         sizes = self._pick([MB] * 60, *[_scaled(SHAPES[shape], scale)] * 2)
         image = Image("registry.test/app:v1", layers("app", *sizes), held_by=(0,))
@@ -153,6 +155,47 @@ class SlowHolder(Dice):
             (replace(node, up=self._pick(10, 25)), *[node] * (count - 1)),
             (*SAMPLES, image),
             (*before, *(Pull(4.5, number, image.name) for number in range(1, count))),
+            can_redirect=self._chance(0.75),
+            age=2,
+            seed=self._seed,
+        )
+
+
+class BusyHerd(Dice):
+    """Unpacking takes three times as long as the download, and other work competes for every CPU."""
+
+    def scenario(self):
+        node = Node(down=100, **self._containerd() | self._unpacking(33))
+        shape, count, held_by = self._pick(*SHAPES), self._pick(2, 3, 4, 4), (0,) * self._chance(0.3)
+        sizes = _scaled(SHAPES[shape], self._pick(20, 40) * MB / sum(SHAPES[shape]))
+        image = Image("registry.test/app:v1", layers("app", *sizes), held_by=held_by)
+        busy = [NodeFault(4.5, number, "cpu busy", time_slice=0.01) for number in range(count)]
+        pulls = [Pull(4.5, number, image.name) for number in range(count) if number not in held_by]
+        return Scenario(
+            (node,) * count,
+            (*SAMPLES, image),
+            (*self._pick(measuring_pulls(), measuring_pulls(), []), *busy, *pulls),
+            can_redirect=self._chance(0.75),
+            age=2,
+            seed=self._seed,
+        )
+
+
+class SlowLeaseHolder(Dice):
+    """A node with a fraction of the others' link is the first to ask for a new image."""
+
+    def scenario(self):
+        node = Node(down=200, **self._containerd() | self._unpacking(Node.unpack, 200))
+        rate, shape, count = self._pick(20, 20, 50), self._pick(*SHAPES), self._pick(3, 4, 6)
+        scale = self._pick(20, 60) * MB / sum(SHAPES[shape])
+        image = Image("registry.test/app:v1", layers("app", *_scaled(SHAPES[shape], scale)))
+        at = 4.5 + self._pick(0.25, 1)
+        pulls = [Pull(at if number else 4.5, number, image.name) for number in range(count)]
+        return Scenario(
+            (replace(node, **{self._pick("down", "down", "up"): rate}), *[node] * (count - 1)),
+            (*SAMPLES, image),
+            (*self._pick(measuring_pulls(), []), *pulls),
+            (Registry(rate=self._pick(500, 2000)),),
             can_redirect=self._chance(0.75),
             age=2,
             seed=self._seed,

@@ -20,6 +20,9 @@ TRIAL_BYTES = 16 << 20
 STALL_SECONDS, LAST_RESORT_SECONDS = 10, 30
 """How long a pull that stays with slow peers waits for silent ones, and one that the cluster resolved."""
 
+HERD_SECONDS, CLEAR_RATIO = 1, 5
+"""Pulls that start this close together relay pieces, and so notice a link that is this many times slower."""
+
 INSTANT = 0.001
 LATER_FAULT = "a fault that it escapes without mirrors"
 
@@ -126,10 +129,24 @@ class Timing:
             return {"the cluster resolved the name": _seconds_of(reads, LAST_RESORT_SECONDS)}
         if dict(self._scenario.settings).get("bypass-slow-peers") == "false":
             return {"--no-bypass-slow-peers": _seconds_of(reads, STALL_SECONDS)}
-        if self._verdict.mirrored.measured.get(self._position, set()) <= self._slow_peers():
+        is_unmeasured = self._verdict.mirrored.measured.get(self._position, set()) <= self._slow_peers()
+        if is_unmeasured and not self._can_compare_links():
             costly = [one for one in reads if one.size > TRIAL_BYTES]
             return {"no cheap trial": _seconds_of(costly, STALL_SECONDS)}
         return {}
+
+    def _can_compare_links(self):
+        """Return whether one node's uplink is far slower than the links between this pull and another."""
+        pull, nodes = self._pull, self._scenario.nodes
+        own = nodes[pull.node]
+        herd = {
+            one.node
+            for one in self._scenario.all(Pull)
+            if one.name == pull.name and abs(one.at - pull.at) <= HERD_SECONDS and nodes[one.node] == own
+        }
+        slow = [nodes[number] for number in slow_nodes(self._scenario)]
+        is_clear = len(slow) == 1 and CLEAR_RATIO * (slow[0].up or slow[0].down) <= (own.up or own.down)
+        return len(herd) > 1 and is_clear and slow[0].zone == own.zone
 
     def _slow_peers(self):
         """Return the peers whose own limits would show in their measurements of a registry."""
