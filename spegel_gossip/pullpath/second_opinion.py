@@ -11,7 +11,7 @@ import math
 import re
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -50,7 +50,9 @@ _HANDSHAKE: Final = re.compile(r"x509: |tls: |HTTP response to HTTPS client")
 class _Test:
     """One test pull. containerd looks for its digest twice: under `manifests/`, and then under `blobs/`."""
 
-    failure: ProbeResult
+    failures: Sequence[ProbeResult]
+    """The probe's result for each host that has failed. Each of the two searches checks one of them."""
+
     digest: Digest
     scope: trio.CancelScope
     done: trio.Event = field(default_factory=trio.Event)
@@ -61,11 +63,10 @@ class _Test:
 
     def redirect(self, request: ManifestRequest | BlobRequest, *, is_head: bool) -> str:
         """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
-        failure, route = self.failure, "manifests"
-        if isinstance(request, BlobRequest):  # If a cache has had the first turn, the registry gets this one.
-            if failure.server is None or failure.server.endpoint == failure.endpoint:
-                return ""
-            failure, route = failure.server, "blobs"
+        route, turn = ("manifests", 0) if isinstance(request, ManifestRequest) else ("blobs", 1)
+        if turn >= len(self.failures):
+            return ""
+        failure = self.failures[turn]
         self.requests[route] += is_head
         # containerd repeats its HEAD here when the host responds with a challenge.
         if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
@@ -106,7 +107,9 @@ class ContainerdOpinion:
             test = self._tests.get(name.registry)
             if test is None or trio.current_time() - test.ended_at > AGREEMENT_INTERVAL:
                 digest = Digest("sha256", secrets.token_hex(32))
-                test = self._tests[name.registry] = _Test(failure, digest, trio.move_on_after(TEST_TIMEOUT))
+                test = self._tests[name.registry] = _Test(
+                    failure.failures or [failure], digest, trio.move_on_after(TEST_TIMEOUT)
+                )
                 await self._run(test, pinned(name, digest))
         return test.opinion
 
@@ -116,7 +119,7 @@ class ContainerdOpinion:
             with test.scope:
                 await self._puller.pull(name)
         except PullFailedError as exc:
-            test.end(_interpret(exc, test.failure))
+            test.end(_interpret(exc, test.failures[0]))
             detail = exc.detail
         finally:
             test.done.set()

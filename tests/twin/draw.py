@@ -88,7 +88,8 @@ class _Dice:
 
     def _hub(self, story):
         styles = {"none": 3, "server": 1, "kubespray": 2, "MicroK8s": 2, "k3s": 1, "Talos": 1}
-        return replace(story, hosts_file=self._pick(styles))
+        access = self._pick({"public": 1, "private": 1})
+        return replace(story, hosts_file=self._pick(styles), access=access)
 
     def _own_registry(self, story):
         style = self._pick({"none": 10, "server": 4, "k3s": 3, "Talos": 1, "GKE": 1})

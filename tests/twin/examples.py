@@ -59,6 +59,7 @@ outages = Scenario(
         Story(_failing(Fault("web page")), access="private", streams_pages=True),
         Story(_failing(Fault(503, delay=0.8)), access="private"),
         Story(_failing(Fault(503, "token")), access="private", trust="ca.crt"),
+        Story(_failing(Fault(503)), quirk="no HEAD"),
         Story(_failing(Fault("refused")), hosts_file="server", cache="empty"),
     )
 )
@@ -66,7 +67,7 @@ outages = Scenario(
 moved_registries = Scenario(
     tuple(
         Story(
-            (Change(f"registry moves, old address {verb}"), Pull(login="none"), Pull()),
+            (Change(f"registry moves, old address {verb}"), Pull(login="none"), Change("tag moves"), Pull()),
             access="private",
             in_etc_hosts=True,
             **more,
@@ -75,6 +76,7 @@ moved_registries = Scenario(
             ("drops", {"latency": 0.3}),
             ("drops", {"hosts_file": "server", "needs_header": True}),
             ("refuses", {"trust": "ca.crt"}),
+            ("drops", {"name": "Docker Hub", "hosts_file": "MicroK8s"}),
             ("fails", {"hosts_file": "server", "cache": "empty"}),
         ]
     )

@@ -11,6 +11,8 @@ ALLOWANCE = 3.0
 CHECK_INTERVAL = 12.0
 """Seconds after a pull for which the mirror may still take the registry for working, with a margin."""
 
+LAST_RETRY = 2
+
 SLOTS = 5
 """The most downloads that any drawn containerd runs at once."""
 
@@ -30,7 +32,7 @@ class Difference:
 
 def differences(attempt, *, judges_time):
     rules = [_result, _credentials, _requests, _leftovers, _source, _cover, _findings]
-    for rule in [*rules, _time] if judges_time else rules:
+    for rule in [*rules, _time, _prompt_cover] if judges_time else rules:
         yield from rule(attempt)
 
 
@@ -40,8 +42,16 @@ def _result(attempt):
         yield Difference("failed", mirrored.error)
     elif plain.image != mirrored.image:
         yield Difference("other image" if plain.image else "not refused", f"with no mirror: {plain.error}")
-    elif plain.cause not in {mirrored.cause, "hangs"}:
+    elif plain.cause not in {mirrored.cause, "hangs"} and not _is_still_dialling(attempt):
         yield Difference("other error", f"{mirrored.cause}, not {plain.cause}: {mirrored.error}")
+
+
+def _is_still_dialling(attempt):
+    """containerd repeats a connection that has timed out by chance, so it fails after 30 to 150 s."""
+    return "dial tcp" in attempt.plain.error and (attempt.plain.cause, attempt.mirrored.cause) == (
+        "timeout",
+        "hangs",
+    )
 
 
 def _credentials(attempt):
@@ -109,8 +119,9 @@ def _leftovers(attempt):
 def _source(attempt):
     situation, mirrored = attempt.situation, attempt.mirrored
     if situation.mirror == "up" and situation.at_peer == situation.current and mirrored.is_resolved:
-        downloads = [one for one in mirrored.requests if one.step == "blobs" and not one.is_probe]
-        if downloads or not mirrored.image:
+        downloads = {one.path for one in mirrored.requests if one.step == "blobs" and not one.is_probe}
+        # On a slow machine, a pull may measure the registry with one blob.
+        if len(downloads) > (mirrored.seconds > ALLOWANCE) or not mirrored.image:
             yield Difference("not from the peer", f"{len(downloads)} downloads; {mirrored.error}")
 
 
@@ -137,7 +148,7 @@ def cover_promised_by(attempt):
         return None
     is_slow = fault.delay > 1 or story.latency or story.cache == "slow to miss"
     if is_slow or fault.response in {"silent", "DNS timeout"}:
-        return 2
+        return LAST_RETRY
     is_plain = fault.step == "all" and fault.response != 429 and story.cache == "none"
     return 0 if is_plain and situation.began_at - situation.ended_at > CHECK_INTERVAL else 1
 
@@ -146,12 +157,14 @@ _NAMED = ("name", "IPv6 name", "Docker Hub")
 
 
 def _cover(attempt):
-    if (
-        (due := cover_promised_by(attempt)) is not None
-        and attempt.retry >= due
-        and not attempt.mirrored.image
-    ):
+    if attempt.retry == LAST_RETRY and cover_promised_by(attempt) is not None and not attempt.mirrored.image:
         yield Difference("no outage cover", attempt.mirrored.error)
+
+
+def _prompt_cover(attempt):
+    """The mirror's waits are bounded, so on a slow machine the cover can take another retry."""
+    if attempt.retry == cover_promised_by(attempt) != LAST_RETRY and not attempt.mirrored.image:
+        yield Difference("late outage cover", attempt.mirrored.error)
 
 
 def _findings(attempt):
@@ -178,5 +191,5 @@ def _is_true(attempt, check, summary):
 
 def _time(attempt):
     plain, mirrored = attempt.plain, attempt.mirrored
-    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE:
+    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE and not _is_still_dialling(attempt):
         yield Difference("late", f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")

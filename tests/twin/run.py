@@ -13,13 +13,16 @@ from twin.attempt import HANGS, Attempt, Result
 from twin.changes import CHANGES
 from twin.internet import Internet
 from twin.nodes import Twins
-from twin.oracle import cover_promised_by
+from twin.oracle import LAST_RETRY, cover_promised_by
 from twin.registry import LOGINS, REPOSITORY, TAG
 from twin.scenario import Change
 from twin.stage import Stage
 
 PATIENCE = 45.0
 """Seconds after which a pull without a mirror counts as hanging. containerd's timeouts are 30 s."""
+
+GRACE = 40.0
+"""Seconds beyond twice that pull's time after which the pull with the mirror counts as hanging."""
 
 _ANY_REGISTRY = re.compile(r"registry-\d\.lab|10\.88\.\d|fd00:88|localhost|127\.0\.0\.1:50|docker\.io")
 
@@ -54,7 +57,7 @@ def _save_logs(twins, target):
 def _pull(stage, step):
     """Yield the first attempt and the kubelet's retries."""
     stage.set_faults(step.faults)
-    for retry in range(3):
+    for retry in range(LAST_RETRY + 1):
         attempt = _attempt(stage, step, retry)
         yield attempt
         plain, mirrored = attempt.plain, attempt.mirrored
@@ -67,8 +70,8 @@ def _pull(stage, step):
         if not (step.keeps_image and plain.image and plain.image == mirrored.image):
             stage.twins.plain.clear()
             stage.twins.mirrored.clear()
-        retries = max(cover_promised_by(attempt) or 0, step.is_retried and plain.cause != "hangs")
-        if mirrored.image or retry >= retries:
+        is_promised = cover_promised_by(attempt) is not None and retry < LAST_RETRY
+        if mirrored.image or not (is_promised or (step.is_retried and not retry and plain.cause != "hangs")):
             break
         back_off()
     stage.set_faults(())
@@ -122,5 +125,5 @@ def _race(nodes, name, login):
                 results[node] = Result(None, HANGS, limit)
                 continue
             outcome, seconds = outcome_of(future), ended_at.get(node, time.monotonic()) - began_at
-            results[node], limit = Result(outcome.image_id, outcome.error, seconds), 2 * seconds + PATIENCE
+            results[node], limit = Result(outcome.image_id, outcome.error, seconds), 2 * seconds + GRACE
     return results

@@ -94,6 +94,9 @@ class ProbeResult:
     server: ProbeResult | None = None
     """The result for the registry itself, or None if the probe ended at a cache."""
 
+    failures: tuple[ProbeResult, ...] = ()
+    """The result for each host that has failed, in the order in which containerd tries them."""
+
     doubt: Doubt | None = None
 
     has_cache: bool = False

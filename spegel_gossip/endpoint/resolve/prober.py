@@ -147,6 +147,9 @@ async def _probe_all(
     return replace(
         results[ranked[0]],
         server=next((results[endpoint] for endpoint in ranked if not endpoint.is_cache), None),
+        failures=tuple(
+            results[one] for one in endpoints if one in results and results[one].outcome.is_failure
+        ),
         has_cache=any(endpoint.is_cache for endpoint in endpoints),
     )
 
@@ -323,7 +326,10 @@ class _Exchange:
 
     async def _pull(self) -> int:
         method = "GET" if self._depth is Depth.DOWNLOAD else "HEAD"
-        response = await self._authorized(method, f"manifests/{self._name.digest or self._name.tag}")
+        root = f"manifests/{self._name.digest or self._name.tag}"
+        response = await self._authorized(method, root)
+        if response.status == 405 and method == "HEAD":  # containerd does the same
+            response = replace(await self._authorized("GET", root), body=b"")
         if response.status == 200:
             self._digest = Digest.parse_or_none(response.headers.get("docker-content-digest", ""))
         for _ in range(MAX_DOWNLOADS - 1):
