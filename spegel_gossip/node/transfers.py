@@ -17,6 +17,7 @@ from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.node.signals import Signal
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.swarm.node import SwarmNode
@@ -55,13 +56,18 @@ def make_transfers(
     )
     throttle = None if config.upload_limit is None else Throttle(config.upload_limit)
     peers = Peers(lookup, client, limits, zone=config.zone, downloads=ledger.downloads)
+    history_changed = Signal[[]]()
     engine = SwarmNode(
         lookup.directory,
         machine.rng,
         can_yield=config.store is Store.CONTAINERD,  # `pull` treats an empty response as a failure
         can_reach=lookup.can_reach,
         reports=config.swarm,
+        on_decision=peers.decided,
+        on_history_changed=history_changed,
     )
+    saved_history = restore_history(engine.pulls.history, config.state_dir, machine.wall_clock)
+    history_changed.connect(saved_history.changed)
     swarm = Swarm(
         engine,
         store=store,
@@ -70,7 +76,7 @@ def make_transfers(
         upstream_of=partial(_upstream_of, resolver, config),
         layers_after=ledger.layers_after,
         registry_serves=partial(_registry_serves, resolver),
-        save_history=restore_history(engine.pulls.history, config.state_dir, machine.wall_clock).run,
+        save_history=saved_history.run,
         wall_clock=machine.wall_clock,
     )
     lookup.carry_swarm(swarm.receive)

@@ -3,6 +3,19 @@
 This package does no I/O. `transfer/` drives it on a node, and the tests drive it in a simulator. The rules
 and their reasons are in docs/internals/swarm.md.
 
+Terms used in this package:
+
+    reader       a node that downloads a blob from peers; its *sources* are those peers
+    lease        an owner's permission for one node to download a blob from the registry
+    entry point  a node through which a blob enters a zone, such as a holder or the lease holder
+    deal         an owner's response to a reader: a lease, or the sources that it "deals"
+    link         a reader's connection to one source; it carries *runs* of consecutive pieces
+    slot         one of containerd's few concurrent downloads
+    step aside   to end a response early, so that containerd uses its slot for another blob
+    trial        a late pull's test of the registry with one blob; a *turn* permits it
+
+On every node:
+
     node      one member's state machine, which connects the rest
     messages  what members tell each other
 

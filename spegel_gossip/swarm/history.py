@@ -19,7 +19,7 @@ from spegel_gossip.swarm.schedule import Rates
 from spegel_gossip.util.bounded import BoundedTable
 
 HISTORY_TTL: Final = 86_400.0
-"""Seconds for which a measurement counts. After half of them, its node can replace it with a worse one."""
+"""Seconds for which a measurement is valid. After half that time, a lower one by its node may replace it."""
 
 CAP_TTL: Final = 3_600.0
 """Seconds for which a node assumes that its own link or disk is the limit."""
@@ -35,7 +35,10 @@ Without a limit, a pull would leave peers that are far faster than a registry be
 """
 
 TELLING_SHARE: Final = 0.5
-"""Downloads show a limit only if they reached this share of the best rate. Slower ones had another cause."""
+"""The share of the best rate that concurrent downloads must reach to reveal the registry's total limit.
+
+Slower downloads were held back by something else.
+"""
 
 MAX_REGISTRIES: Final = 256
 
@@ -48,7 +51,7 @@ class Stopwatch:
         self._waited, self._lap_began = waited, (now, offset, total)
         self.rates: Rates | None = None
         self.seconds = 0.0
-        """The latest lap's result, and its length."""
+        """`rates` is the result of the latest lap, and `seconds` its duration."""
 
     def lap(self, now: float, *, offset: int, total: int, is_done: bool) -> Rates | None:
         """Return the rates of the lap that this write ends, if any. A short download is one lap."""
@@ -65,21 +68,19 @@ class Stopwatch:
 
 
 class History:
-    def __init__(self, own: int) -> None:
+    def __init__(self, own: int, on_changed: Callable[[], None] = lambda: None) -> None:
         """`own` is the hash of this node's name."""
-        self._own = own
+        self._own, self._on_changed = own, on_changed
         self._tables: BoundedTable[str, dict[int, tuple[float, Measurement]]] = BoundedTable(MAX_REGISTRIES)
         self._capped_until = -math.inf
         self.capacity = 0.0
         """The best rate at which this node has received a pull, from anywhere."""
 
-        self.on_changed: Callable[[], None] = lambda: None
-
     def received(self, rate: float) -> None:
         self.capacity = max(self.capacity, rate)
 
     def cap(self, now: float) -> None:
-        """Expect no more than this node has ever received, because no source was faster."""
+        """For `CAP_TTL`, take this node's own link or disk as the limit, because no source was faster."""
         self._capped_until = now + CAP_TTL
 
     def measured(self, registry: str, rates: Rates, now: float) -> None:
@@ -105,7 +106,7 @@ class History:
         ranked = sorted(fresh, key=lambda node: (node != self._own, -table[node][1].rate))
         if (table := {node: table[node] for node in ranked[:MAX_MEASUREMENTS]}) != before:
             self._tables[registry] = table
-            self.on_changed()
+            self._on_changed()
 
     def of(self, registry: str, now: float) -> tuple[Measurement, ...]:
         return tuple(
@@ -118,12 +119,18 @@ class History:
         return list(self._tables)
 
     def is_measured(self, registry: str, now: float) -> bool:
-        """Return whether this node or two others have measured a registry. One may have a slow route."""
+        """Return whether this node, or at least two others, have measured a registry.
+
+        A single other node is not enough, because its route to the registry may be slow.
+        """
         known = self._known(registry, now)
         return len(known) > 1 or any(one.node == self._own for one in known)
 
     def is_total_known(self, registry: str, now: float) -> bool:
-        """Return whether several downloads have been timed at once. A lone one may have hit its own limit."""
+        """Return whether a registry's total rate is known, from concurrent downloads.
+
+        A single download may have reached only the registry's limit per connection.
+        """
         known = self._known(registry, now)
         return bool(known) and (best := _best_of_all(known)).shared_rate >= TELLING_SHARE * best.rate
 
@@ -138,7 +145,7 @@ class History:
         return Rates(total, per_blob, best.latency_ms / 1000)
 
     def possible(self, registry: str, now: float) -> Rates:
-        """Return what a registry might give if it is unmeasured, or was measured only in a slow spell."""
+        """Return optimistic rates for a registry, which may be unmeasured or have been slow when measured."""
         rates = self.expected(registry, now)
         if not self.capacity or now < self._capped_until:
             return rates

@@ -68,7 +68,7 @@ class Report(WireStruct, frozen=True, tag=40):
     """Reserved."""
 
     is_queued: bool = False
-    """Whether the lease has no byte because containerd is fetching other blobs first."""
+    """Whether the leased download has not started, because containerd is fetching other blobs first."""
 
     must_decide: bool = False
     """Whether every owner has declined, so that the recipient must decide."""
@@ -77,7 +77,7 @@ class Report(WireStruct, frozen=True, tag=40):
     """Whether the reader reads pieces already, or its stream is too slow."""
 
     slot: Unsigned = 0
-    """Differs among a node's concurrent requests, so that they stream from different holders."""
+    """A number that differs between a node's concurrent requests, so that each gets another holder."""
 
     limit: Unsigned = 0
     """The most bytes per second that a lease holder can download, or 0 if it does not know."""
@@ -101,7 +101,7 @@ class Deal(WireStruct, frozen=True, tag=41):
     verdict: Verdict
     sources: Names = ()
     origins: Names = ()
-    """All entry points behind the sources, if there are no more than a deal has sources."""
+    """The entry points from which the sources get the blob. Empty if there are more than `mesh.SOURCES`."""
 
     holders: Names = ()
     """Those of `sources` that have a complete copy."""
@@ -113,7 +113,7 @@ class Deal(WireStruct, frozen=True, tag=41):
     """Release 0.4.0 sends a flag here."""
 
     wait_ms: Unsigned = 0
-    """The least time until one of `origins` has the whole blob, as far as their limits show."""
+    """A lower bound on the time until one of `origins` has the whole blob, computed from `Report.limit`."""
 
 
 Rate = Annotated[int, Meta(ge=1)]
@@ -121,7 +121,7 @@ Rate = Annotated[int, Meta(ge=1)]
 
 
 class Measurement(WireStruct, frozen=True):
-    """The best that a registry has given one node."""
+    """The best rates that one node has measured for a registry."""
 
     node: Unsigned
     age_ms: Unsigned
@@ -170,11 +170,11 @@ class PullReport(WireStruct, frozen=True, tag=43):
 
     spent: Unsigned = 0
     lost: Unsigned = 0
-    """With `spent`, the bytes of the pull's lost trials, and of all of them."""
+    """`spent` counts the bytes of all of the pull's trials, and `lost` those of the trials that it lost."""
 
     sample: Sample | None = None
     request: Unsigned = 0
-    """How often the pull has begun to ask for a turn."""
+    """The sequence number of the pull's current request for a turn."""
 
 
 class Turn(WireStruct, frozen=True, tag=44):
@@ -186,15 +186,18 @@ class Turn(WireStruct, frozen=True, tag=44):
 
     spent: Unsigned = 0
     lost: Unsigned = 0
-    """With `spent`, the sums over the repository's pulls."""
+    """`spent` and `lost` are the sums of the same fields in the reports of the repository's pulls."""
 
     sample: Sample | None = None
     request: Unsigned = 0
-    """That of the report, because a withdrawn request's grant may have passed on. 0.5.0 omits it."""
+    """Repeats `PullReport.request`, so that a pull can ignore the grant of a request that it has withdrawn.
+
+    The owner may have given that turn to another pull. Release 0.5.0 omits this field.
+    """
 
 
 Message = Report | Deal | PullReport | Turn
-"""The tags 32 to 34 and 42 are retired."""
+"""Any swarm message. Earlier releases used the tags 32 to 34 and 42, so do not reuse them."""
 
 _TYPES: Final[dict[object, type[Message]]] = {
     kind.__struct_config__.tag: kind for kind in (Report, Deal, PullReport, Turn)

@@ -30,6 +30,7 @@ from spegel_gossip.swarm.pulls import Pulls
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, Slots
 from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Failure, Fallback, Fetch, Lease, Upstream
+from spegel_gossip.swarm.transitions import Decision
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -37,7 +38,7 @@ FORGET_TIMEOUT: Final = 60.0
 """Seconds without progress after which a node stops reporting a download that containerd has not ended."""
 
 SILENT_PAUSE: Final = 10.0
-"""Seconds for which an owner that did not respond is asked last, also as a holder."""
+"""Seconds for which an owner that did not respond is tried last, both as an owner and as a holder."""
 
 
 class SwarmNode:
@@ -55,6 +56,8 @@ class SwarmNode:
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
         reports: bool = True,
+        on_decision: Callable[[Decision], None] = lambda _decision: None,
+        on_history_changed: Callable[[], None] = lambda: None,
     ) -> None:
         """Create an idle node.
 
@@ -64,6 +67,8 @@ class SwarmNode:
             can_yield: see `Slots`
             can_reach: returns False for a member to which connections have recently failed
             reports: if False, the node asks no owner for a lease, and streams only complete copies
+            on_decision: called with each transition of a pull
+            on_history_changed: called when the known rates of a registry change
         """
         self._directory, self._can_reach, self._reports = directory, can_reach, reports
         self._ids = count(rng.getrandbits(62))
@@ -80,6 +85,8 @@ class SwarmNode:
             was_silent=self._was_silent,
             send=self._send,
             take_lease=self._start_trial,
+            on_decision=on_decision,
+            on_history_changed=on_history_changed,
         )
         self.fetches: dict[Digest, Fetch] = {}
         self.supplies: dict[Digest, Supply] = {}
@@ -188,7 +195,7 @@ class SwarmNode:
             self._ask(fetch, now)
 
     def found(self, fetch: Fetch, holders: Iterable[str], now: float) -> None:
-        """Take the result of a search in place of an owner's deal."""
+        """Use the holders that a directory lookup found as sources, because no owner has responded."""
         fetch.is_searching = False
         if fetch.ending is None and fetch.is_open:
             first = tuple(name_hash(name) for name in holders if name not in fetch.failed)[:1]
@@ -201,7 +208,7 @@ class SwarmNode:
         fetch.offset += count * is_streamed
 
     def blocked(self, fetch: Fetch, *, is_blocked: bool) -> None:
-        """Record that a response has begun or ceased to wait for containerd."""
+        """Record whether the response is waiting for containerd to read it."""
         fetch.is_blocked = is_blocked
 
     def sent(self, fetch: Fetch, offset: int, now: float) -> None:
@@ -413,7 +420,10 @@ class SwarmNode:
             self._review(fetch, now)
 
     def _offered_lease(self, fetch: Fetch, now: float) -> None:
-        """Take a lease, unless a failed source is worth another try. The next report then returns it."""
+        """Accept the owner's lease, unless a failed source is worth another try.
+
+        In that case, the next report gives the lease back.
+        """
         pull = self.pulls.of(fetch)
         if not fetch.forgive(lambda name: pull.waits_for(name, now)):
             self.verdicts["lease"] += 1
@@ -441,7 +451,7 @@ class SwarmNode:
         self.changed[fetch] = None
 
     def _review(self, fetch: Fetch, now: float) -> None:
-        """Apply the rules that depend on the time."""
+        """Decide whether a request goes to the registry, frees its slot, or asks its owner again."""
         if fetch.ending is not None or not fetch.remaining:
             return
         self._move_window(fetch)
@@ -500,7 +510,7 @@ class SwarmNode:
         self._tell(lease.fetch, NodeRole.FETCHING, now, lease)
 
     def announced(self, fetch: Fetch) -> None:
-        """Record that the mirror declines this request."""
+        """Record that containerd learns of this request's lease, because the mirror declines the request."""
         if (lease := self.slots.leases.get(fetch.digest)) is not None:
             lease.is_announced = True
 

@@ -70,13 +70,16 @@ class Participant:
 
     @property
     def expires_at(self) -> float:
-        """A lease that has sent bytes outlasts a pause, because its readers decide how long they can wait."""
+        """When the owner forgets this node, unless it reports again.
+
+        A lease holder that can serve bytes gets longer, because its readers decide how long they can wait.
+        """
         has_readers = self.role is NodeRole.FETCHING and self.can_serve and self.report.offset > 0
         return self.reported_at + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
 
     @property
     def wait_ms(self) -> int:
-        """The least time that an entry point still needs for the blob, or 0 if unknown."""
+        """A lower bound on the time until this lease holder has the whole blob, or 0 if unknown."""
         report = self.report
         is_known = self.role is NodeRole.FETCHING and report.limit
         return min(MAX_U64, max(0, report.size - report.offset) * 1000 // report.limit) if is_known else 0
@@ -194,6 +197,7 @@ class Owner:
     # Decisions.
 
     def _deal(self, rollout: Rollout, reader: Participant, now: float, *, had_lease: bool = False) -> Deal:
+        """Deal the reader its sources, or grant it the lease if no usable node has more of the blob."""
         report = reader.report
         entry_point = self._entry_point_for(rollout, reader)
         if entry_point is None:
@@ -207,12 +211,7 @@ class Owner:
         # Without an entry point, the reader that is furthest ahead resumes from the registry.
         upstream = entry_point or next(self._ahead_of(rollout, reader), None)
         if upstream is None:
-            if not had_lease:
-                self.counts["granted"] += 1
-                self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
-            reader.role, reader.is_gateway, reader.sources = NodeRole.FETCHING, False, ()
-            rollout.put(reader)
-            return Deal(report.id, Verdict.LEASE)
+            return self._grant_lease(rollout, reader, now, had_lease=had_lease)
         reader.is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
         rollout.put(reader)
         deal = self._read_from(rollout, reader, upstream)
@@ -221,6 +220,14 @@ class Owner:
         if not deal.sources:
             rollout.unserved[reader.name] = reader
         return deal
+
+    def _grant_lease(self, rollout: Rollout, reader: Participant, now: float, *, had_lease: bool) -> Deal:
+        if not had_lease:
+            self.counts["granted"] += 1
+            self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
+        reader.role, reader.is_gateway, reader.sources = NodeRole.FETCHING, False, ()
+        rollout.put(reader)
+        return Deal(reader.report.id, Verdict.LEASE)
 
     def _entry_point_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
         """Return an entry point that the reader can use, in its own zone if there is one.

@@ -89,7 +89,7 @@ class Layout:
 
 
 class Want(NamedTuple):
-    """A reader's frame. It takes a run, or else only asks for an `Offer`."""
+    """A frame from a reader. It requests the run `take`, or only an `Offer` if that is `NONE`."""
 
     take: Run
     wanted: int
@@ -161,7 +161,7 @@ class Link:
     have: int = 0
     suggested: Run = NONE
     taking: Run = NONE
-    """What has not arrived of the run that the link took."""
+    """The pieces that were requested on this link, and have not arrived yet."""
 
     longest: int = 1
     """The number of pieces that the link has shown it can move in `RUN_SECONDS`."""
@@ -331,7 +331,7 @@ class Supply:
         """How often each piece was sent or is being suggested."""
 
         self._first_copies: BoundedTable[int, tuple[PieceUpload, float]] = BoundedTable(WINDOW)
-        """Who got each of the latest pieces first, and when."""
+        """For each recent piece: the reader that got its first copy, and when."""
 
     @property
     def have(self) -> int:
@@ -362,9 +362,10 @@ class Supply:
         self.uploads.discard(upload)
 
     def _shown_to(self, upload: PieceUpload, now: float) -> int:
-        """Return the pieces to offer. A lease holder holds back those that a neighbour will soon relay.
+        """Return the pieces to offer to a reader.
 
-        Second copies would keep its uplink full, which delays the ACKs of its own download.
+        A lease holder hides the pieces that it has just sent to another reader in the same zone, which will
+        pass them on. Sending them twice would fill its uplink, and so delay the ACKs of its own download.
         """
         if self.window is not None or self.stored >= self.layout.size:
             return self.have

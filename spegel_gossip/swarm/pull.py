@@ -27,13 +27,16 @@ PATIENCE: Final = 10.0
 """Seconds without progress after which a trial is lost, and a pull without a deadline is stalled."""
 
 MAX_PATIENCE: Final = 20.0
-"""The same for a pull with a deadline, however distant. containerd waits only 30 s for a response."""
+"""Seconds without progress after which even a pull with a distant deadline is stalled.
+
+containerd waits only 30 s for a response.
+"""
 
 LAST_RESORT_PATIENCE: Final = 30.0
-"""The same for a pull that would probably fail at the registry."""
+"""Seconds without progress after which a pull is stalled, if it would probably fail at the registry."""
 
 STALL_WRITES: Final = 2
-"""On links so slow that this many writes of containerd outlast `MAX_PATIENCE`, a stall takes that long."""
+"""A stall lasts at least this many of containerd's writes, which on a slow link exceed `MAX_PATIENCE`."""
 
 WIN_RATIO: Final = 2.0
 """How many times faster than the peers a trial must be."""
@@ -46,7 +49,7 @@ RETRY_BACKOFF: Final = 2.0
 
 CHEAP_BYTES: Final = 16 << 20
 CHEAP_SHARE: Final = 0.1
-"""Finding out a registry's rate may cost whole blobs of `CHEAP_BYTES`, or this share of what a pull lacks."""
+"""The budget for measuring a registry: `CHEAP_BYTES` of whole blobs, or this share of the bytes left."""
 
 
 class Conditions(NamedTuple):
@@ -80,7 +83,7 @@ class Tally:
     """How often the pull has begun to ask for a turn. A grant is valid only for the latest request."""
 
     trials: int = 0
-    """How many have started. The owner sees from it that a turn was used."""
+    """How many trials have started. An increase tells the owner that its turn was used."""
 
     spent: int = 0
     """The bytes of all trials, which count against the cost of finding out a rate."""
@@ -136,7 +139,7 @@ class Pull:
 
         self.trial: Trial | None = None
         self.slow_holders: frozenset[str] = frozenset()
-        """The holders that a trial has beaten, for as long as the pull has time for other ones."""
+        """The holders that were slower than a trial. Emptied once the pull has no time to try others."""
 
         self._started_at = self._retry_at = now
         self._sizes: BoundedTable[Digest, int] = BoundedTable(MAX_BLOBS)
@@ -146,7 +149,10 @@ class Pull:
         """The latest request for each blob, or its lease once that has delivered."""
 
         self._is_tested = bandwidth.is_tested(upstream.registry, now)
-        """Only earlier pulls count. Otherwise a slow spell would make each new lease holder look slow."""
+        """Whether this node's link was measured before this pull began.
+
+        This pull does not count, or a slow registry would make each new lease holder look slow.
+        """
 
         self._manifests = 0
         self._writes = WriteTimer()
@@ -375,14 +381,18 @@ class Pull:
         return can_finish and not self.schedule.is_late(self._spare(now))
 
     def _spare(self, now: float) -> float:
-        """If only lone downloads were measured, the bound must also hold in case each slot gets that rate."""
+        """Return the seconds for which the pull can still wait.
+
+        If only single downloads were measured, the registry might give that rate to every slot at once, and
+        the bound must hold in that case too.
+        """
         rates = self._expected(now)
         if not (self._trial_rate or self._history.is_total_known(self.upstream.registry, now)):
             rates = rates._replace(total=rates.total * self.slots)
         return self.schedule.spare(self._work(), rates)
 
     def _complaint(self, fallback: Fallback, now: float) -> Reason | None:
-        """Return why the pull should not just go on waiting for its peers."""
+        """Return the reason to try the registry, or None if the pull should keep waiting for its peers."""
         schedule, is_measured = self.schedule, self._history.is_measured(self.upstream.registry, now)
         if is_measured and not schedule.is_slipping:
             return None
@@ -426,7 +436,7 @@ class Pull:
         return now < self._retry_at or self._turn.lost > sum(self._sizes.values())
 
     def _choose_trial(self, cause: Reason) -> Fetch | None:
-        """Return the smallest request that can measure a rate, or else the largest."""
+        """Return the smallest request that is large enough to measure a rate, or else the largest."""
         candidates = self._reading()
         if cause is Reason.UNMEASURED:
             spent, share = self._turn.spent, CHEAP_SHARE * sum(self._work().remaining)

@@ -23,7 +23,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 STARVED_INTERVAL: Final = 2 * TICK_INTERVAL
-"""A mirror whose ticks are further apart on average is short of CPU."""
+"""The average seconds between ticks above which the mirror counts as short of CPU."""
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class _Entry:
 
 
 class Pulls:
-    """This node's pulls, and its part as the ring owner of registries."""
+    """Tracks this node's pulls, and grants turns for the registries that this node owns on the ring."""
 
     def __init__(
         self,
@@ -47,16 +47,18 @@ class Pulls:
         was_silent: Callable[[str, float], bool],
         send: Callable[[str, PullReport, float], None],
         take_lease: Callable[[Fetch, float], Lease],
+        on_decision: Callable[[Decision], None],
+        on_history_changed: Callable[[], None],
     ) -> None:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
-        self.history = History(name_hash(name))
+        self._on_decision = on_decision
+        self.history = History(name_hash(name), on_history_changed)
         self.bandwidth = Bandwidth()
         self.active: dict[int, _Entry] = {}
         self.checks: list[tuple[Pull, Digest]] = []
         """The blobs whose registry the driver must probe. It passes each result to `checked`."""
 
-        self.on_decision: Callable[[Decision], None] = lambda _decision: None
         self.is_stopping = False
         """Whether the node has left the cluster, so that no owner answers it."""
 
@@ -116,7 +118,7 @@ class Pulls:
             self._failing_until[pull.upstream[:2]] = self._ticked_at + LAST_RESORT_PATIENCE
         if entry := self.active.get(pull.id):
             entry.has_news = True
-        self.on_decision(decision)
+        self._on_decision(decision)
 
     # The registry.
 
@@ -153,7 +155,7 @@ class Pulls:
     # Messages and time.
 
     def receive(self, report: PullReport, sender: str, now: float) -> Turn:
-        """Answer a pull's report. Any member shares its history, but only the owner is asked for a turn."""
+        """Respond to a pull's report with this node's measurements, and with a turn if one is due."""
         self.history.merge(report.registry, report.measurements, now)
         key = report.registry, report.repository
         turns = self._turns[key] = self._turns.get(key) or PullTurns()
@@ -200,7 +202,7 @@ class Pulls:
                 self._report(pull, entry, now)
 
     def _report(self, pull: Pull, entry: _Entry, now: float) -> None:
-        """Report to the owner. If no owner responds, this node rations itself."""
+        """Report a pull to its registry's owner. If no owner responds, this node grants its own turns."""
         while entry.owner.is_silent or self._was_silent(entry.owner.name, now):
             entry.owner.advance()
         entry.owner.sent(now)

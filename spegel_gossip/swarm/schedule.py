@@ -24,7 +24,7 @@ SLACK: Final = BOUND / 2
 """Seconds that even the smallest pull may wait. The other half of the bound pays for the switch."""
 
 RESERVE: Final = 1 / 3
-"""The share that is added to the registry's time for the rest, because a herd is slower than one download."""
+"""A margin on the registry's time for the remaining bytes, because a herd is slower than one download."""
 
 UNPACK_RATIO: Final = 4.0
 """How many times longer containerd needs to unpack a layer than to store it, on the same CPUs and disk.
@@ -36,7 +36,7 @@ SLIP_TIMEOUT: Final = SLACK / 2
 """Seconds that a pull may lose before it looks for better peers."""
 
 CATCH_UP_INTERVAL: Final = 1.0
-"""Seconds that the other pulls get to catch up through a trial's node."""
+"""Seconds that the other late pulls wait after a trial, because its node may become a faster source."""
 
 MIN_PROGRESS: Final = MIN_PIECE // 2
 """The bytes that end a stall."""
@@ -63,7 +63,7 @@ class Work(NamedTuple):
 
     sizes: Collection[int]
     remaining: Collection[int]
-    """What has yet to arrive of each."""
+    """The bytes of each blob that have not arrived yet."""
 
     in_transit: int
     """Bytes by which healthy peers can trail the registry."""
@@ -80,7 +80,10 @@ class Schedule:
         """The seconds that count against the deadline."""
 
         self.behind = waited
-        """The seconds lost lately: a token bucket that holds up to `SLACK`, and that bytes drain."""
+        """How far the pull has recently fallen behind, in seconds, up to `SLACK`.
+
+        Waiting increases it, and arriving bytes decrease it, as in a leaky bucket.
+        """
 
         self.stalled_for = 0.0
         self.steady_for = 0.0

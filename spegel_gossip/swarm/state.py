@@ -18,7 +18,7 @@ from spegel_gossip.swarm.schedule import Rates
 from spegel_gossip.swarm.writes import MAX_SENDS, Sends
 
 MAX_BLOBS: Final = 1_024
-"""Maximum number of blobs for which a node remembers a lease or an early end, or a pull its size."""
+"""Capacity of each table by blob: a node's leases, its early ends, and the sizes in one pull."""
 
 
 class Ending(Enum):
@@ -117,12 +117,15 @@ class Fetch:
 
     @property
     def in_transit(self) -> int:
-        """By how much healthy peers can trail: a piece on each link, and a write unless one has all bytes."""
+        """The bytes by which this request can trail its sources although they are healthy.
+
+        That is one piece on each link, plus one write of containerd unless a source has the whole blob.
+        """
         links = 0 if self.window is None else len(self.sources)
         return min(self.remaining, links * piece_size(self.size) + STEP_BYTES * (not self.holders))
 
     def forgive(self, is_awaited: Callable[[str], bool]) -> bool:
-        """Give the awaited sources that may recover another chance, and return whether there are any."""
+        """Retry the failed sources that may recover and are worth waiting for. Return True if any is."""
         names = [name for name, how in self.failed.items() if how is not Failure.FINAL and is_awaited(name)]
         for name in names:
             del self.failed[name]
@@ -142,11 +145,14 @@ class Lease:
     """When the download last joined containerd's queue."""
 
     is_announced: bool
-    """Whether a request has been declined. A response that has begun must end first."""
+    """Whether the mirror has declined a request for the blob, which sends containerd to the registry.
+
+    A response that has begun cannot be declined. It ends early, and the next request is declined.
+    """
 
     is_active: bool = True
     is_queued: bool = False
-    """What the owners were last told."""
+    """The value of `Report.is_queued` in the latest report."""
 
     written_at: float = -math.inf
     stopwatch: Stopwatch | None = None
@@ -200,10 +206,10 @@ class Fallback(Enum):
 
     WHEN_LATE = auto()
     WHEN_STALLED = auto()
-    """Traffic to the registry costs more than time, or the registry is unknown."""
+    """Only if the peers stall: `--no-bypass-slow-peers` is set, or the registry is unknown."""
 
     LAST_RESORT = auto()
-    """The registry is down, or may lack the image."""
+    """Only if no peer is left, because the registry is down or may lack the image."""
 
 
 class Upstream(NamedTuple):

@@ -1,4 +1,9 @@
-"""Reads one blob for one request: from a holder's stream, or in pieces, until the last byte or source."""
+"""Reads one blob for one request, and moves on to the next source whenever one fails.
+
+A stream from one holder ends early if it stalls (`net/splice/socket_copy.py`) or is too slow
+(`HolderStream.on_received`). A link for pieces ends if it is silent (`PeerLink.check`). Either way,
+`Sources.failed` hears of it, and `Sources.next_source` picks the next source.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +131,7 @@ class HolderStream:
         self._digest, self._sources, self._peers = digest, sources, peers
         self._counted = 0
         self._since_piece = 0, 0.0
-        """The bytes, and the seconds spent waiting for them, since a piece's worth last arrived."""
+        """The bytes received and the seconds waited. Both start over after each `MIN_PIECE` bytes."""
 
         self._ended_for: HolderFailedError | None = None
         sources.streaming(

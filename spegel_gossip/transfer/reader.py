@@ -1,4 +1,7 @@
-"""The sources of one of containerd's requests, as the swarm engine decides them in its `Fetch`."""
+"""Reads one of containerd's requests from the sources that the swarm engine has put into its `Fetch`.
+
+A source that fails goes to `SwarmNode.source_failed`, which asks the blob's owner for new sources.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ class _Saved(msgspec.Struct):
 
 
 def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], float]) -> SavedTable[_Saved]:
-    """Read the file into `history`, and return the table that writes it."""
+    """Read the file into `history`, and return the table that writes it once told of a change."""
 
     def snapshot() -> _Saved:
         now = trio.current_time()
@@ -42,7 +42,6 @@ def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], 
         saved_at = trio.current_time() - max(0.0, wall_clock() - saved.saved_at)
         for registry, measurements in saved.registries.items():
             history.merge(registry, measurements, saved_at)
-    history.on_changed = table.changed
     return table
 
 

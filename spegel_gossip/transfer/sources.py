@@ -1,4 +1,4 @@
-"""Where one request gets a blob from."""
+"""The interface through which a download chooses its next source, and reports how each one did."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Sources(Protocol):
         """
 
     def streaming(self, peer: Peer, interrupt: Callable[[], None] | None) -> None:
-        """Record that a stream from `peer` has begun, with the means to end it, or has ended (None)."""
+        """Record that a stream from `peer` has begun, which `interrupt` can end. None means that it ended."""
 
     def received(self, count: int) -> None:
         """Record bytes of the stream."""

@@ -1,4 +1,4 @@
-"""Drives the swarm engine: its clock, its datagrams, the store's events, and the work that it orders."""
+"""Runs the swarm engine on a node: passes it the time, datagrams and store events, and does its I/O."""
 
 from __future__ import annotations
 
@@ -79,7 +79,6 @@ class Swarm:
         self._wakeup = trio.lowlevel.ParkingLot()
         self._exported: Counter[tuple[object, str]] = Counter()
         self._exported_at = -math.inf
-        engine.pulls.on_decision = peers.decided
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
 
     async def run(
@@ -88,7 +87,7 @@ class Swarm:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Tick the engine while it has work, and host the tasks that it orders, until cancelled."""
+        """Tick the engine while it is busy, and run its lookups, probes and links, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(supervise, "rates-file", self._save_history)
             self._nursery.start_soon(self.uploads.run)

@@ -47,9 +47,8 @@ class SimMirror:
     def __init__(self, swarm, node):
         self._swarm, self._clock, self._net = swarm, swarm.clock, swarm.net
         self.node, self.name, self.host = node, node.name, node.host
-        self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng)
+        self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng, on_decision=swarm.decisions.append)
         self.is_running = swarm.has_mirrors
-        self.engine.pulls.on_decision = swarm.decisions.append
         self.responses = {}
         self.uploads = {}
         """The connections that read from this node, by digest."""

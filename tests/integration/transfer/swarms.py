@@ -103,7 +103,7 @@ async def _start(node, nursery, config, upload_rate):
     store, lookup = MemoryStore(), node.lookup
     throttle = None if upload_rate is None else Throttle(upload_rate)
     peers = Peers(lookup, node.client, config)
-    engine = SwarmNode(lookup.directory, random.Random(node.name))
+    engine = SwarmNode(lookup.directory, random.Random(node.name), on_decision=peers.decided)
     swarm = Swarm(engine, store=store, peers=peers, send=lookup.send_swarm_message)
     lookup.carry_swarm(swarm.receive)
     lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)
