@@ -427,7 +427,8 @@ class Pull:
         flow = sum((one.offset - one.start) / max(TICK_INTERVAL, now - one.started_at) for one in reading)
         # An entry point has about as many readers as a reader has sources.
         uplink, link = slow * max(len(fetch.sources) for fetch in reading), self._bandwidth.best(now)
-        return link if uplink <= WIN_RATIO * flow and SLOW_RATIO * flow <= link else None
+        # A full uplink carries more than the flow, because it sends some pieces twice.
+        return link if uplink <= SLOW_RATIO * flow <= link and WIN_RATIO * uplink <= link else None
 
     # Trials.
 
