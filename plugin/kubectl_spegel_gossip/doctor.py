@@ -30,7 +30,9 @@ from kubectl_spegel_gossip.releases import Mirror
 from kubectl_spegel_gossip.target import Target
 
 CHECK: Final = "pods"
-LINK: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
+LINK: Final = (
+    "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
+)
 
 MAX_LISTED: Final = 10
 """Maximum number of pod problems that are printed, so that the output fits on a screen."""
