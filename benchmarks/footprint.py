@@ -1,0 +1,167 @@
+"""The anonymous memory that a mirror and its watchdog hold all day, beside a real containerd.
+
+Parts are named CASE-CONTESTANT. The contestants are `ours`, and `before` for the checkout at $BEFORE.
+
+Three mirrors form a cluster on loopback, so each stores three directory records for every blob of its own, as
+in a cluster of any size. They share one containerd, which has no image in `empty`, 100 in `typical` and 1,000
+in `full`. An image has ten blobs that no other image shares, and the three names that the kubelet's pull
+gives it. Each mirror is probed and scraped as the kubelet and Prometheus would. The last figure is taken
+after a request for the status page.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from statistics import median
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from benchmarks import contestants
+from benchmarks.client import Connection
+from benchmarks.harness import Bench, run
+from benchmarks.programs import HOST, Node, checkouts, children, cpu_seconds, running, write_key
+from kubelab.archives import write_archive
+from lab.containerd import NEWEST, Containerd
+from lab.images import INDEX, LAYER_GZIP, Artifact, Blob, image_of
+from lab.process import wait_until
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.service import ContainerdService
+
+CASES = {"empty": (0, 48), "typical": (100, None), "full": (1_000, 70)}
+"""The number of images in each case, and its target in MiB."""
+
+NODES = 3
+LAYERS = 8
+LAYER_BYTES = 1_000
+ALL_IMAGES = "registry.test/all:v1"
+IMPORT_BATCH = 500
+"""containerd refuses an import of more than 10,000 blobs."""
+
+POLLS = 15
+POLL_INTERVAL = 1.0
+QUIET_POLLS = 5
+TIMEOUT = 600.0
+
+
+def measure(bench: Bench) -> None:
+    with tempfile.TemporaryDirectory(prefix="footprint-") as directory, ExitStack() as stack:
+        containerd = Node("store", Path(directory), stack, containerd=NEWEST).containerd
+        stack.callback(containerd.kill)
+        containerd.start()
+        stored = 0
+        for case, (count, limit) in CASES.items():
+            names = [name for name in checkouts() if bench.wants(f"{case}-{name}")]
+            if bench.is_short and count:
+                break
+            while names and stored < count:
+                add_images(containerd, batch := range(stored, min(count, stored + IMPORT_BATCH)))
+                stored = batch.stop
+            for name in names:
+                bench.run_part(f"{case}-{name}", measure_cluster, containerd, name, count, limit)
+
+
+def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int, limit: int | None) -> None:
+    with tempfile.TemporaryDirectory(prefix="footprint-") as directory, ExitStack() as stack:
+        key = write_key(Path(directory))
+        nodes = [Node(f"node-{number}", Path(directory), stack) for number in range(NODES)]
+        for node in nodes:
+            node.containerd = containerd
+            with running(checkouts()[name]):
+                node.start(key, [other for other in nodes if other is not node])
+        bench.figure("directory records", _wait_settled(nodes, count))
+        contestants.record_version(bench, name)
+        bench.figure("CPU seconds until settled", [cpu_seconds(node.process.pid) for node in nodes])
+        for _ in range(POLLS):
+            _request(nodes, "/readyz", "/livez", "/metrics")
+            time.sleep(POLL_INTERVAL)
+        totals = [_total_mebibytes(node) for node in nodes]
+        bench.figure("MiB", totals)
+        bench.figure("of which the watchdog, MiB", totals[0] - _anonymous_mebibytes(nodes[0].process.pid))
+        if name == "ours" and limit is not None:
+            bench.at_most("median MiB", median(totals), limit)
+        _request(nodes[:1], "/")
+        bench.figure("after the status page, MiB", _total_mebibytes(nodes[0]))
+
+
+def add_images(containerd: Containerd, numbers: range) -> None:
+    """Add images under the names that a pull would give them. One import is much faster than the pulls."""
+    made = {number: _image(number) for number in numbers}
+    roots = [image.root for image in made.values()]
+    document = {"schemaVersion": 2, "mediaType": INDEX, "manifests": [root.descriptor() for root in roots]}
+    index = Blob.of(INDEX, json.dumps(document).encode())
+    blobs = tuple(blob for image in made.values() for blob in image.blobs)
+    archive = containerd.root.with_name("images.tar")
+    write_archive(Artifact((*roots, index), blobs), archive, ALL_IMAGES)
+    containerd.ctr("images", "import", "--all-platforms", "--no-unpack", str(archive), timeout=TIMEOUT)
+
+    def add_names(number: int) -> None:
+        config, root = made[number].blobs[0], made[number].root
+        target = Descriptor(Digest.parse(root.digest), root.size, root.media_type)
+        repository = f"registry.test/team/app-{number // 5}"
+        for name in (f"{repository}:v{number}", f"{repository}@{root.digest}", config.digest):
+            service.create_image(name, target, {})
+
+    config = ContainerdConfig(address=containerd.socket, call_timeout=TIMEOUT)
+    with closing(ContainerdService(config)) as service, ThreadPoolExecutor(8) as pool:
+        list(pool.map(add_names, numbers))
+    containerd.remove(ALL_IMAGES)
+
+
+def _image(number: int) -> Artifact:
+    layers = [Blob.of(LAYER_GZIP, f"{number} {layer}".encode().ljust(LAYER_BYTES)) for layer in range(LAYERS)]
+    return image_of([(layer, layer.digest) for layer in layers], str(number), "amd64")
+
+
+def _wait_settled(nodes: Sequence[Node], count: int) -> int:
+    """Wait until the mirrors know all images and their directories stop growing. Return one's size."""
+    history: list[list[float]] = []
+
+    def is_settled() -> bool:
+        time.sleep(POLL_INTERVAL)
+        metrics = [_metrics(node) for node in nodes]
+        if all(one["members"] == len(nodes) and one["store_tags"] == count for one in metrics):
+            history.append([one["directory_records"] for one in metrics])
+        return bool(history) and history[-QUIET_POLLS:] == history[-1:] * QUIET_POLLS
+
+    wait_until(is_settled, what="the mirrors to settle", timeout=TIMEOUT, logs=[node.log for node in nodes])
+    return int(history[-1][0])
+
+
+def _metrics(node: Node) -> Counter[str]:
+    """Return each metric's total, or nothing if the mirror is not ready. The JSON API would load Quart."""
+    totals: Counter[str] = Counter()
+    with suppress(OSError), Connection(HOST, node.status) as connection:
+        if connection.get("/readyz").status == 200:
+            for family in text_string_to_metric_families(connection.get("/metrics").body.decode()):
+                totals[family.name.removeprefix("spegel_gossip_")] += sum(one.value for one in family.samples)
+    return totals
+
+
+def _request(nodes: Sequence[Node], *paths: str) -> None:
+    for node in nodes:
+        for path in paths:
+            with Connection(HOST, node.status) as connection:
+                if (status := connection.get(path).status) != 200:
+                    raise ConnectionError(f"{node.name} responded to {path} with {status}")
+
+
+def _total_mebibytes(node: Node) -> float:
+    return sum(map(_anonymous_mebibytes, (node.process.pid, *children(node.process.pid))))
+
+
+def _anonymous_mebibytes(pid: int) -> float:
+    return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
+
+
+if __name__ == "__main__":
+    run("footprint", __doc__ or "", measure)
