@@ -91,6 +91,7 @@ def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
         for figure, other, limit in (
             (f"{case}, seconds", "no_mirror", 1.1),
             (f"{case}, {CPU}", "spegel", 1.5),
+            (f"{case}, {CPU}", "before", 1.1),
         ):
             if other in results and (theirs := median(results[other][figure])):
                 bench.at_most(f"{figure} relative to {other}", median(results[name][figure]) / theirs, limit)
@@ -107,7 +108,7 @@ def with_table(page: str) -> str:
     for case, title in CASES.items():
         for figure in ("seconds", "download seconds", "copies", CPU):
             *theirs, ours = rounds = [column.get(f"{case}, {figure}") for column in columns]
-            cells = [_spread(values) if values else "" for values in rounds]
+            cells = [spread(values) if values else "" for values in rounds]
             cells += [
                 f"{median(ours) / median(values):.2f}" if values and figure != "copies" else ""
                 for values in theirs
@@ -121,7 +122,7 @@ def with_table(page: str) -> str:
     return re.sub(r"(?s)(?<=<!-- gigabit -->\n\n).*?(?=\n\n<!-- end -->)", "\n".join(lines), page)
 
 
-def _spread(values: list[float]) -> str:
+def spread(values: list[float]) -> str:
     low, middle, high = (f"{pick(values):.2f}" for pick in (min, median, max))
     return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
 

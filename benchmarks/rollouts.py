@@ -105,13 +105,15 @@ def run_round(part: Part, layers: Sequence[int], label: str) -> dict[str, float]
 class Cluster:
     """A lab with one contestant's mirrors. It collects the figures of its pulls."""
 
-    def __init__(self, lab: Lab, contestant: str, stack: ExitStack) -> None:
-        self._lab, self._contestant, self._stack = lab, contestant, stack
+    def __init__(self, lab: Lab, contestant: str, stack: ExitStack, *, flags: Sequence[str] = ()) -> None:
+        self._lab, self._contestant, self._stack, self._flags = lab, contestant, stack, flags
         self.mirrors: dict[Node, Process] = {}
         self.figures: dict[str, float] = {}
 
     def join(self, nodes: Sequence[Node]) -> None:
-        started = contestants.started(self._lab, self._contestant, nodes=nodes, members=list(self.mirrors))
+        started = contestants.started(
+            self._lab, self._contestant, flags=self._flags, nodes=nodes, members=list(self.mirrors)
+        )
         self.mirrors |= self._stack.enter_context(started)
         for mirror in self.mirrors.values():
             os.setpriority(os.PRIO_PGRP, mirror.pid, MIRROR_NICENESS)
@@ -125,7 +127,7 @@ class Cluster:
         """Pull the latest image on the nodes at once. The times are those of the last node."""
         registry, blobs = self._lab.registry, self._image.blobs
         registry.forget()
-        cpu_before, started_at = self._cpu_seconds(), time.time()
+        cpu_before, started_at = self.cpu_seconds(), time.time()
         with ThreadPoolExecutor(len(nodes)) as pool:
             outcomes = list(pool.map(kubelet.pull, nodes, repeat(self._reference)))
         seconds = time.time() - started_at
@@ -138,7 +140,7 @@ class Cluster:
             f"{case}, copies": registry.blob_bytes(self._image) / sum(blob.size for blob in blobs),
         }
         if self.mirrors:
-            self.figures[f"{case}, CPU seconds of all mirrors"] = self._cpu_seconds() - cpu_before
+            self.figures[f"{case}, CPU seconds of all mirrors"] = self.cpu_seconds() - cpu_before
             self.figures["peak MiB"] = max(map(peak_mebibytes, self.mirrors.values()))
 
     def remove(self) -> None:
@@ -146,7 +148,7 @@ class Cluster:
         with ThreadPoolExecutor() as pool:
             list(pool.map(kubelet.remove, self._lab.nodes, repeat(self._reference)))
 
-    def _cpu_seconds(self) -> float:
+    def cpu_seconds(self) -> float:
         return sum(mirror.cpu_seconds() for mirror in self.mirrors.values())
 
 

@@ -25,20 +25,25 @@ END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
 
 def image(label: str, sizes: Sequence[int]) -> Artifact:
-    """Return an image that shares no layer or snapshot with an image of another label.
+    """Return an image that shares no layer or snapshot with an image of another label."""
+    return image_of(layers(label, sizes), label, "amd64")
+
+
+def layers(label: str, sizes: Sequence[int]) -> list[tuple[Blob, str]]:
+    """Return layers of about the given sizes, with their diff IDs.
 
     A layer is two gzip members: a file that holds the label, and then the files that all images reuse.
     That adds about 150 bytes to each size.
     """
-    layers = []
+    made = []
     for number, size in enumerate(sizes):
         own = _tar_entry(f"label-{number}", label.encode())
         plain, compressed = archive(size)
         diff_id = hashlib.sha256(own)
         diff_id.update(plain)
         blob = Blob.of(LAYER_GZIP, gzip.compress(own, mtime=0) + compressed)
-        layers.append((blob, f"sha256:{diff_id.hexdigest()}"))
-    return image_of(layers, label, "amd64")
+        made.append((blob, f"sha256:{diff_id.hexdigest()}"))
+    return made
 
 
 @cache

@@ -4,8 +4,7 @@ The parts are `no_mirror`, `built_in` (k3s's embedded Spegel) and `ours` (with `
 `no_mirror` first, because the target is relative to it. Run scripts/make k3s and scripts/image beforehand:
 `ours` installs the image in dist/.
 
-The part `cri` needs no Kubernetes. Three containerds pull the image in turn, without a mirror and then with
-`--warm-updates`. It also measures the time and the disk space that warming takes.
+The benchmark `updates` measures the same without Kubernetes.
 """
 
 from __future__ import annotations
@@ -33,12 +32,8 @@ from kubelab.cluster import KubeCluster, holds_yet, missing_for_cluster
 from kubelab.node import KubeNode
 from kubelab.programs import program
 from kubelab.runtime import EMBEDDED
-from lab import images, kubelet
 from lab.built import image_archive
-from lab.cluster import Lab
-from lab.containerd import NEWEST
 from lab.images import CONFIG, LAYER, LAYER_GZIP, MANIFEST, Artifact, Blob
-from lab.node import Node
 from lab.process import wait_until
 from lab.registry import HOST
 from lab.tokens import LOGIN
@@ -74,9 +69,9 @@ def _files() -> Iterator[Path]:
 
 
 @cache
-def release_image(size: int, *, with_program: bool = True) -> Artifact:
+def release_image(size: int) -> Artifact:
     """A small base, plus gzipped layers of this machine's files that add up to at least `size` bytes."""
-    config, *layers = (program_image(program("pause")) if with_program else images.image(0)).blobs
+    config, *layers = program_image(program("pause")).blobs
     settings, files = json.loads(config.head), _files()
     while sum(layer.size for layer in layers) < size:
         buffer = io.BytesIO()
@@ -243,50 +238,7 @@ def _compare(bench: Bench, later: list[float]) -> None:
     bench.at_most("slowest later pull, relative to no mirror", share, MAX_SHARE)
 
 
-def _timed_pull(node: Node, reference: str) -> float:
-    began_at = time.monotonic()
-    if not (outcome := kubelet.pull(node, reference, LOGIN)).image_id:
-        raise RuntimeError(outcome.error)
-    return time.monotonic() - began_at
-
-
-def measure_cri(bench: Bench) -> None:
-    image = release_image(IMAGE_BYTES // (30 if bench.is_short else 1), with_program=False)
-    size = sum(blob.size for blob in image.blobs)
-    bench.figure("image, MB", size / 1e6)
-    with Lab(nodes=NODES, containerd=NEWEST) as lab:
-        first, *others = lab.nodes
-        kubelet.enable_cri(lab.nodes)
-        old = lab.registry.push(images.image(bench.seed), "team/app", "v1")
-        new = lab.registry.push(image, "team/app", "v2")
-        lab.registry.start(is_private=True)
-        baseline = [_timed_pull(node, new) for node in others]
-        bench.figure("no mirror, seconds", baseline)
-        for node in lab.nodes:
-            kubelet.remove(node, new)
-            _timed_pull(node, old)
-        lab.start_nodes("--warm-updates")
-        lab.registry.forget()
-        bench.figure("first pull, seconds", _timed_pull(first, new))
-        seconds = wait_until(
-            lambda: all(node.metrics()["spegel_gossip_warm_images"] for node in others),
-            what="the image to be warm",
-            timeout=ROLL_OUT_TIMEOUT,
-        )
-        bench.figure("from the first pull's end until both nodes are warm, seconds", seconds)
-        bench.figure("disk of a warm node, MB", _megabytes(others[0].containerd.root))
-        bench.at_most(
-            "pulls without the login", sum(bool(kubelet.pull(one, new).image_id) for one in others), 0
-        )
-        later = [_timed_pull(node, new) for node in others]
-        bench.figure(LATER_PULLS, later)
-        bench.figure("disk after its pull, MB", _megabytes(others[0].containerd.root))
-        bench.at_most("slowest later pull, relative to no mirror", max(later) / min(baseline), MAX_SHARE)
-        bench.at_most("registry copies", lab.registry.blob_bytes(image) / size, MAX_SENT)
-
-
 def measure(bench: Bench) -> None:
-    bench.run_part("cri", measure_cri)
     for part in MIN_READY_SECONDS:
         if bench.wants(part) and (reason := missing_for_cluster(EMBEDDED)):
             raise SystemExit(f"{part} not run: {reason}")
