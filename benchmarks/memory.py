@@ -44,6 +44,7 @@ CRAWL = 256 << 10
 
 ARRIVING_AT_ONCE = 4
 SAMPLES = 8
+CHART_LIMIT = 256
 STREAMS_PER_ROUND = 4
 
 
@@ -112,7 +113,8 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
     peak = {part: max(sample[part] for sample in samples) for part in samples[0]}
     for part, mebibytes in peak.items():
         bench.figure(f"{part}, MiB", mebibytes)
-    bench.figure("worst sample, MiB", max(sum(one.values()) for one in samples))
+    bench.figure("worst sample, MiB", worst := max(sum(one.values()) for one in samples))
+    bench.at_most("worst sample, MiB", worst, CHART_LIMIT)
     bench.at_least("slow transfers", transfers, DOWNLOADS + UPLOADS)
     bench.at_most("sum of the peaks, MiB", sum(peak.values()), 160)
 

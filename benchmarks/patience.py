@@ -147,9 +147,11 @@ def busy_readers(lab: Lab) -> HerdResult:
 def late_responses(lab: Lab) -> HerdResult:
     """Each request takes 3 s longer, as behind a dead cache in hosts.toml."""
     with closing(Front(lab.registry)) as front, front.intercepting(lambda _request: time.sleep(3)):
-        result = _pull(_new_herd(lab, [3 * MB]), lab.nodes)
-    # The registry's log omits the front's requests. Its interface counts them, with their headers.
-    return replace(result, blob_bytes=result.sent_bytes)
+        result = _pull(herd := _new_herd(lab, [3 * MB]), lab.nodes)
+    # The registry's log omits the front's requests. Each counts as a whole blob, even if it asks for a range.
+    sizes = {blob.digest: blob.size for blob in herd.image.blobs}
+    wanted = [one.path.rpartition("/")[2] for one in front.requests if one.method == "GET"]
+    return replace(result, blob_bytes=sum(sizes.get(digest, 0) for digest in wanted))
 
 
 def unmeasured(lab: Lab) -> HerdResult:

@@ -57,6 +57,29 @@ def test_parts_are_selected_by_prefix_or_pattern(only, expected):
     assert list(filter(bench.wants, ["cold-ours", "cold-spegel", "cold_1.6-ours"])) == expected
 
 
+def test_a_withdrawn_target_is_saved_but_not_missed(tmp_path):
+    bench = make_bench(path := tmp_path / "result.json", "commit", withdrawn=["cold: seconds"])
+    for part in ("cold", "warm"):
+        with bench.part(part):
+            bench.at_most("seconds", 3, 2)
+
+    assert bench.missed_targets == ["warm: seconds"]
+    assert json.loads(path.read_text())["cold"]["withdrawn"] == {"seconds": {"value": 3, "limit": "<= 2"}}
+
+
+@pytest.mark.parametrize("path", sorted(ROOT.glob("benchmarks/results/*.json")), ids=lambda path: path.stem)
+def test_every_saved_target_is_met_or_withdrawn_with_a_reason(path):
+    missed, withdrawn = [], []
+    for name, part in json.loads(path.read_text()).items():
+        missed += [f"{name}: {key}" for key, target in part["targets"].items() if not target["ok"]]
+        withdrawn += [f"{name}: {key}" for key in part.get("withdrawn", ())]
+
+    assert missed == []
+    assert sorted(withdrawn) == sorted(
+        importlib.import_module("benchmarks.harness").withdrawn_targets(path.stem)
+    )
+
+
 def test_the_chart_shows_the_saved_results():
     chart = importlib.import_module("benchmarks.chart")
     assert chart.CHART.read_text() == chart.render(), "run python -m benchmarks.chart"
