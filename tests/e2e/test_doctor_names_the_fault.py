@@ -1,4 +1,4 @@
-"""Injects one fault at a time on real nodes, and checks that `doctor` reports it with a remedy.
+"""Injects one fault at a time on real nodes, and checks that `doctor` reports it, and follows its remedy.
 
 `pytest -rP` shows how long the node took to detect each fault.
 """
@@ -38,6 +38,9 @@ class Fault:
     remedy: str
     inflict: Callable[[Lab, ExitStack], None]
     """Starts some or all of the nodes, with the fault in place."""
+
+    follow: Callable[[Lab, ExitStack], None] | None
+    """Does what the remedy says. None if the finding reports an event, and so only expires."""
 
     asked: int = 0
     """The index of the node on which `doctor` runs."""
@@ -97,7 +100,13 @@ def not_named(lab: Lab, stack: ExitStack) -> None:
     hosts = lab.nodes[0].directory / "by-hand"
     (hosts / "docker.io").mkdir(parents=True, exist_ok=True)
     (hosts / "docker.io" / "hosts.toml").write_text('[host."http://127.0.0.1:5000"]\n')
-    with_cri(lab, stack, f'[{CRI}.registry]\n  config_path = "{hosts}"\n', "--no-write-hosts")
+    with_cri(
+        lab,
+        stack,
+        f'[{CRI}.registry]\n  config_path = "{hosts}"\n',
+        "--no-write-hosts",
+        f"--hosts-dir={hosts}",
+    )
 
 
 def layers_discarded(lab: Lab, stack: ExitStack) -> None:
@@ -149,7 +158,7 @@ def clock_off(lab: Lab, _stack: ExitStack) -> None:
 def disk_full(lab: Lab, stack: ExitStack) -> None:
     state = lab.nodes[0].directory / "state"
     state.mkdir(mode=0o700, exist_ok=True)
-    run("mount", "-t", "tmpfs", "-o", "size=256k,mode=700", "tmpfs", str(state))
+    run("mount", "-t", "tmpfs", "-o", "size=2m,mode=700", "tmpfs", str(state))
     stack.callback(run, "umount", "--lazy", str(state))
     lab.start_nodes()
     with (state / "filler").open("wb", buffering=0) as file, suppress(OSError):
@@ -182,53 +191,125 @@ def port_taken(lab: Lab, stack: ExitStack) -> None:
     assert a.process.wait() == 2
 
 
+def undo(_lab: Lab, stack: ExitStack) -> None:
+    stack.close()
+
+
+def restart(lab: Lab, stack: ExitStack) -> None:
+    """Start the first node with the right settings."""
+    stack.close()
+    lab.nodes[0].restart()
+
+
+def start_containerd(lab: Lab, _stack: ExitStack) -> None:
+    lab.nodes[0].containerd.start()
+
+
+def set_config_path(lab: Lab, _stack: ExitStack) -> None:
+    a = lab.nodes[0]
+    a.containerd.stop()
+    a.containerd.config_path = str(a.directory / "own")
+    a.containerd.start()
+
+
+def give_write_hosts(lab: Lab, _stack: ExitStack) -> None:
+    a = lab.nodes[0]
+    a.stop()
+    a.start("--write-hosts", f"--hosts-dir={a.directory / 'by-hand'}")
+
+
+def keep_layers(lab: Lab, _stack: ExitStack) -> None:
+    lab.nodes[0].restart()
+
+
+def correct_seed(lab: Lab, _stack: ExitStack) -> None:
+    lab.nodes[0].stop()
+    lab.start_nodes(nodes=lab.nodes[:2])
+
+
+def open_ports(lab: Lab, _stack: ExitStack) -> None:
+    for node in lab.nodes:
+        node.namespace.heal()
+
+
+def free_space(lab: Lab, _stack: ExitStack) -> None:
+    (lab.nodes[0].directory / "state" / "filler").unlink()
+
+
+def rename(lab: Lab, _stack: ExitStack) -> None:
+    lab.nodes[2].restart()
+
+
 FAULTS = [
     Fault(
         "containerd's socket refuses",
         "refuses connections",
         "start containerd",
         containerd_killed,
+        start_containerd,
     ),
     Fault(
         "containerd's socket may not be opened",
         "permission denied",
         "run as root",
         socket_closed,
+        undo,
     ),
-    Fault("another content root", "cannot be read", "--containerd-root", root_elsewhere),
-    Fault("config_path is not set", "does not read", "set config_path", config_path_unset),
+    Fault("another content root", "cannot be read", "--containerd-root", root_elsewhere, restart),
+    Fault("config_path is not set", "does not read", "set config_path", config_path_unset, set_config_path),
     Fault(
-        "no hosts.toml names the mirror", "lists http://127.0.0.1:5000 first", "give --write-hosts", not_named
+        "no hosts.toml names the mirror",
+        "lists http://127.0.0.1:5000 first",
+        "give --write-hosts",
+        not_named,
+        give_write_hosts,
     ),
     Fault(
         "layers are discarded",
         "discards layers",
         "set discard_unpacked_layers = false",
         layers_discarded,
+        keep_layers,
     ),
-    Fault("another cluster key", "another cluster key", "--cluster-key-file", other_key),
-    Fault("a stranger", "rejected: a has another cluster key", "--cluster-key-file", other_key, asked=1),
-    Fault("another cluster name", "another cluster name", "--cluster-name", other_cluster),
-    Fault("a seed that does not resolve", "no seed reached (", "DNS", seed_unknown),
-    Fault("UDP blocked", "b responds over TCP but not UDP", f"allow UDP port {PEER_PORT}", udp_blocked),
+    Fault("another cluster key", "another cluster key", "--cluster-key-file", other_key, restart),
+    Fault(
+        "a stranger", "rejected: a has another cluster key", "--cluster-key-file", other_key, restart, asked=1
+    ),
+    Fault("another cluster name", "another cluster name", "--cluster-name", other_cluster, restart),
+    Fault("a seed that does not resolve", "no seed reached (", "DNS", seed_unknown, correct_seed),
+    Fault(
+        "UDP blocked",
+        "b responds over TCP but not UDP",
+        f"allow UDP port {PEER_PORT}",
+        udp_blocked,
+        open_ports,
+    ),
     Fault(
         "TCP blocked at the start",
         "b is unreachable over TCP",
         f"allow TCP port {PEER_PORT}",
         tcp_blocked_at_start,
+        open_ports,
     ),
     Fault(
         "TCP blocked later",
         "b is unreachable over TCP",
         f"allow TCP port {PEER_PORT}",
         tcp_blocked_later,
+        open_ports,
     ),
-    Fault("both blocked", "no other member responds", f"allow UDP and TCP port {PEER_PORT}", all_blocked),
-    Fault("a clock a day off", "24 hours ahead of the other nodes' clocks", "NTP", clock_off),
-    Fault("the state's disk is full", "is full", "free some space", disk_full),
-    Fault("one name twice", "also uses the name a", "--node-name", one_name_twice),
-    Fault("a node that stood still", "stalled for", "paused machine", frozen),
-    Fault("a port taken", f"{MIRROR_PORT} is taken by", "stop that program", port_taken),
+    Fault(
+        "both blocked",
+        "no other member responds",
+        f"allow UDP and TCP port {PEER_PORT}",
+        all_blocked,
+        open_ports,
+    ),
+    Fault("a clock a day off", "24 hours ahead of the other nodes' clocks", "NTP", clock_off, restart),
+    Fault("the state's disk is full", "is full", "free some space", disk_full, free_space),
+    Fault("one name twice", "also uses the name a", "--node-name", one_name_twice, rename),
+    Fault("a node that stood still", "stalled for", "paused machine", frozen, None),
+    Fault("a port taken", f"{MIRROR_PORT} is taken by", "stop that program", port_taken, restart),
 ]
 
 
@@ -237,6 +318,18 @@ def doctor(node: Node, *arguments: str) -> tuple[int, str]:
         return 0, node.cli("doctor", *arguments)
     except CommandError as error:
         return error.returncode, error.output
+
+
+def problems(node: Node) -> list[dict[str, str]] | None:
+    """Return the warnings and failures, or None if the node is not running."""
+    try:
+        return [one for one in node.admin("/findings")["findings"] if one["level"] != "ok"]
+    except OSError:
+        return None
+
+
+def passes(node: Node, check: str) -> bool:
+    return (found := problems(node)) is not None and all(one["check"] != check for one in found)
 
 
 def knows(node: Node, words: str, flags: Sequence[str]) -> bool:
@@ -248,8 +341,9 @@ def knows(node: Node, words: str, flags: Sequence[str]) -> bool:
         return not node.process.is_running() and words in doctor(node, *flags)[1]
 
 
+@pytest.mark.parametrize("stage", ["report", pytest.param("remedy", marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_doctor_reports_the_fault_and_its_remedy(lab: Lab, fault: Fault) -> None:
+def test_doctor_reports_the_fault_until_its_remedy_is_followed(lab: Lab, fault: Fault, stage: str) -> None:
     node = lab.nodes[fault.asked]
     flags = [*node.arguments(), f"--cluster-key-file={lab.key}"]
     with ExitStack() as stack:
@@ -260,11 +354,17 @@ def test_doctor_reports_the_fault_and_its_remedy(lab: Lab, fault: Fault) -> None
             logs=[node.log],
         )
         _, output = doctor(node, *flags)
-    lines = output.splitlines()
-    (at,) = [number for number, line in enumerate(lines) if fault.says in line]
-    print(f"{fault.name}: after {seconds:.1f} s\n{lines[at]}\n{lines[at + 1]}")  # noqa: T201 - for -rP
-    assert not lines[at].startswith("ok")
-    assert fault.remedy in lines[at + 1]
+        lines = output.splitlines()
+        (at,) = [number for number, line in enumerate(lines) if fault.says in line]
+        print(f"{fault.name}: after {seconds:.1f} s\n{lines[at]}\n{lines[at + 1]}")  # noqa: T201 - for -rP
+        assert not lines[at].startswith("ok")
+        assert fault.remedy in lines[at + 1]
+        if stage == "remedy" and fault.follow is not None:
+            check = next(
+                (one["check"] for one in problems(node) or () if fault.says in one["summary"]), "node"
+            )
+            fault.follow(lab, stack)
+            wait_until(lambda: passes(node, check), what=f"the check {check} to pass", logs=[node.log])
 
 
 def test_a_permission_error_says_which_user_can_query_the_node(lab: Lab) -> None:
