@@ -245,10 +245,10 @@ class RegistryFault(_Value):
     requests: Literal["all", "blobs", "manifests", "anonymous"] = "all"
     node: int | None = None
     """The only node that is affected."""
-    layer: Layer | None = None
-    """The only blob that is affected."""
     delay: float = 0
     registry: str = REGISTRY
+    layer: Layer | None = None
+    """The only blob that is affected."""
 
 
 @value
