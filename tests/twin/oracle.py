@@ -121,7 +121,7 @@ def _source(attempt):
     if situation.mirror == "up" and situation.at_peer == situation.current and mirrored.is_resolved:
         downloads = {one.path for one in mirrored.requests if one.step == "blobs" and not one.is_probe}
         # On a slow machine, a pull may measure the registry with one blob.
-        if len(downloads) > (mirrored.seconds > ALLOWANCE) or not mirrored.image:
+        if len(downloads) > (mirrored.seconds > 1) or not mirrored.image:
             yield Difference("not from the peer", f"{len(downloads)} downloads; {mirrored.error}")
 
 
