@@ -1,6 +1,6 @@
 """A kubectl program for a cluster that the JSON file in $FAKE_CLUSTER describes. `exec` runs on this machine.
 
-Its messages are those of kubectl 1.35. tests/kube/test_plugin.py meets the same cases on a real cluster.
+Its messages imitate kubectl's. tests/kube/test_plugin.py has the same cases on a real cluster.
 """
 
 # ruff: noqa: PTH123 - importing pathlib would slow down each of its hundreds of runs
