@@ -1,0 +1,84 @@
+"""The commands of docs/tutorial.md, in order. `scripts/make tutorial` writes their output into the page."""
+
+import os
+import re
+import sys
+
+from kube.documents import code_block
+from kube.release import IMAGE, Release
+from kubelab.archives import program_image
+from kubelab.cluster import ROOT
+from kubelab.programs import program
+from lab.images import MIB
+from lab.once import assert_sent_once
+from lab.process import run
+from lab.registry import HOST
+
+PAGE = "docs/tutorial.md"
+EXAMPLE_HOST = "registry.example.com"
+COMMAND = re.compile(r"^\$ (.*)\n(?:(?!\$ |```).*\n)*", re.MULTILINE)
+"""A command in a `console` block, and the output that follows it."""
+
+
+class Reader:
+    """Types the page's commands one after the other, and keeps what they print."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._page = (ROOT / PAGE).read_text()
+        self._plugin = cluster.directory / "plugin"
+        self._printed = {}
+        self.remaining = COMMAND.findall(self._page)
+
+    def install_plugin(self):
+        """Stand in for `pipx install ./plugin`, without a download."""
+        options = ("--no-deps", "--no-build-isolation", f"--target={self._plugin}")
+        run(sys.executable, "-m", "pip", "install", *options, str(ROOT / "plugin"))
+
+    def run(self, containing):
+        """Run the next command, which must contain this text, and return its output."""
+        command = self.remaining.pop(0)
+        assert containing in command
+        environment = f"export PATH=$PATH:{self._plugin}/bin PYTHONPATH={self._plugin}"
+        output = self._cluster.shell(f"{environment}; {command.replace(EXAMPLE_HOST, HOST)} 2>&1")
+        self._printed[command] = output.replace(HOST, EXAMPLE_HOST).replace(str(ROOT), "~/spegel-gossip")
+        return output
+
+    def update_page(self):
+        page = COMMAND.sub(lambda found: f"$ {found[1]}\n{self._printed[found[1]]}", self._page)
+        (ROOT / PAGE).write_text(page)
+
+
+def test_the_tutorial_works_as_written(cluster, request):
+    reader, release = Reader(cluster), Release(cluster, IMAGE)
+    release.remember_hosts()
+    cluster.registry.start()
+    request.addfinalizer(cluster.registry.start)
+    image = program_image(program("pause"), layers={830: 32 * MIB})
+    cluster.push(image, "shop/web", "v1")
+
+    assert "3 of 3 members checked" in reader.run("scripts/install")
+    reader.install_plugin()
+    assert reader.run("members").count(" alive ") >= 3
+
+    cluster.shell(code_block(PAGE, "kubectl apply"))
+    assert re.search(r"shop/web:v1 .* linux/amd64 +2\b", reader.run("images"))
+    sources = reader.run("why web-0") + reader.run("why web-1")
+    assert "from the registry" in sources
+    assert re.search(r"from n\d", sources)
+    assert_sent_once(image, cluster.registry.blob_bytes(image), release.leases())
+
+    cluster.registry.stop()
+    cluster.shell(code_block(PAGE, "kubectl scale"))
+    assert re.search(r"source: .* from n\d", reader.run("why web-2"))
+    assert re.search(rf"{HOST} .*down", reader.run("doctor"))
+
+    cluster.registry.start()
+    reader.run("kubectl delete")
+    reader.run("helm uninstall")
+    release.wait_gone()
+    assert release.changed_nodes() == []
+
+    assert reader.remaining == []
+    if "UPDATE_EXAMPLES" in os.environ:
+        reader.update_page()
