@@ -1,6 +1,7 @@
 """New nodes that register with the startup taint."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -11,6 +12,7 @@ from kube.release import NAME, NAMESPACE, ROLLED_OUT_TIMEOUT
 from kubelab.archives import program_image
 from kubelab.programs import program
 from lab.images import MIB
+from lab.node import PEER_PORT
 from lab.process import CommandError, wait_until
 from spegel_gossip.cli.untaint import DEFAULT_TAINT
 
@@ -95,6 +97,25 @@ def test_other_nodes_remove_the_taint_of_a_node_whose_pod_never_starts(cluster, 
 
     cluster.kubectl("taint", "node", new.name, TAINT)
     wait_untainted(cluster, new)
+
+
+def test_mirrors_whose_static_seed_is_gone_still_remove_an_overdue_taint(cluster, release, request):
+    # The workstation runs no mirror, and the closed port hides the saved members.
+    for node in cluster.nodes:
+        node.namespace.black_hole(port=PEER_PORT)
+    seeds = f"discovery.seeds={{{cluster.workstation.address}}}"
+    release.begin_upgrade("startupTaint.timeoutSeconds=20", "discovery.kind=static", seeds)
+    request.addfinalizer(lambda: release.begin_upgrade("discovery.kind=dns"))
+    release.wait_upgraded()
+    assert [release.alive(node) for node in cluster.nodes] == [1] * len(cluster.nodes)
+    taint = {"key": DEFAULT_TAINT, "effect": "NoSchedule"}
+
+    cluster.apply(
+        {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "bare"}, "spec": {"taints": [taint]}}
+    )
+    request.addfinalizer(lambda: cluster.kubectl("delete", "node", "bare"))
+
+    wait_untainted(cluster, SimpleNamespace(name="bare"))
 
 
 def test_the_sidecar_removes_the_taint_after_the_timeout_when_all_mirrors_keep_crashing(cluster, release):
