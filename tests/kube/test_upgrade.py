@@ -150,6 +150,7 @@ def test_an_uninstall_fails_no_pull_and_ends_a_pause(cluster, release):
 
 @pytest.mark.matrix
 def test_a_first_install_names_the_cluster_and_stops_at_a_paused_mirror(cluster, release):
+    cluster.helm("uninstall", NAME, "-n", NAMESPACE, "--ignore-not-found")
     cluster.shell(INSTALL)
     (name,) = cluster_names(cluster, release)
     release.command(cluster.server, "pause")
