@@ -17,7 +17,7 @@ _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-
 
 _CONTAINERD: Final = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})")
 
-_CONTAINERD_ACCEPTS: Final = re.compile(r"(?:application/[\w.+-]+, )+\*/\*")
+_CONTAINERD_ACCEPTS: Final = re.compile(r"(?:\w+/[\w.+-]+, )+\*/\*")
 
 _SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
 """Matches the user agents of command-line tools, which must not be mistaken for lazy-loading snapshotters.

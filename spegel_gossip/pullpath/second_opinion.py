@@ -61,7 +61,7 @@ class _Test:
     ended_at: float = -math.inf
     has_download: bool = False
 
-    def redirect(self, request: ManifestRequest | BlobRequest, *, is_head: bool) -> str:
+    def redirect(self, request: ManifestRequest | BlobRequest, *, is_head: bool, ranks_errors: bool) -> str:
         """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
         route, turn = ("manifests", 0) if isinstance(request, ManifestRequest) else ("blobs", 1)
         if turn >= len(self.failures):
@@ -72,6 +72,9 @@ class _Test:
         if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
             self.end(Opinion.DISAGREES)
         if (host := failure.endpoint) is None or self.scope.cancel_called:
+            return ""
+        # containerd 1.x reports the first error, which a lost setting would cause. It needs no redirect.
+        if host.has_settings and not ranks_errors:
             return ""
         # A redirect loses these settings. The host's refusal would then say nothing about its error.
         if failure.progress > Progress.NONE and (host.headers or host.client_files or host.rewrites):
@@ -141,11 +144,10 @@ class ContainerdOpinion:
             test.end(Opinion.AGREES)
             await test.done.wait()
         containerd = ContainerdRelease.of(user_agent_of(head))
+        ranks_errors = containerd is not None and containerd.ranks_errors
+        url = test.redirect(request, is_head=head.method == "HEAD", ranks_errors=ranks_errors)
         # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
-        harmless = f"{MESSAGE_SCHEME}:test" if containerd and containerd.ranks_errors else ""
-        return decline_test(
-            request, location=test.redirect(request, is_head=head.method == "HEAD") or harmless
-        )
+        return decline_test(request, location=url or (f"{MESSAGE_SCHEME}:test" if ranks_errors else ""))
 
 
 def _interpret(error: PullFailedError, failure: ProbeResult) -> Opinion:

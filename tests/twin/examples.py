@@ -59,6 +59,7 @@ outages = Scenario(
         Story(_failing(Fault("web page")), access="private", streams_pages=True),
         Story(_failing(Fault(503, delay=0.8)), access="private"),
         Story(_failing(Fault(503, "token")), access="private", trust="ca.crt"),
+        Story(_failing(Fault(500)), trust="ca", hosts_file="k3s"),
         Story(_failing(Fault(503)), quirk="no HEAD"),
         Story(_failing(Fault("refused")), hosts_file="server", cache="empty"),
     )
@@ -86,6 +87,7 @@ long_waits = Scenario(
     (
         Story(hosts_file="server", cache="slow to miss", is_held=False),
         Story(_failing(Fault(429, "token")), name="Docker Hub", access="public", hosts_file="MicroK8s"),
+        Story(_failing(Fault("closed", delay=0.8))),
         Story(_failing(Fault("dropped")), access="private"),
         Story(_failing(Fault("silent")), access="private"),
         Story((Change("loopback dropped"), Pull(), Pull())),

@@ -57,8 +57,11 @@ def _queue(attempt, difference):
 def _new_firewall(attempt, difference):
     situation = attempt.situation
     is_new = situation.mirror == "loopback dropped" and situation.began_at - situation.changed_at < 6
-    is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + 30 + ALLOWANCE
-    return difference.kind == "late" and is_new and is_bounded
+    # containerd looks for a digest in two places, and each request times out after 30 s.
+    delay = 60 if attempt.pull.by_digest else 30
+    is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + delay + ALLOWANCE
+    is_delay = difference.kind == "late" or attempt.mirrored.cause == "hangs"
+    return is_delay and is_new and is_bounded
 
 
 EXCEPTIONS = {
@@ -68,7 +71,7 @@ EXCEPTIONS = {
     "A dead mirror can appear in the error": _dead_mirror,
     "A pull of a held image can wait 12 s for evidence": _wait_for_evidence,
     "A pull with one bad layer fails after the other layers": _queue,
-    "A new firewall rule can delay a pull by 30 s": _new_firewall,
+    "A new firewall rule can delay a pull by a minute": _new_firewall,
 }
 
 

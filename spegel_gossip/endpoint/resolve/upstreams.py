@@ -62,7 +62,7 @@ BRIEF_WAIT: Final = 1.5
 """The same for a name that the cluster cannot resolve, for which a probe only improves an error message."""
 
 SLOW_FAILURE: Final = 2.0
-"""Seconds for one attempt, above which a registry is slow to fail."""
+"""Seconds above which a failure counts as slow."""
 
 ATTEMPTS: Final = 3
 """Failures in a row after which a probe has failed, unless they would take longer than containerd waits."""
@@ -243,11 +243,14 @@ class Upstreams:
         """
         if (failure := assessment.failure) is None or self._second_opinion is None:
             return assessment
-        latest = self._registry(name.registry).latest
+        registry = self._registry(name.registry)
+        latest = registry.latest
+        # containerd sends up to twelve requests where a probe sends three, so it is then expected to be late.
+        was_slow = latest is not None and registry.ended_at - latest.started_at > SLOW_FAILURE
         opinion = await self._second_opinion.ask(name, failure)
         if opinion is Opinion.ANSWERED:
             opinion = await self._compare_routes(name, failure)
-        if opinion is Opinion.AGREES or (opinion is Opinion.PENDING and latest and latest.is_slow):
+        if opinion is Opinion.AGREES or (opinion is Opinion.PENDING and was_slow):
             return assessment
         if opinion is Opinion.DISAGREES and latest:
             latest.result = replace(latest.result, doubt=Doubt.NETWORK)
