@@ -82,12 +82,19 @@ def choose_root(
         if not sample and not is_in_pod():
             if root.is_readable() or root.is_not_created_yet():
                 return root
-        elif root.is_readable() and (not sample or any(root.blob_size(one) is not None for one in sample)):
+        elif root.is_readable() and _has_sample(service, root, sample):
             # A pod keeps its mount when the node's directory is replaced.
             is_certain = str(root.path) == exported and (not is_in_pod() or {*listed} <= {*root.digests()})
             if is_certain or any(_shows_downloads(service, root) for _ in range(TEST_DOWNLOADS)):
                 return root
     return None
+
+
+def _has_sample(service: ContainerdService, root: ContentRoot, sample: Collection[Digest]) -> bool:
+    """Return whether a directory has one of the blobs, unless containerd has deleted them all meanwhile."""
+    return any(root.blob_size(one) is not None for one in sample) or all(
+        service.blob_size(one) is None for one in sample
+    )
 
 
 def _shows_downloads(service: ContainerdService, root: ContentRoot) -> bool:
