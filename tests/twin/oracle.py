@@ -121,7 +121,8 @@ def _source(attempt):
     if situation.mirror == "up" and situation.at_peer == situation.current and mirrored.is_resolved:
         downloads = {one.path for one in mirrored.requests if one.step == "blobs" and not one.is_probe}
         # On a slow machine, a pull may measure the registry with one blob.
-        if len(downloads) > (mirrored.seconds > 1) or not mirrored.image:
+        is_trial = len(downloads) == 1 and mirrored.seconds > 1
+        if (downloads or not mirrored.image) and not is_trial:
             yield Difference("not from the peer", f"{len(downloads)} downloads; {mirrored.error}")
 
 

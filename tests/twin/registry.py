@@ -123,7 +123,7 @@ class Registry:
 
     def record(self, request):
         is_known = request.reference == TAG or request.reference in self._blobs
-        request.is_test = request.step == "name" and not is_known
+        request.is_test = request.step in {"name", "manifest"} and not is_known
         self.requests.append(request)
 
     def respond(self, request):
