@@ -42,7 +42,7 @@ def test_each_link_leads_to_a_file_and_a_heading(page):
 def test_every_referenced_document_exists():
     files = [
         entry
-        for folder in ("benchmarks", "deploy", "scripts", "spegel_gossip", "tests", ".github")
+        for folder in ("benchmarks", "deploy", "plugin", "scripts", "spegel_gossip", "tests", ".github")
         for entry in (ROOT / folder).rglob("*")
         if entry.is_file() and "__pycache__" not in entry.parts
     ]
