@@ -12,9 +12,11 @@ NEW = Image("registry.test/new:v1", layers("new", MB))
 FAILS_AT = 0.3
 
 SIMULATED = [
-    name for name in TASKS if name not in {"peer-tls", "watchdog", "heap", "startup-taint", "ledger"}
+    name
+    for name in TASKS
+    if name not in {"peer-tls", "watchdog", "heap", "mounts", "startup-taint", "ledger"}
 ]
-"""The simulation has no TLS, processes or API server. The ledger only has a listener."""
+"""The simulation has no TLS, processes, mounts or API server. The ledger only has a listener."""
 
 ON_EVERY_CHANGE = {"registry", "store", "status", "admin", "retention", "tcp-watch", "facts-file"}
 

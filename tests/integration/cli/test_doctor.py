@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import socket
 import tarfile
 from collections.abc import Callable, Mapping
@@ -135,7 +136,7 @@ def test_each_host_fault_is_reported_with_its_remedy(
     doctor: Doctor, arguments: list[str], summary: str, remedy: str
 ) -> None:
     code, output = doctor(*arguments)
-    lines = output.splitlines()
+    lines = re.sub(r"\n {8}", " ", output).splitlines()  # A long line continues with this indent.
     (at,) = [number for number, line in enumerate(lines) if line.startswith("FAIL") and summary in line]
 
     assert code == 1

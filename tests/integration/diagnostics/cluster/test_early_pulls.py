@@ -29,7 +29,7 @@ class NewNode(Runtime):
             store=self.store,
             booted_at=booted_at,
             stored_at=self._stored_at,
-            is_pulled=self.log.is_pulled,
+            is_pulled=self._is_pulled,
             members=lambda: [peer],
             wall_clock=trio.current_time,
         )
