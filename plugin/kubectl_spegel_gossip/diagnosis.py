@@ -18,6 +18,8 @@ TIME_TOLERANCE: Final = 2.0
 """Seconds by which the two accounts may differ. Kubernetes rounds its times down to whole seconds."""
 
 _DENIED = re.compile(r"(?i)\b(401|403|unauthorized|denied|authorization failed)\b")
+_NO_CAUSE = re.compile(r" comes from the registry: |so it cannot test the registry")
+"""Findings that explain neither a failure nor a delay: a bypass, and a CA that only the mirror lacks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -224,6 +226,5 @@ def _mirror_reasons(mirror: MirrorAccount) -> list[tuple[str, str]]:
     return [
         (description.sub("", finding["summary"]), finding["remedy"])
         for finding in mirror.findings()
-        # A bypass explains the source of a pull, but neither a failure nor a slow peer.
-        if " comes from the registry: " not in finding["summary"]
+        if not _NO_CAUSE.search(finding["summary"])
     ]

@@ -40,6 +40,9 @@ class RegistryStatus(Enum):
     NOT_FOUND = auto()
     FAILING = auto()
 
+    UNTESTED = auto()
+    """The mirror cannot test the registry, for a reason that does not affect pulls."""
+
 
 @dataclass(frozen=True, slots=True)
 class RegistryReport:

@@ -61,7 +61,8 @@ def check_registry(name: Reference, settings: Mapping[str, str], method: str) ->
     if result.has_unknown_issuer:
         is_trusted = trio.run(_ask_containerd, containerd, name) if is_cri else None
         finding = explain_unknown_issuer(path, name.registry, is_trusted=is_trusted)
-        return RegistryReport(RegistryStatus.FAILING, finding.summary, finding.remedy)
+        status = RegistryStatus.UNTESTED if is_trusted else RegistryStatus.FAILING
+        return RegistryReport(status, finding.summary, finding.remedy)
     return _report(name, result, _POD_CAVEAT if environment_of(containerd) is None else "")
 
 

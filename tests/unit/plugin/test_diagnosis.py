@@ -5,6 +5,7 @@ import pytest
 from fakes.kube_objects import EPOCH, at, event, workload
 from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
 from kubectl_spegel_gossip.kubelet import pulls_of
+from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
 
 IMAGE = "registry.test/app:v1"
@@ -154,6 +155,16 @@ def test_a_failure_that_the_mirror_cannot_repeat_has_the_kubelets_error():
 
     assert found.reason == "401 Unauthorized"
     assert "imagePullSecrets" in found.remedy
+
+
+def test_a_ca_that_only_the_mirror_lacks_explains_no_slow_or_failed_pull():
+    finding = explain_unknown_issuer(None, "registry.test", is_trusted=True)
+    untested = RegistryReport(RegistryStatus.UNTESTED, finding.summary, finding.remedy)
+
+    slow = why([PULLING, pulled(40, "40s")], record(40, 39, upstream=8 * MB), registry=untested)
+    missing = why([PULLING, failed(1, "not found")], {"unfinished": 30}, registry=untested, state=BACKING_OFF)
+
+    assert (slow.reason, missing.reason) == ("the registry is slow", "not found")
 
 
 def test_without_events_the_mirrors_record_still_names_the_source():
