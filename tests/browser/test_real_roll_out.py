@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -55,7 +56,10 @@ def page(lab):
 
 
 def wait_for(page, id_, text):
-    wait_until(lambda: text in page.text(id_), what=f"{text!r} in #{id_}")
+    """The page's text is compared without the durations of roll-outs, which vary."""
+    wait_until(
+        lambda: text in re.sub(r"done in [\d.]+ s", "done", page.text(id_)), what=f"{text!r} in #{id_}"
+    )
 
 
 def size_of(image):
@@ -135,6 +139,7 @@ def test_the_page_shows_what_happened_on_the_wire(lab, page):
     from_peers = len(ZONES) * size_of(image) - from_registry
     totals = f"done · {megabytes(from_registry)} from the registry, {megabytes(from_peers)} from peers"
     wait_for(page, "rollouts", totals)
+    assert "5 of 5 nodes done in " in page.text("rollouts")
     assert [round(row["filled"]) for row in pull_rows(page, reference)] == [100] * len(ZONES)
     rows = {row["name"]: row for row in rollout_of(lab, reference)["tree"]}
     assert sum(rows[node.name]["sent"] for node in lab.nodes) == from_peers
@@ -151,7 +156,7 @@ def test_the_page_shows_what_happened_on_the_wire(lab, page):
         lambda: f"{victim.name} gone" in [row["label"] for row in pull_rows(page, reference)], what="its row"
     )
     wait_for(page, "problems", f"{victim.name} stopped responding (seen by 4 nodes)")
-    assert totals in page.text("rollouts")
+    assert totals.removeprefix("done") in page.text("rollouts")
     assert page.text("rows").count("problems: ") == 1
     assert (page.text("healthy"), page.text("ready")) == ("4 of 5", "ready")
     assert page.text("down") == "none seen"
