@@ -258,7 +258,7 @@ def test_filters_find_one_of_a_thousand_members_and_ten_thousand_images(stage: S
     stage.show("thousand")
     assert "950 more" in stage.text("rows-more")
 
-    assert "1 of 2 copies" in stage.text("images")
+    stage.wait_for("images", "1 of 2 copies")
     assert "9,975 more" in stage.text("images")
 
     stage.type("filter", "NODE-999")
