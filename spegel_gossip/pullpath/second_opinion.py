@@ -21,7 +21,7 @@ import trio
 from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, url_at
 from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
@@ -51,7 +51,10 @@ class _Test:
     """One test pull. containerd looks for its digest twice: under `manifests/`, and then under `blobs/`."""
 
     failures: Sequence[ProbeResult]
-    """The probe's result for each host that has failed. Each of the two searches checks one of them."""
+    """The probe's result for each host that has failed. Each of the two searches checks one of them.
+
+    The last host comes first. That is the registry itself, whose response a failing cache would hide.
+    """
 
     digest: Digest
     scope: trio.CancelScope
@@ -73,14 +76,22 @@ class _Test:
             self.end(Opinion.DISAGREES)
         if (host := failure.endpoint) is None or self.scope.cancel_called:
             return ""
-        # containerd 1.x reports the first error, which a lost setting would cause. It needs no redirect.
-        if host.has_settings and not ranks_errors:
-            return ""
-        # A redirect loses these settings. The host's refusal would then say nothing about its error.
-        if failure.progress > Progress.NONE and (host.headers or host.client_files or host.rewrites):
+        # The error that a lost setting causes would hide the host's response. containerd 2.x ranks a failed
+        # handshake below any status, so a lost CA hides nothing there.
+        is_lossy = host.headers or host.client_files or host.rewrites if ranks_errors else host.has_settings
+        if is_lossy and failure.progress > Progress.NONE:
             return ""
         path = f"/{request.repository}/{route}/{self.digest}"
         return url_at(host.with_tls() if host.tries_tls_first else host, path, request.registry)
+
+    @property
+    def may_hang_at_cache(self) -> bool:
+        """Whether a cache's timeout would hide that the registry responds, which a redirect cannot show."""
+        registry, *caches = self.failures
+        has_settings = registry.endpoint is not None and registry.endpoint.has_settings
+        return has_settings and any(
+            one.outcome is ProbeOutcome.UNREACHABLE or one.is_silent for one in caches
+        )
 
     def end(self, opinion: Opinion) -> None:
         if not self.scope.cancel_called:
@@ -111,7 +122,7 @@ class ContainerdOpinion:
             if test is None or trio.current_time() - test.ended_at > AGREEMENT_INTERVAL:
                 digest = Digest("sha256", secrets.token_hex(32))
                 test = self._tests[name.registry] = _Test(
-                    failure.failures or [failure], digest, trio.move_on_after(TEST_TIMEOUT)
+                    failure.failures[::-1] or [failure], digest, trio.move_on_after(TEST_TIMEOUT)
                 )
                 await self._run(test, pinned(name, digest))
         return test.opinion
@@ -126,6 +137,8 @@ class ContainerdOpinion:
             detail = exc.detail
         finally:
             test.done.set()
+        if test.opinion is Opinion.PENDING and test.may_hang_at_cache:
+            test.opinion = Opinion.UNSURE
         test.ended_at, result = trio.current_time(), test.opinion.name.lower()
         log.info("tested a registry through containerd", registry=name.registry, result=result, error=detail)
         if test.has_download:

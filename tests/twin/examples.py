@@ -83,6 +83,24 @@ moved_registries = Scenario(
     )
 )
 
+moved_behind_a_failing_cache = Scenario(
+    tuple(
+        Story(
+            (
+                Change(f"registry moves, old address {verb}"),
+                Pull("none", faults=(Fault(fault, host="cache"),)),
+            ),
+            access="private",
+            in_etc_hosts=True,
+            hosts_file="server",
+            cache="empty",
+            trust=trust,
+        )
+        for verb, fault in [("refuses", "refused"), ("drops", "dropped")]
+        for trust in ("public", "ca")
+    )
+)
+
 long_waits = Scenario(
     (
         Story(hosts_file="server", cache="slow to miss", is_held=False),
