@@ -49,7 +49,7 @@ class Result:
     @property
     def is_resolved(self):
         """Whether the registry or its cache has accepted the login, and said which image the name means."""
-        return any(request.resolves for request in self.requests)
+        return any(request.resolves for request in self.requests) and "failed to resolve" not in self.error
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,8 @@ def _outage_cover(attempt, difference):
     situation, plain = attempt.situation, attempt.plain
     is_public = attempt.story.access in {"open", "public"}
     is_down = any(
-        fault.response in OUTAGES or (fault.response == 429 and is_public) for fault in attempt.lasting_faults
+        fault.host == "registry" and (fault.response in OUTAGES or (fault.response == 429 and is_public))
+        for fault in attempt.lasting_faults
     )
     has_met_fault = any(one.met_fault for one in plain.requests) or any(
         fault.response in NETWORK_FAULTS for fault in attempt.lasting_faults
@@ -24,12 +25,17 @@ def _other_source(attempt, difference):
     return difference.kind == "not refused" and has_met_fault and is_allowed
 
 
+def _first_response(attempt, difference):
+    passing = {str(fault.response) for fault in attempt.pull.faults if fault.is_once}
+    return difference.kind == "other error" and attempt.mirrored.cause in passing
+
+
 def _hidden_cause(attempt, difference):
     story = attempt.story
     has_settings = story.trust in {"ca", "ca.crt", "skip_verify"} or story.needs_header or story.is_loopback
     has_more_hosts = story.cache != "none" or story.hosts_file in {"Talos", "kubespray", "MicroK8s"}
     # The mirror has waited for a check in vain, now or just before.
-    is_slow = "(timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1
+    is_slow = "timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1
     has_many_failures = "left this download" in attempt.mirrored.error and story.layers > 5
     is_unsafe = has_settings or has_more_hosts or attempt.setup.header == "Authorization"
     has_reason = is_unsafe or is_slow or has_many_failures
@@ -67,6 +73,7 @@ def _new_firewall(attempt, difference):
 EXCEPTIONS = {
     "In an outage, a held image pulls": _outage_cover,
     "A download that would fail can succeed": _other_source,
+    "A pull that meets two errors can report the other one": _first_response,
     "Without a redirect, the error can hide its cause": _hidden_cause,
     "A dead mirror can appear in the error": _dead_mirror,
     "A pull of a held image can wait 12 s for evidence": _wait_for_evidence,

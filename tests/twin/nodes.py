@@ -108,8 +108,14 @@ class Twins:
         settings = {platform.settings, DISCARDS * setup.discards_layers}
         if setup.pulls_locally:
             settings.add("max_concurrent_downloads = 5")
+        is_version_2 = is_old or setup.is_old_format
+        if is_version_2 and DISCARDS in settings:
+            settings ^= {DISCARDS, f"containerd.{DISCARDS}"}
+        if is_version_2 and setup.platform == "eks":
+            # EKS's file has this table, without which containerd 2.x drops the setting above.
+            settings.add('containerd.runtimes.runc.runtime_type = "io.containerd.runc.v2"')
         lines = sorted(settings)
-        plugin = "io.containerd." + ("grpc.v1.cri" if is_old or setup.is_old_format else "cri.v1.images")
+        plugin = "io.containerd." + ("grpc.v1.cri" if is_version_2 else "cri.v1.images")
         if setup.header != "none":
             lines.append(
                 f'[plugins."{plugin}".registry.headers]\n{setup.header} = ["{_HEADERS[setup.header]}"]'

@@ -42,16 +42,15 @@ def _result(attempt):
         yield Difference("failed", mirrored.error)
     elif plain.image != mirrored.image:
         yield Difference("other image" if plain.image else "not refused", f"with no mirror: {plain.error}")
-    elif plain.cause not in {mirrored.cause, "hangs"} and not _is_still_dialling(attempt):
+    elif plain.cause not in {mirrored.cause, "hangs"} and not (
+        _is_dialling(plain) and mirrored.cause == "hangs"
+    ):
         yield Difference("other error", f"{mirrored.cause}, not {plain.cause}: {mirrored.error}")
 
 
-def _is_still_dialling(attempt):
+def _is_dialling(result):
     """containerd repeats a connection that has timed out by chance, so it fails after 30 to 150 s."""
-    return "dial tcp" in attempt.plain.error and (attempt.plain.cause, attempt.mirrored.cause) == (
-        "timeout",
-        "hangs",
-    )
+    return "dial tcp" in result.error and result.cause == "timeout"
 
 
 def _credentials(attempt):
@@ -192,5 +191,5 @@ def _is_true(attempt, check, summary):
 
 def _time(attempt):
     plain, mirrored = attempt.plain, attempt.mirrored
-    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE and not _is_still_dialling(attempt):
+    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE and not (_is_dialling(plain) and mirrored.error):
         yield Difference("late", f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")

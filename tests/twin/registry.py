@@ -79,7 +79,8 @@ class Request:
             return "token"
         if self.path == "/v2/":
             return "check"
-        if self.method == "HEAD" or self.reference == TAG:
+        # A download accepts one media type. A GET that accepts many makes up for a HEAD.
+        if self.method == "HEAD" or self.reference == TAG or self.headers.get("accept", "").count(",") > 1:
             return "name"
         return "manifest" if "/manifests/" in self.path else "blobs"
 

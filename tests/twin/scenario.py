@@ -25,7 +25,7 @@ class Fault(_Terse):
     """A status, "web page", "slow", "silent", "closed", or one of `NETWORK_FAULTS`."""
 
     step: str = "all"
-    """"all", "check" (`/v2/`), "token", "name" (the `HEAD`), "manifest", "blobs" or one "layer"."""
+    """"all", "check" (`/v2/`), "token", "name" (its resolution), "manifest", "blobs" or one "layer"."""
 
     host: str = "registry"
     """"registry", which includes its token service and its CDN, or "cache"."""

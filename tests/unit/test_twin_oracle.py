@@ -43,6 +43,11 @@ def unlisted(one):
         ("other image", attempt(PULLED, replace(PULLED, image="old"))),
         ("not refused", attempt(DENIED, FROM_CLUSTER, situation=HELD)),
         ("not refused", attempt(DOWN, replace(FROM_CLUSTER, image="old"), situation=HELD, pull=OUTAGE)),
+        (
+            "not refused",
+            attempt(DOWN, FROM_CLUSTER, situation=HELD, pull=Pull(faults=(Fault(503, host="cache"),))),
+        ),
+        ("other error", attempt(DOWN, DENIED, pull=Pull(faults=(Fault(503, is_once=True),)))),
         ("other error", attempt(DENIED, replace(DENIED, error='scheme "registry-error"'))),
         (
             "leaked credential",
