@@ -393,7 +393,7 @@ class Upstreams:
             if problem := self._problem(name, registry):
                 summary, remedy = problem
                 age = trio.current_time() - max(registry.ended_at, registry.rechecked_at)
-                dated = summary if registry.latest is None else f"{summary} (probed {age:.0f} s ago)"
+                dated = f"{summary} (probed {age:.0f} s ago)"
                 yield Check.REGISTRY.warn(dated, remedy, cause=summary.partition(" (")[0])
             elif self._lacks_cover(name, registry.result) and not (
                 registry.has_recovered or self._is_declared_down(name)
@@ -409,14 +409,14 @@ class Upstreams:
     def _problem(self, name: str, registry: _Registry) -> tuple[str, str] | None:
         """Return the summary and the remedy of a warning about a registry, if one is due."""
         result = registry.result
-        if self._is_declared_down(name) or registry.has_recovered:
+        if registry.latest is None or registry.has_recovered or self._is_declared_down(name):
             return None
         if self.last_assessment(name).state is RegistryState.DOWN:
             return (
                 f"{name} is considered down ({result.detail}); the cluster serves the images that it holds",
                 f"check the registry; if it is up, {_FIX_PROBES}",
             )
-        if result.doubt and registry.latest and registry.latest.is_awaited:
+        if result.doubt and registry.latest.is_awaited:
             summary, remedy = result.doubt.value
             return f"{summary.format(name)}, so outages go undetected", remedy
         if self._trust(name) is not Trust.FULL and result.progress is Progress.NONE:
