@@ -8,6 +8,7 @@ content. While the registry is down, the cluster resolves the names of the image
 - `breaker`, `upstreams`: determine whether the registry is up.
 - `probe`, `prober`, `dial`, `node_dns`: define and send the requests that this takes.
 - `access`: remembers what the responses prove about a repository.
+- `reachability`: remembers how far the cluster's probes of a registry have got.
 - `catalog`: finds the image, and determines whether it was pulled or imported.
 - `candidates`: chooses among the images that a name could mean.
 - `local_images`: publishes this node's images to the catalog.

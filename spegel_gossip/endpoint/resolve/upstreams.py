@@ -22,7 +22,6 @@ from spegel_gossip.endpoint.resolve.breaker import (
     Step,
     Trust,
     is_outage,
-    trust,
 )
 from spegel_gossip.endpoint.resolve.decision import RegistryState
 from spegel_gossip.endpoint.resolve.probe import (
@@ -37,7 +36,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     ProbeResult,
     SecondOpinion,
 )
-from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.endpoint.resolve.reachability import Reachability
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned, repository_of
@@ -172,7 +171,7 @@ class Upstreams:
         self._second_opinion = second_opinion
         self.access = Access(facts, endpoints_of)
         self._probe = probe
-        self._facts = facts
+        self._reachability = Reachability(facts, unix_ms)
         self._unix_ms = unix_ms
         self._is_declared_down = is_declared_down
         self._registries: BoundedTable[str, _Registry] = BoundedTable(MAX_REGISTRIES)
@@ -191,8 +190,8 @@ class Upstreams:
 
     async def refresh(self, registry: str) -> None:
         """Ask the cluster whether probes of `registry` are blocked. Call this before `assess`."""
-        blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
-        self._registry(registry).blocked_at_ms = 0 if blocked is None else blocked.version
+        blocked_at_ms = await self._reachability.blocked_at_ms(registry)
+        self._registry(registry).blocked_at_ms = blocked_at_ms
 
     async def assess(self, name: Reference, *, is_retry: bool, may_hang: bool = False) -> Assessment:
         """Return the state of the registry for a pull that containerd can try by itself.
@@ -317,7 +316,7 @@ class Upstreams:
         )
         if not could_connect and registry.result.progress is Progress.NONE:
             registry.blocked_at_ms = resolved_at_ms
-            self._facts.publish(FactKey(FactKind.PROBES_BLOCKED, name.registry), Fact(resolved_at_ms))
+            self._reachability.record_blocked(name.registry, resolved_at_ms)
             # The registry may have returned between the probe and the pull. A connection withdraws the fact.
             self._start(name, Depth.PING)
         self._queue_survey(name, repository_of(name))
@@ -361,7 +360,7 @@ class Upstreams:
         ]
 
     def has_unknown_issuer(self, registry: str) -> bool:
-        return self._registries.get(registry, _Registry()).result.has_unknown_issuer
+        return self._latest(registry).has_unknown_issuer
 
     def last_probe_age(self) -> float | None:
         """Return the seconds since a probe of any registry ended, or None if none has."""
@@ -442,7 +441,7 @@ class Upstreams:
 
     def _assessment(self, registry: str, step: Step, own: ProbeResult = _NO_RESULT) -> Assessment:
         """Combine the breaker's step with the trust in probes. `own` is the result of the pull's probe."""
-        latest = self._registries.get(registry, _Registry()).result
+        latest = self._latest(registry)
         result = latest if own is _NO_RESULT or own is _PENDING else own
         best, is_failure = self._progress(registry), result.outcome.is_failure
         cannot_connect = is_failure and result.progress is Progress.NONE
@@ -466,29 +465,19 @@ class Upstreams:
         )
 
     def _trust(self, registry: str) -> Trust:
-        known = self._registries.get(registry)
-        if known is None or not known.blocked_at_ms:
-            return Trust.FULL
-        if not self._progress(registry) and known.result.progress is Progress.NONE:
-            return Trust.NONE
-        reached = self._facts.own(FactKey(FactKind.REACHED, registry))
-        reached_at = 0 if reached is None else reached.version / 1000
-        return trust(reached_at=reached_at, blocked_at=known.blocked_at_ms / 1000, now=self._unix_ms() / 1000)
+        known = self._registries.get(registry, _Registry())
+        return self._reachability.trust(registry, known.result, blocked_at_ms=known.blocked_at_ms)
 
     def _progress(self, registry: str) -> Progress:
-        """Return the furthest that a probe of any node is known to have got, at a host that is in use."""
-        fact = self._facts.own(FactKey(FactKind.PROGRESS, registry))
-        result = self._registries.get(registry, _Registry()).result
-        is_direct = result.server is not None and not result.has_cache
-        has_responded = fact is not None and fact.version >= Progress.RESPONDED
-        if is_direct and has_responded and not self._facts.own(FactKey(FactKind.SERVER_REACHED, registry)):
-            return Progress.NONE  # Only a cache responded, and it has been removed.
-        return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
+        return self._reachability.progress(registry, self._latest(registry))
+
+    def _latest(self, registry: str) -> ProbeResult:
+        return self._registries.get(registry, _Registry()).result
 
     async def _has_responded(self, registry: str) -> bool:
         """Return whether the registry has ever responded to a probe. Otherwise its silence proves nothing."""
         if self._progress(registry) < Progress.RESPONDED:
-            await self._copy_progress(registry)
+            await self._reachability.adopt(registry, self._latest(registry))
         return self._progress(registry) >= Progress.RESPONDED
 
     def _registry(self, name: str) -> _Registry:
@@ -530,7 +519,7 @@ class Upstreams:
         is_late = trio.current_time() - probe.started_at > PROBE_WAIT
         self._publish(name, probe.depth, result)
         if result.outcome.is_failure:
-            await self._copy_progress(name.registry)
+            await self._reachability.adopt(name.registry, self._latest(name.registry))
         is_slow = probe.depth is Depth.PING and result.outcome is ProbeOutcome.INCONCLUSIVE
         if is_slow and self._progress(name.registry) is Progress.CONNECTED:
             self._queue_survey(name, name.registry)  # slowness often precedes an outage
@@ -572,7 +561,7 @@ class Upstreams:
         server = result.server
         if result.outcome is not ProbeOutcome.NOT_FOUND or server is None or not server.outcome.is_failure:
             return result
-        was_reached = await self._facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
+        was_reached = await self._reachability.has_reached_server(registry)
         return replace(server, outcome=ProbeOutcome.FAILED, doubt=result.doubt) if was_reached else result
 
     def _record(self, probe: _Probe) -> None:
@@ -596,34 +585,11 @@ class Upstreams:
     # -- facts ----------------------------------------------------------------------------------
 
     def _publish(self, name: Reference, depth: Depth, result: ProbeResult) -> None:
-        now = Fact(self._unix_ms())
-        self._raise_progress(name.registry, result.progress)
-        if result.progress >= Progress.CONNECTED:
-            self._facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, name.registry))
-        if result.progress >= Progress.RESPONDED:
-            self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)
-        if result.server is not None and result.server.progress >= Progress.RESPONDED:
-            self._facts.publish(FactKey(FactKind.SERVER_REACHED, name.registry), Fact(0))
+        self._reachability.record(name.registry, result)
         if result.server is not None and not depth.is_check:
-            self._tasks.send_nowait(partial(self.access.record_visibility, name, result.server, now.version))
-
-    def _raise_progress(self, registry: str, progress: int) -> None:
-        key = FactKey(FactKind.PROGRESS, registry)
-        if progress > (self._facts.own(key) or Fact(0)).version:
-            self._facts.publish(key, Fact(int(progress)))
-
-    async def _copy_progress(self, registry: str) -> None:
-        """Adopt what other nodes' probes have achieved, so that it outlives those nodes."""
-        reached = FactKey(FactKind.SERVER_REACHED, registry)
-        if not self._facts.own(reached) and await self._facts.lookup(reached):
-            self._facts.publish(reached, Fact(0))
-        if self._progress(registry) is Progress.COMPLETED:
-            return
-        if (shared := await self._facts.lookup(FactKey(FactKind.PROGRESS, registry))) is not None:
-            self._raise_progress(registry, shared.version)
-        # Release 0.3.0 saved no progress.
-        elif await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None:
-            self._raise_progress(registry, Progress.RESPONDED)
+            self._tasks.send_nowait(
+                partial(self.access.record_visibility, name, result.server, self._unix_ms())
+            )
 
     def _queue_survey(self, name: Reference, subject: str) -> None:
         now_ms = self._unix_ms()
@@ -638,7 +604,7 @@ class Upstreams:
         a pull-through cache is reachable.
         """
         if self._unix_ms() - await self.access.surveyed_at_ms(name) < SURVEY_INTERVAL_MS:
-            await self._copy_progress(name.registry)
+            await self._reachability.adopt(name.registry, self._latest(name.registry))
             if self._progress(name.registry) is Progress.COMPLETED:
                 return
         probe = self._start(name, Depth.RESOLVE)

@@ -1,0 +1,80 @@
+"""Remembers how far the cluster's probes of each registry have got, and whether they are blocked.
+
+A failed probe shows an outage only if probes used to get further. These facts are shared and saved, so that a
+new or restarted node can tell an outage from an air gap or a firewall.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from spegel_gossip.endpoint.resolve.breaker import Progress, Trust, trust
+from spegel_gossip.endpoint.resolve.probe import ProbeResult
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.routing import Facts
+
+
+@dataclass(frozen=True, slots=True)
+class Reachability:
+    """Where a method takes `latest`, that is the result of this node's latest probe of the registry."""
+
+    facts: Facts
+    unix_ms: Callable[[], int]
+
+    def progress(self, registry: str, latest: ProbeResult) -> Progress:
+        """Return the furthest that a probe of any node is known to have got, at a host that is in use."""
+        fact = self.facts.own(FactKey(FactKind.PROGRESS, registry))
+        is_direct = latest.server is not None and not latest.has_cache
+        has_responded = fact is not None and fact.version >= Progress.RESPONDED
+        if is_direct and has_responded and not self.facts.own(FactKey(FactKind.SERVER_REACHED, registry)):
+            return Progress.NONE  # Only a cache responded, and it has been removed.
+        return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
+
+    def trust(self, registry: str, latest: ProbeResult, *, blocked_at_ms: int) -> Trust:
+        if not blocked_at_ms:
+            return Trust.FULL
+        if not self.progress(registry, latest) and latest.progress is Progress.NONE:
+            return Trust.NONE
+        reached = self.facts.own(FactKey(FactKind.REACHED, registry))
+        reached_at = 0 if reached is None else reached.version / 1000
+        return trust(reached_at=reached_at, blocked_at=blocked_at_ms / 1000, now=self.unix_ms() / 1000)
+
+    async def blocked_at_ms(self, registry: str) -> int:
+        """Return when a pull last succeeded on a node whose probe could not connect, or 0."""
+        blocked = await self.facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
+        return 0 if blocked is None else blocked.version
+
+    async def has_reached_server(self, registry: str) -> bool:
+        """Return whether the registry itself, and not only a cache, has ever responded to a node."""
+        return await self.facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
+
+    def record_blocked(self, registry: str, at_ms: int) -> None:
+        self.facts.publish(FactKey(FactKind.PROBES_BLOCKED, registry), Fact(at_ms))
+
+    def record(self, registry: str, result: ProbeResult) -> None:
+        self._raise_progress(registry, result.progress)
+        if result.progress >= Progress.CONNECTED:
+            self.facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, registry))
+        if result.progress >= Progress.RESPONDED:
+            self.facts.publish(FactKey(FactKind.REACHED, registry), Fact(self.unix_ms()))
+        if result.server is not None and result.server.progress >= Progress.RESPONDED:
+            self.facts.publish(FactKey(FactKind.SERVER_REACHED, registry), Fact(0))
+
+    async def adopt(self, registry: str, latest: ProbeResult) -> None:
+        """Adopt what other nodes' probes have achieved, so that it outlives those nodes."""
+        reached = FactKey(FactKind.SERVER_REACHED, registry)
+        if not self.facts.own(reached) and await self.facts.lookup(reached):
+            self.facts.publish(reached, Fact(0))
+        if self.progress(registry, latest) is Progress.COMPLETED:
+            return
+        if (shared := await self.facts.lookup(FactKey(FactKind.PROGRESS, registry))) is not None:
+            self._raise_progress(registry, shared.version)
+        # Release 0.3.0 saved no progress.
+        elif await self.facts.lookup(FactKey(FactKind.REACHED, registry)) is not None:
+            self._raise_progress(registry, Progress.RESPONDED)
+
+    def _raise_progress(self, registry: str, progress: int) -> None:
+        key = FactKey(FactKind.PROGRESS, registry)
+        if progress > (self.facts.own(key) or Fact(0)).version:
+            self.facts.publish(key, Fact(int(progress)))
