@@ -51,10 +51,7 @@ class _Test:
     """One test pull. containerd looks for its digest twice: under `manifests/`, and then under `blobs/`."""
 
     failures: Sequence[ProbeResult]
-    """The probe's result for each host that has failed. Each of the two searches checks one of them.
-
-    The last host comes first. That is the registry itself, whose response a failing cache would hide.
-    """
+    """The probe's result for each host that has failed, in containerd's order."""
 
     digest: Digest
     scope: trio.CancelScope
@@ -64,12 +61,16 @@ class _Test:
     ended_at: float = -math.inf
     has_download: bool = False
 
+    redirected_to: ProbeResult | None = None
+    """The failed host that the first search went to, and whose error containerd then reports."""
+
     def redirect(self, request: ManifestRequest | BlobRequest, *, is_head: bool, ranks_errors: bool) -> str:
         """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
         route, turn = ("manifests", 0) if isinstance(request, ManifestRequest) else ("blobs", 1)
         if turn >= len(self.failures):
             return ""
-        failure = self.failures[turn]
+        # Each search checks one host. The registry comes first, because a failing cache would hide it.
+        failure = sorted(self.failures, key=_is_cache)[turn]
         self.requests[route] += is_head
         # containerd repeats its HEAD here when the host responds with a challenge.
         if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
@@ -81,17 +82,17 @@ class _Test:
         is_lossy = host.headers or host.client_files or host.rewrites if ranks_errors else host.has_settings
         if is_lossy and failure.progress > Progress.NONE:
             return ""
+        self.redirected_to = self.redirected_to if turn else failure
         path = f"/{request.repository}/{route}/{self.digest}"
         return url_at(host.with_tls() if host.tries_tls_first else host, path, request.registry)
 
     @property
     def may_hang_at_cache(self) -> bool:
         """Whether a cache's timeout would hide that the registry responds, which a redirect cannot show."""
-        registry, *caches = self.failures
-        has_settings = registry.endpoint is not None and registry.endpoint.has_settings
-        return has_settings and any(
-            one.outcome is ProbeOutcome.UNREACHABLE or one.is_silent for one in caches
-        )
+        others = (one.endpoint for one in self.failures if one.endpoint and not one.endpoint.is_cache)
+        caches = filter(_is_cache, self.failures)
+        hangs = any(one.outcome is ProbeOutcome.UNREACHABLE or one.is_silent for one in caches)
+        return hangs and any(host.has_settings for host in others)
 
     def end(self, opinion: Opinion) -> None:
         if not self.scope.cancel_called:
@@ -122,7 +123,7 @@ class ContainerdOpinion:
             if test is None or trio.current_time() - test.ended_at > AGREEMENT_INTERVAL:
                 digest = Digest("sha256", secrets.token_hex(32))
                 test = self._tests[name.registry] = _Test(
-                    failure.failures[::-1] or [failure], digest, trio.move_on_after(TEST_TIMEOUT)
+                    failure.failures or [failure], digest, trio.move_on_after(TEST_TIMEOUT)
                 )
                 await self._run(test, pinned(name, digest))
         return test.opinion
@@ -133,7 +134,7 @@ class ContainerdOpinion:
             with test.scope:
                 await self._puller.pull(name)
         except PullFailedError as exc:
-            test.end(_interpret(exc, test.failures[0]))
+            test.end(_interpret(exc, test.redirected_to or test.failures[0]))
             detail = exc.detail
         finally:
             test.done.set()
@@ -161,6 +162,10 @@ class ContainerdOpinion:
         url = test.redirect(request, is_head=head.method == "HEAD", ranks_errors=ranks_errors)
         # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
         return decline_test(request, location=url or (f"{MESSAGE_SCHEME}:test" if ranks_errors else ""))
+
+
+def _is_cache(failure: ProbeResult) -> bool:
+    return failure.endpoint is not None and failure.endpoint.is_cache
 
 
 def _interpret(error: PullFailedError, failure: ProbeResult) -> Opinion:

@@ -91,6 +91,10 @@ def _restart_containerd(stage):
     enable_cri([stage.twins.plain, stage.twins.mirrored])
     if stage.situation.mirror == "up":
         stage.twins.wait_for_cluster()
+        wait_until(
+            lambda: "containerd.sock" not in str(stage.twins.mirrored.problems()),
+            what="the mirror to reconnect",
+        )
 
 
 def _kill_mirror(stage):

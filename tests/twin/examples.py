@@ -65,6 +65,15 @@ outages = Scenario(
     )
 )
 
+outages_with_more_hosts = Scenario(
+    tuple(
+        Story(_failing(Fault(response)), hosts_file=hosts_file, cache=cache, trust=trust)
+        for response in (500, "refused")
+        for hosts_file, cache in [("Talos", "none"), ("server", "dead")]
+        for trust in ("public", "ca")
+    )
+)
+
 moved_registries = Scenario(
     tuple(
         Story(

@@ -44,8 +44,11 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
         (NEWEST, "own_user_agent"),
         (OLDEST, "mistakes"),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
-        *(matrix(version, "moved_behind_a_failing_cache") for version in (NEWEST, OLDEST)),
-        *(matrix(version, "long_waits") for version in (NEWEST, OLDEST)),
+        *(
+            matrix(version, name)
+            for version in (NEWEST, OLDEST)
+            for name in ("outages_with_more_hosts", "moved_behind_a_failing_cache", "long_waits")
+        ),
     ],
 )
 def test_known_faults_stay_fixed(version, name):
