@@ -278,6 +278,8 @@ class KubeCluster:
         namespace = self.network.add(name, host, open_ports=[])
         # Kubernetes uses many ports, so accept everything that a test does not block explicitly.
         namespace.run("iptables", "-P", "INPUT", "ACCEPT")
+        # k3s saves and restores the whole filter table, which can bring back a rule that was just removed.
+        namespace.drop_table = "mangle"
         namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
         return namespace
 

@@ -48,6 +48,9 @@ class Namespace:
         self.files: dict[Path, Path] = {}
         """Replacements for system files such as /etc/hosts, which only commands in this namespace see."""
 
+        self.drop_table = "filter"
+        """The iptables table for black holes and closed ports."""
+
         self._network = network
         self._bridge_port = f"p-{short_name}"[:15]
 
@@ -195,18 +198,17 @@ class Namespace:
         Outbound requests still get their responses, so the port is blocked in one direction only.
         """
         match = f"-p {protocol} --dport {port} -m length --length {above + 1}:65535".split()
-        self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, "-j", "DROP")
+        self._insert_fault("INPUT", match, "DROP")
 
     def close_port_from(self, port: int, protocol: str, *, above: int = 0) -> None:
         """Like `close_port`, but match the source port of inbound packets."""
         match = f"-p {protocol} --sport {port} -m length --length {above + 1}:65535".split()
-        self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, "-j", "DROP")
+        self._insert_fault("INPUT", match, "DROP")
 
     def reset_port(self, port: int, *, above: int = 0) -> None:
         """Reset connections that send a packet of more than `above` bytes to a port, until `heal`."""
         match = f"-p tcp --dport {port} -m length --length {above + 1}:65535".split()
-        target = ["-j", "REJECT", "--reject-with", "tcp-reset"]
-        self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, *target)
+        self._insert_fault("INPUT", match, "REJECT", "--reject-with", "tcp-reset")
 
     @contextmanager
     def silent_proxy(self, port: int) -> Iterator[None]:
@@ -223,7 +225,7 @@ class Namespace:
 
     def heal(self) -> None:
         """Remove all black holes, resets, closed ports and proxies."""
-        for table in ("filter", "nat"):
+        for table in {"filter", "nat", self.drop_table}:
             for rule in self.run("iptables", "-t", table, "-S").splitlines():
                 if _FAULT in rule:
                     self.run("iptables", "-t", table, "-D", *rule.split()[1:])
@@ -233,8 +235,13 @@ class Namespace:
         for chain, link, end in (("INPUT", ["!", "-i", "lo"], "-s"), ("OUTPUT", [], "-d")):
             match = [*link, "-p", protocol, *([end, address] if address else [])]
             for ports in [["--dport", str(port)], ["--sport", str(port)]] if port is not None else [[]]:
-                rule = [*match, *ports, "-m", "comment", "--comment", _FAULT, "-j", *target]
-                self.run("iptables", "-I", chain, *rule)
+                self._insert_fault(chain, [*match, *ports], *target)
+
+    def _insert_fault(self, chain: str, match: Sequence[str], *target: str) -> None:
+        table = self.drop_table if target[0] == "DROP" else "filter"
+        self.run(
+            "iptables", "-t", table, "-I", chain, *match, "-m", "comment", "--comment", _FAULT, "-j", *target
+        )
 
     def bytes_sent(self) -> int:
         """Bytes that left through eth0 so far, headers included."""
