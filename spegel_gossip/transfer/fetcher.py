@@ -125,7 +125,8 @@ class PeerBlobFetcher:
                 f"corrupt data came from {format_names(sorted(banned))}, or from another node that sent "
                 "part of the same blob",
                 "check the disk of the node that sent the corrupt blob, "
-                "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log",
+                "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log; "
+                f"this finding ends {BAN_TIMEOUT / 60:g} minutes after the last corrupt download",
             )
         else:
             yield Check.WRONG_BLOBS.ok("no corrupt blobs received recently")

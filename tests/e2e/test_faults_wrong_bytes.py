@@ -2,6 +2,8 @@
 
 import subprocess
 
+import pytest
+
 from e2e.containerd_bench import ctr_argv
 from e2e.fault_recoveries import corrupt, error_of_pull, upstream_only, wait_judged
 from lab import images, kubelet
@@ -57,6 +59,27 @@ def test_without_another_holder_the_next_pull_goes_upstream(lab: Lab) -> None:
 
     assert c.containerd.wrong_digests(image.digests) == []
     assert [one.path.rpartition("/")[2] for one in lab.registry.requests() if one.is_blob] == [layer]
+
+
+@pytest.mark.matrix
+def test_a_holder_offers_a_good_copy_after_doctors_remedy(lab: Lab) -> None:
+    a, b, c = lab.nodes
+    image = images.image(703, [LAYER_SIZE])
+    layer = image.blobs[1].digest
+    reference = lab.registry.push(image, "team/repaired", "v1")
+    lab.start_nodes()
+    a.containerd.pull(reference)
+    c.wait_holders(reference, "a")
+    corrupt(a, layer, at=LAYER_SIZE // 2)
+    pull_in_vain(c, reference, layer)
+    wait_until(lambda: not b.finds(layer, "a"), what="a to withdraw its copy", logs=[a.log])
+
+    a.containerd.ctr("content", "rm", layer)
+    wait_until(lambda: not a.containerd.blob_path(layer).exists(), what="containerd to delete the file")
+    a.containerd.fetch(reference)
+
+    b.wait_holders(layer, "a")
+    assert a.containerd.wrong_digests(image.digests) == []
 
 
 def test_an_immediate_retry_succeeds(lab: Lab) -> None:

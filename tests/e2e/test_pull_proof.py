@@ -7,7 +7,7 @@ import pytest
 
 from lab import images, kubelet
 from lab.containerd import BOTH
-from lab.process import CommandError
+from lab.process import CommandError, wait_until
 
 CONTAINERD_VERSIONS = BOTH
 IS_STOCK = True
@@ -61,3 +61,14 @@ def test_a_containerd_that_cannot_reach_a_working_registry_fails_the_cluster(nod
 
     kubelet.enable_cri([node])
     assert proof(json.loads(failure.value.output))[0] == "fail"
+    wait_until(lambda: proof(node.cli_json("doctor", "--pull"))[0] == "ok", what="the finding to end")
+
+
+@pytest.mark.matrix
+def test_a_paused_mirror_is_proven_once_it_is_resumed(node):
+    node.cli("pause")
+    assert proof(node.cli_json("doctor", "--pull")) == ("warn", "not proven, because the mirror is paused")
+
+    node.cli("resume")
+
+    wait_until(lambda: proof(node.cli_json("doctor", "--pull"))[0] == "ok", what="the finding to end")

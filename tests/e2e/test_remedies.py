@@ -7,7 +7,7 @@ import pytest
 
 from lab import images
 from lab.kubelet import pull
-from lab.platforms import CERTS, DEPLOY, MIRROR, Platform
+from lab.platforms import CERTS, DEPLOY, DISCARDS, MIRROR, PLATFORMS, Platform
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 from lab.shipped import herd_copies
@@ -131,6 +131,18 @@ def test_a_directory_that_the_pod_lacks(start, tmp_path, config_path):
 
     assert pull(node, IMAGE).error == ""
     wait_healthy(node)
+
+
+@pytest.mark.matrix
+def test_a_list_that_containerd_misreads_with_a_version_2_file(lab, start):
+    platform = replace(PLATFORMS["eks"], settings=f"containerd.{DISCARDS}", version=2)
+    node = start(platform)
+
+    path = re.search(r'set config_path = "([\w/.]+)"', wait_for(node, "misreads"))[1]
+    node.reconfigure(replace(platform, config_path=path))
+
+    wait_healthy(node)
+    assert herd_copies(lab, [node], seed=2) == 1
 
 
 @pytest.mark.matrix

@@ -6,6 +6,7 @@ from lab import images, kubelet
 from lab.images import MIB
 from lab.process import wait_until
 from lab.tokens import LOGIN
+from lab.warming import wait_finding, wait_no_finding
 from spegel_gossip.stores.containerd.api import cri_pb2
 
 FLAGS = ("--min-copies=2", "--spare-delay=1s", "--min-free-space=1MiB")
@@ -89,6 +90,22 @@ def test_the_kubelet_can_remove_a_spare_of_any_platform_and_it_goes_elsewhere(la
 
     wait_metric(a, "under_replicated_images")
     assert any("team/foreign" in one["summary"] for one in a.admin("/findings")["findings"])
+
+
+@pytest.mark.matrix
+def test_the_warning_of_too_few_copies_ends_once_a_node_has_room(lab, nodes):
+    a, b, _ = nodes
+    lab.start_nodes(*FLAGS, nodes=[a])
+    b.start(*FLAGS, "--spare-budget=1MiB", seeds=[a.address])
+    a.wait_members("a", "b")
+    assert kubelet.pull(a, lab.registry.push(images.image(3613, [5 * MIB]), "team/large", "v1")).image_id
+    wait_finding(a, "disk space within --spare-budget")
+
+    b.stop()
+    b.start(*FLAGS, "--spare-budget=10MiB", seeds=[a.address])
+
+    wait_spares([b], 1)
+    wait_no_finding(a, "some images have fewer copies")
 
 
 @pytest.mark.matrix

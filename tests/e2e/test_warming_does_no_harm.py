@@ -14,7 +14,17 @@ from lab import images, kubelet
 from lab.containerd import NEWEST, OLDEST
 from lab.images import MIB, Blob
 from lab.process import run, wait_until
-from lab.warming import ROOMY, boot, snapshot_root, snapshots, wait_finding, wait_idle, wait_warm, warm
+from lab.warming import (
+    ROOMY,
+    boot,
+    snapshot_root,
+    snapshots,
+    wait_finding,
+    wait_idle,
+    wait_no_finding,
+    wait_warm,
+    warm,
+)
 
 NODES = 2
 CONTAINERD_VERSIONS = (pytest.param(OLDEST, marks=pytest.mark.matrix), NEWEST)
@@ -125,8 +135,10 @@ def test_a_node_that_cannot_measure_its_snapshots_needs_a_budget(lab):
     start_without_snapshots("--spare-budget=10MiB")
     if lab.build.version.startswith("1.6."):
         wait_finding(b, "can flush")
-    else:
-        wait_warm(b, image)
+        b.stop()
+        b.start(WARM, ROOMY, seeds=[a.address])
+    wait_warm(b, image)
+    wait_no_finding(b, "this node warms no images")
 
 
 @pytest.mark.matrix

@@ -144,3 +144,8 @@ def test_a_release_without_the_api_server_pulls_restarts_and_is_upgraded(
     others[0].remove_image(reference)
     others[0].pull(reference)
     assert release.restarts() == 0
+
+    if case.is_on_host:
+        wait_until(lambda: names_api_server(release, first), what="the new pod to miss the API server")
+        first.namespace.run("iptables", "-t", "raw", "-F", "OUTPUT")
+        wait_until(lambda: not names_api_server(release, first), what="the finding to end", timeout=120)

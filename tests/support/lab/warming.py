@@ -52,6 +52,14 @@ def wait_finding(node, words):
     wait_until(lambda: words in json.dumps(node.admin("/findings")), what=repr(words), logs=[node.log])
 
 
+def wait_no_finding(node, words):
+    wait_until(
+        lambda: words not in json.dumps(node.admin("/findings")),
+        what=f"the end of {words!r}",
+        logs=[node.log],
+    )
+
+
 def snapshot_root(node, snapshotter="overlayfs"):
     return node.containerd.root / f"io.containerd.snapshotter.v1.{snapshotter}"
 

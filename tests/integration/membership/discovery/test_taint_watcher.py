@@ -1,5 +1,6 @@
 """The members that remove overdue startup taints, against a scripted API server."""
 
+import threading
 from contextlib import ExitStack
 from functools import partial
 
@@ -85,6 +86,21 @@ async def test_a_node_whose_taint_cannot_be_removed_is_named_until_it_can(server
     await until(lambda: not metric())
 
     assert finding(watcher).level is Level.OK
+
+
+async def test_a_stuck_taint_that_an_operator_removes_is_no_longer_named(server, watcher, nursery):
+    is_removed = threading.Event()
+    server.watches = [
+        api.changes(("ADDED", api.node("stuck", OURS, age=TIMEOUT)), then=lambda _: is_removed.wait(30)),
+        api.changes(("MODIFIED", api.node("stuck", age=TIMEOUT)), then=api.hang),
+    ]
+    server.lists = [api.body({}, 403)]
+    nursery.start_soon(watcher.watch)
+    await until(lambda: finding(watcher).level is Level.FAIL)
+
+    is_removed.set()
+
+    await until(lambda: finding(watcher).level is Level.OK)
 
 
 @pytest.mark.parametrize("response", [api.body({}, 403), api.raw(b"<html>\n")])
