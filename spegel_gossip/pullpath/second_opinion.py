@@ -37,9 +37,6 @@ log = structlog.get_logger(__name__)
 TEST_TIMEOUT: Final = 8.0
 """Seconds that a test pull may take. It needs only one response in this time."""
 
-AGREEMENT_INTERVAL: Final = 1.0
-"""Seconds for which the pulls from a registry share a test pull's result."""
-
 MAX_REGISTRIES: Final = 256
 
 _STATUS: Final = re.compile(r"(?:: |status |code )([45])\d\d [A-Z]")
@@ -115,12 +112,14 @@ class ContainerdOpinion:
         """The latest test pull from each registry."""
 
     async def ask(self, name: Reference, failure: ProbeResult) -> Opinion:
+        """Pulls share a test pull that ends while they wait. An older one may be from before a recovery."""
+        asked_at = trio.current_time()
         if not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
             return Opinion.AGREES
         lock = self._locks[name.registry] = self._locks.get(name.registry) or trio.Lock()
         async with lock:
             test = self._tests.get(name.registry)
-            if test is None or trio.current_time() - test.ended_at > AGREEMENT_INTERVAL:
+            if test is None or test.ended_at < asked_at:
                 digest = Digest("sha256", secrets.token_hex(32))
                 test = self._tests[name.registry] = _Test(
                     failure.failures or [failure], digest, trio.move_on_after(TEST_TIMEOUT)

@@ -92,6 +92,20 @@ moved_registries = Scenario(
     )
 )
 
+moved_registry_returns = Scenario(
+    (
+        Story(
+            (
+                Change("registry moves, old address refuses"),
+                Pull(faults=(Fault("refused"),)),
+                Pull(login="none"),
+            ),
+            access="private",
+            in_etc_hosts=True,
+        ),
+    )
+)
+
 moved_behind_a_failing_cache = Scenario(
     tuple(
         Story(

@@ -43,6 +43,7 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
         (NEWEST, "authorization_header"),
         (NEWEST, "own_user_agent"),
         (OLDEST, "mistakes"),
+        matrix(NEWEST, "moved_registry_returns"),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
         *(
             matrix(version, name)
