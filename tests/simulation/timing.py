@@ -199,16 +199,19 @@ class Timing:
     def _shared_seconds(self):
         """Return for how long this pull shares its node with pulls that it does not meet without mirrors.
 
-        Only the time within the bounds counts, or else two late pulls would excuse each other.
+        Only the time within the bounds counts, or else two late pulls would excuse each other. A pull that
+        downloads nothing without mirrors, such as that of an import, has no bound.
         """
         start, shared = self._pull.at, 0
         for position in self._concurrent_pulls():
             other = self._scenario.events[position]
             is_earlier = self._verdict.control.pulls[position][-1].ended_at <= start
             is_later = success_at(self._control) <= other.at < self._bound(self._position)
-            if is_earlier or is_later:
+            control = self._verdict.control.pulls[position]
+            is_new = success_at(control) == math.inf and all(len(one.log.paths) <= 1 for one in control)
+            if is_earlier or is_later or is_new:
                 ended_at = self._verdict.mirrored.pulls[position][-1].ended_at
-                until = min(self._ended_at, ended_at, self._bound(position), 1e6)
+                until = min(self._ended_at, ended_at, math.inf if is_new else self._bound(position), 1e6)
                 shared = max(shared, until - max(start, other.at))
         return shared
 
