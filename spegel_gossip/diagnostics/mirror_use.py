@@ -199,10 +199,11 @@ def check_port(listener: Address) -> Finding | None:
     try:
         socket.create_connection((url.hostname, listener.port), CONNECT_TIMEOUT).close()
     except OSError as exc:
-        return Check.HOSTS_READ.fail(
+        failure = Check.HOSTS_READ.fail(
             f"the mirror listens on {url.netloc}, but connections from this node fail "
             f"({(exc.strerror or str(exc)).lower()})",
             f"allow TCP {listener.port} on the loopback interface in this node's firewall",
             cause="the node's firewall blocks the mirror's port",
         )
+        return replace(failure, hides=(Check.REGISTRY,))
     return None
