@@ -161,10 +161,15 @@ class Decliner:
         """Return the URL that containerd would request next, or None if it must not be redirected."""
         # `name` is normalized, but containerd chooses its hosts.toml and its URL by the pod's spelling.
         registry = request.query().get("ns")
-        if not registry or not _DROPPED_HEADERS.isdisjoint(request.headers):
+        if not registry or loses_headers(request):
             return None
         host = await self._next_host(registry, by_tag=name.digest is None)
         return None if host is None else url_at(host, request.path.removeprefix("/v2"), registry)
+
+
+def loses_headers(request: Request) -> bool:
+    """Return whether a redirect would drop one of the request's headers."""
+    return not _DROPPED_HEADERS.isdisjoint(request.headers)
 
 
 def url_at(host: RegistryEndpoint, path: str, registry: str) -> str:

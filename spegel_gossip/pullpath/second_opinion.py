@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
-from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, url_at
+from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, loses_headers, url_at
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.responses import RegistryResponse
@@ -61,14 +61,14 @@ class _Test:
     redirected_to: ProbeResult | None = None
     """The failed host that the first search went to, and whose error containerd then reports."""
 
-    def redirect(self, request: ManifestRequest | BlobRequest, *, is_head: bool, ranks_errors: bool) -> str:
+    def redirect(self, request: ManifestRequest | BlobRequest, head: Request, *, ranks_errors: bool) -> str:
         """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
         route, turn = ("manifests", 0) if isinstance(request, ManifestRequest) else ("blobs", 1)
         if turn >= len(self.failures):
             return ""
         # Each search checks one host. The registry comes first, because a failing cache would hide it.
         failure = sorted(self.failures, key=_is_cache)[turn]
-        self.requests[route] += is_head
+        self.requests[route] += head.method == "HEAD"
         # containerd repeats its HEAD here when the host responds with a challenge.
         if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
             self.end(Opinion.DISAGREES)
@@ -77,7 +77,7 @@ class _Test:
         # The error that a lost setting causes would hide the host's response. containerd 2.x ranks a failed
         # handshake below any status, so a lost CA hides nothing there.
         is_lossy = host.headers or host.client_files or host.rewrites if ranks_errors else host.has_settings
-        if is_lossy and failure.progress > Progress.NONE:
+        if (is_lossy or loses_headers(head)) and failure.progress > Progress.NONE:
             return ""
         self.redirected_to = self.redirected_to if turn else failure
         path = f"/{request.repository}/{route}/{self.digest}"
@@ -158,7 +158,7 @@ class ContainerdOpinion:
             await test.done.wait()
         containerd = ContainerdRelease.of(user_agent_of(head))
         ranks_errors = containerd is not None and containerd.ranks_errors
-        url = test.redirect(request, is_head=head.method == "HEAD", ranks_errors=ranks_errors)
+        url = test.redirect(request, head, ranks_errors=ranks_errors)
         # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
         return decline_test(request, location=url or (f"{MESSAGE_SCHEME}:test" if ranks_errors else ""))
 

@@ -9,6 +9,7 @@ from twin.scenario import Pull, Setup, Story
 HANGS = "the pull hangs"
 
 _CAUSES = {
+    "expired": r"certificate has expired",
     "hidden": r'"registry-error|the mirror left this download',
     "the mirror's port": r"dial tcp 127\.0\.0\.1:29500",
     "hangs": HANGS,

@@ -92,6 +92,34 @@ moved_registries = Scenario(
     )
 )
 
+moved_behind_an_empty_cache = Scenario(
+    tuple(
+        Story(
+            (Change(f"registry moves, old address {verb}"), Pull(login="none", is_retried=True)),
+            access="private",
+            in_etc_hosts=True,
+            hosts_file="server",
+            cache="empty",
+            trust="ca",
+        )
+        for verb in ("refuses", "drops")
+    )
+)
+
+dropped_behind_an_empty_cache = Scenario(
+    (Story(_failing(Fault("dropped")), hosts_file="k3s", cache="empty"),)
+)
+
+unused_token_service = Scenario(
+    (
+        Story(
+            (*_failing(Fault("web page")), Change("tag moves"), *_failing(Fault("web page", "token"))),
+            access="private",
+        ),
+    ),
+    Setup(header="Authorization"),
+)
+
 moved_registry_returns = Scenario(
     (
         Story(

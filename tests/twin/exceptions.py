@@ -19,6 +19,15 @@ def _outage_cover(attempt, difference):
     return difference.kind == "not refused" and is_covered
 
 
+def _open_registry(attempt, difference):
+    story, situation = attempt.story, attempt.situation
+    is_hidden = story.access == "open" and story.cache != "none" and situation.has_stale_address
+    expected = situation.current if attempt.pull.by_digest else situation.confirmed
+    return (
+        difference.kind in {"not refused", "other image"} and is_hidden and attempt.mirrored.image == expected
+    )
+
+
 def _other_source(attempt, difference):
     has_met_fault = bool(attempt.pull.faults)
     is_allowed = attempt.mirrored.is_resolved and attempt.mirrored.image == attempt.situation.current
@@ -32,12 +41,11 @@ def _first_response(attempt, difference):
 
 def _hidden_cause(attempt, difference):
     story = attempt.story
-    has_settings = story.trust in {"ca", "ca.crt", "skip_verify"} or story.needs_header or story.is_loopback
     has_more_hosts = story.cache != "none" or story.hosts_file in {"Talos", "kubespray", "MicroK8s"}
     # The mirror has waited for a check in vain, now or just before.
     is_slow = "timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1
     has_many_failures = "left this download" in attempt.mirrored.error and story.layers > 5
-    is_unsafe = has_settings or has_more_hosts or attempt.setup.header == "Authorization"
+    is_unsafe = story.has_settings or has_more_hosts or attempt.setup.header == "Authorization"
     has_reason = is_unsafe or is_slow or has_many_failures
     return difference.kind == "other error" and attempt.mirrored.cause == "hidden" and has_reason
 
@@ -79,6 +87,7 @@ EXCEPTIONS = {
     "A pull of a held image can wait 12 s for evidence": _wait_for_evidence,
     "A pull with one bad layer fails after the other layers": _queue,
     "A new firewall rule can delay a pull by a minute": _new_firewall,
+    "Behind a cache, a registry without logins can be taken for down": _open_registry,
 }
 
 

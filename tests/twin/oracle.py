@@ -144,6 +144,9 @@ def cover_promised_by(attempt):
     is_public = story.access in {"open", "public"} and not story.needs_header and story.cache == "none"
     if fault.response not in OUTAGES and not (fault.response == 429 and is_public):
         return None
+    is_refusal = fault.response in NETWORK_FAULTS and fault.response != "dropped"
+    if is_refusal and story.has_settings and story.cache in {"empty", "slow to miss"} and not attempt.is_old:
+        return None
     if fault.response == "silent" and attempt.is_old:
         return None
     is_slow = fault.delay > 1 or story.latency or story.cache == "slow to miss"

@@ -104,6 +104,11 @@ class Story(_Terse):
     is_held: bool = True
 
     @property
+    def has_settings(self):
+        """Whether containerd needs more than the registry's URL."""
+        return self.trust in {"ca", "ca.crt", "skip_verify"} or self.needs_header or self.is_loopback
+
+    @property
     def is_loopback(self):
         return self.name.startswith("localhost") or self.name == "127.0.0.1:port"
 

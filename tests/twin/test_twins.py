@@ -10,6 +10,15 @@ from twin.draw import draw
 from twin.verdict import describe, judge
 
 SEEDS = {NEWEST: (1, 2), OLDEST: (3,)}
+LONG_EXAMPLES = (
+    "dropped_behind_an_empty_cache",
+    "long_waits",
+    "moved_behind_a_failing_cache",
+    "moved_behind_an_empty_cache",
+    "moved_registry_returns",
+    "outages_with_more_hosts",
+    "unused_token_service",
+)
 
 
 def matrix(*values):
@@ -43,13 +52,8 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
         (NEWEST, "authorization_header"),
         (NEWEST, "own_user_agent"),
         (OLDEST, "mistakes"),
-        matrix(NEWEST, "moved_registry_returns"),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
-        *(
-            matrix(version, name)
-            for version in (NEWEST, OLDEST)
-            for name in ("outages_with_more_hosts", "moved_behind_a_failing_cache", "long_waits")
-        ),
+        *(matrix(version, name) for version in (NEWEST, OLDEST) for name in LONG_EXAMPLES),
     ],
 )
 def test_known_faults_stay_fixed(version, name):

@@ -124,6 +124,11 @@ class ProbeResult:
     """The duration of the slowest request, with its DNS lookup and connection."""
 
     @property
+    def has_timed_out(self) -> bool:
+        """Whether a connection timed out, at this host or at the registry behind a cache."""
+        return ProbeOutcome.UNREACHABLE in {self.outcome, (self.server or self).outcome}
+
+    @property
     def proves_public(self) -> bool:
         """Whether the registry itself served the request without any credential."""
         return (

@@ -257,8 +257,14 @@ class Upstreams:
 
     async def _compare_routes(self, name: Reference, failure: ProbeResult) -> Opinion:
         """Find out why containerd got an answer for an image that does not exist."""
-        if failure.outcome is ProbeOutcome.UNREACHABLE:
+        if failure.has_timed_out:
             return Opinion.DISAGREES
+        # A cache's 404 hides whether containerd could connect. Only a challenge would have shown that, and a
+        # redirect that loses the registry's settings gets none.
+        server = failure.server or failure
+        has_settings = server.endpoint is not None and server.endpoint.has_settings
+        if failure.has_cache and has_settings and server.progress is Progress.NONE:
+            return Opinion.UNSURE
         with trio.move_on_after(PROBE_WAIT):
             if (await self._probe(pinned(name, _ABSENT))).outcome.is_failure:
                 return Opinion.DISAGREES
@@ -548,7 +554,7 @@ class Upstreams:
             average = (trio.current_time() - probe.started_at) / attempts
             probe.is_slow = average > SLOW_FAILURE
             is_over = is_check or attempts == ATTEMPTS or average * (attempts + 1) > PROBE_PATIENCE
-            if result.outcome is not ProbeOutcome.FAILED or is_over:
+            if result.outcome is not ProbeOutcome.FAILED or result.has_timed_out or is_over:
                 return result
             await trio.sleep(ATTEMPT_INTERVAL)
 
@@ -561,8 +567,9 @@ class Upstreams:
         server = result.server
         if result.outcome is not ProbeOutcome.NOT_FOUND or server is None or not server.outcome.is_failure:
             return result
-        was_reached = await self._reachability.has_reached_server(registry)
-        return replace(server, outcome=ProbeOutcome.FAILED, doubt=result.doubt) if was_reached else result
+        if not await self._reachability.has_reached_server(registry):
+            return result
+        return replace(server, outcome=ProbeOutcome.FAILED, server=server, has_cache=True, doubt=result.doubt)
 
     def _record(self, probe: _Probe) -> None:
         name, now = probe.name.registry, trio.current_time()
