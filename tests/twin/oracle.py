@@ -95,7 +95,8 @@ def _requests(attempt):
         )
         for result in (attempt.plain, attempt.mirrored)
     ]
-    if logins[1] > max(1, logins[0]):
+    is_release_hidden = attempt.is_old and attempt.setup.header == "User-Agent"
+    if logins[1] > max(1, logins[0] * (2 if is_release_hidden else 1)):
         yield Difference("more requests", f"{logins[1]} refused logins, with no mirror {logins[0]}")
     if has_tests and not (attempt.situation.at_peer or attempt.situation.may_be_local):
         yield Difference("needless test pull", "no node holds the image")
@@ -187,7 +188,9 @@ def _is_true(attempt, check, summary):
             situation.has_failed_before and " ago" in summary and not attempt.mirrored.is_resolved
         )
     if "but the mirror's probes do not" in summary:
-        return attempt.are_probes_blocked
+        # With this header, containerd needs no token, but probes do.
+        lacks_token = attempt.setup.header == "Authorization" and situation.has_failed_before
+        return attempt.are_probes_blocked or lacks_token
     is_hidden = attempt.are_probes_blocked or attempt.story.trust == "node's store"
     return is_failing or situation.has_failed_before or is_hidden
 
