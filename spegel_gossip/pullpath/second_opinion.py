@@ -21,7 +21,7 @@ import trio
 from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, loses_headers, url_at
 from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeResult
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
@@ -83,14 +83,6 @@ class _Test:
         path = f"/{request.repository}/{route}/{self.digest}"
         return url_at(host.with_tls() if host.tries_tls_first else host, path, request.registry)
 
-    @property
-    def may_hang_at_cache(self) -> bool:
-        """Whether a cache's timeout would hide that the registry responds, which a redirect cannot show."""
-        others = (one.endpoint for one in self.failures if one.endpoint and not one.endpoint.is_cache)
-        caches = filter(_is_cache, self.failures)
-        hangs = any(one.outcome is ProbeOutcome.UNREACHABLE or one.is_silent for one in caches)
-        return hangs and any(host.has_settings for host in others)
-
     def end(self, opinion: Opinion) -> None:
         if not self.scope.cancel_called:
             self.opinion = opinion
@@ -137,8 +129,6 @@ class ContainerdOpinion:
             detail = exc.detail
         finally:
             test.done.set()
-        if test.opinion is Opinion.PENDING and test.may_hang_at_cache:
-            test.opinion = Opinion.UNSURE
         test.ended_at, result = trio.current_time(), test.opinion.name.lower()
         log.info("tested a registry through containerd", registry=name.registry, result=result, error=detail)
         if test.has_download:

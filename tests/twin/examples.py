@@ -99,10 +99,11 @@ moved_behind_an_empty_cache = Scenario(
             access="private",
             in_etc_hosts=True,
             hosts_file="server",
-            cache="empty",
+            cache=cache,
             trust="ca",
+            latency=0.3,
         )
-        for verb in ("refuses", "drops")
+        for verb, cache in [("refuses", "empty"), ("drops", "empty"), ("fails", "slow to miss")]
     )
 )
 

@@ -57,7 +57,8 @@ def _dead_mirror(attempt, difference):
 
 def _wait_for_evidence(attempt, difference):
     is_held = attempt.situation.at_peer or attempt.situation.may_be_local
-    is_in_doubt = attempt.lasting_faults or attempt.are_probes_blocked or attempt.retry
+    has_no_quick_host = attempt.story.cache == "dead" and attempt.pull.faults
+    is_in_doubt = attempt.lasting_faults or has_no_quick_host or attempt.are_probes_blocked or attempt.retry
     is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + 12 + ALLOWANCE
     return difference.kind == "late" and is_held and is_in_doubt and is_bounded
 

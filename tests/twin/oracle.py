@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass
 
-from twin.scenario import DNS_FAULTS, NETWORK_FAULTS
+from twin.scenario import DNS_FAULTS, LONG_FAULTS, NETWORK_FAULTS
 
 ALLOWANCE = 3.0
 """Seconds that a pull may take beyond twice its time with no mirror."""
@@ -151,6 +151,8 @@ def cover_promised_by(attempt):
     if fault.response == "silent" and attempt.is_old:
         return None
     is_slow = fault.delay > 1 or story.latency or story.cache == "slow to miss"
+    if (is_slow or fault.response in LONG_FAULTS) and story.has_settings and story.cache != "none":
+        return None
     if is_slow or fault.response in {"silent", "DNS timeout"}:
         return LAST_RETRY
     is_plain = fault.step == "all" and fault.response != 429 and story.cache == "none"

@@ -129,6 +129,15 @@ class ProbeResult:
         return ProbeOutcome.UNREACHABLE in {self.outcome, (self.server or self).outcome}
 
     @property
+    def is_hard_to_confirm(self) -> bool:
+        """Whether a cache's delay or 404 could hide from a test pull that the registry responds.
+
+        A challenge would show that at once, but a redirect that loses the registry's settings gets none.
+        """
+        hosts = (one.endpoint for one in (self.server or self, *self.failures) if one.endpoint)
+        return self.has_cache and any(host.has_settings and not host.is_cache for host in hosts)
+
+    @property
     def proves_public(self) -> bool:
         """Whether the registry itself served the request without any credential."""
         return (

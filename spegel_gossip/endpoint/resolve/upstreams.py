@@ -249,7 +249,8 @@ class Upstreams:
         opinion = await self._second_opinion.ask(name, failure)
         if opinion is Opinion.ANSWERED:
             opinion = await self._compare_routes(name, failure)
-        if opinion is Opinion.AGREES or (opinion is Opinion.PENDING and was_slow):
+        is_as_slow = opinion is Opinion.PENDING and was_slow and not failure.is_hard_to_confirm
+        if opinion is Opinion.AGREES or is_as_slow:
             return assessment
         if opinion is Opinion.DISAGREES and latest:
             latest.result = replace(latest.result, doubt=Doubt.NETWORK)
@@ -259,11 +260,7 @@ class Upstreams:
         """Find out why containerd got an answer for an image that does not exist."""
         if failure.has_timed_out:
             return Opinion.DISAGREES
-        # A cache's 404 hides whether containerd could connect. Only a challenge would have shown that, and a
-        # redirect that loses the registry's settings gets none.
-        server = failure.server or failure
-        has_settings = server.endpoint is not None and server.endpoint.has_settings
-        if failure.has_cache and has_settings and server.progress is Progress.NONE:
+        if failure.is_hard_to_confirm and (failure.server or failure).progress is Progress.NONE:
             return Opinion.UNSURE
         with trio.move_on_after(PROBE_WAIT):
             if (await self._probe(pinned(name, _ABSENT))).outcome.is_failure:
