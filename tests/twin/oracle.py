@@ -58,10 +58,14 @@ def _credentials(attempt):
     seen = attempt.situation.secrets
     story = attempt.story
     is_plain_by_choice = story.speaks == "HTTP" and (story.is_loopback or story.hosts_file != "none")
+    went_further = story.cache == "private" and attempt.mirrored.is_resolved and not attempt.plain.is_resolved
     for request in attempt.mirrored.requests:
         for kind in request.secrets:
             is_safe = request.scheme == "https" or is_plain_by_choice
-            if (kind, request.role, request.scheme) not in seen and not (is_safe and _is_for(kind, request)):
+            is_meant = _is_for(kind, request) or (
+                request.role == "cache" and went_further and not request.is_probe
+            )
+            if (kind, request.role, request.scheme) not in seen and not (is_safe and is_meant):
                 yield Difference("leaked credential", f"{kind} to the {request.role} over {request.scheme}")
 
 
