@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,14 +13,12 @@ from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import (
     INDENT,
     Cell,
-    line_width,
     print_json,
     print_level,
     print_line,
     print_table,
     print_wrapped,
     short_digest,
-    wrap,
 )
 from spegel_gossip.diagnostics.admin.client import admin_get
 from spegel_gossip.diagnostics.cluster.shapes import (
@@ -64,8 +63,8 @@ def print_health(health: HealthShape) -> None:
         print_line()
         _print_problems(health["findings"])
     print_line()
-    for line in wrap(health["speed"]["verdict"], line_width()):
-        print_line(line)
+    for sentence in re.split(r"(?<=\.) ", health["speed"]["verdict"]):
+        print_line(sentence)
     levels = Counter(finding["level"] for finding in health["findings"])
     warnings = format_count(levels["warn"], "warning")
     if levels["fail"]:

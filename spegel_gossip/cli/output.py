@@ -161,13 +161,10 @@ def print_level(level: str, text: str) -> None:
     print_wrapped(text, mark=mark, colour=colour)
 
 
-def line_width() -> int:
-    return shutil.get_terminal_size((_WIDTH, 0)).columns
-
-
 def print_wrapped(text: str, *, mark: str = INDENT, colour: str | None = None) -> None:
     """Print text after a mark, broken into lines that fit the terminal."""
-    for line in wrap(printable(text), line_width() - len(_CONTINUATION)):
+    width = shutil.get_terminal_size((_WIDTH, 0)).columns - len(_CONTINUATION)
+    for line in wrap(printable(text), width):
         print_line(line, mark=mark, colour=colour)
         mark, colour = _CONTINUATION, None
 
