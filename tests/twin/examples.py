@@ -103,7 +103,12 @@ moved_behind_an_empty_cache = Scenario(
             trust="ca",
             latency=0.3,
         )
-        for verb, cache in [("refuses", "empty"), ("drops", "empty"), ("fails", "slow to miss")]
+        for verb, cache in [
+            ("refuses", "empty"),
+            ("drops", "empty"),
+            ("fails", "empty"),
+            ("fails", "slow to miss"),
+        ]
     )
 )
 

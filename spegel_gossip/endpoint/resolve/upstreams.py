@@ -260,7 +260,10 @@ class Upstreams:
         """Find out why containerd got an answer for an image that does not exist."""
         if failure.has_timed_out:
             return Opinion.DISAGREES
-        if failure.is_hard_to_confirm and (failure.server or failure).progress is Progress.NONE:
+        server = failure.server or failure
+        # containerd would have reported the registry's 5xx, which outranks a cache's 404.
+        is_status = server.progress is Progress.CONNECTED and server.status >= 500
+        if failure.is_hard_to_confirm and (server.progress is Progress.NONE or is_status):
             return Opinion.UNSURE
         with trio.move_on_after(PROBE_WAIT):
             if (await self._probe(pinned(name, _ABSENT))).outcome.is_failure:
