@@ -101,7 +101,7 @@ class Connection:
             self.permit.mark_active()
             exchange = Exchange(self, request)
             await handler(exchange)
-            if exchange.is_chunked and exchange.is_complete:
+            if exchange.is_chunked and exchange.is_complete and request.method != "HEAD":
                 await self.send(_LAST_CHUNK)
             # Draining may have begun after the headers went out without `Connection: close`.
             if not exchange.is_complete or exchange.is_last or self.is_stopping():
@@ -316,9 +316,9 @@ class Exchange:
         The caller writes the rest of the body, or nothing for HEAD, and then calls `finish`.
         """
         head = self._head(status, headers, content_length)
-        if self.is_chunked:
-            head += b"%x\r\n" % content_length
         self._declared_length = 0 if self.request.method == "HEAD" else content_length
+        if self.is_chunked and self._declared_length:
+            head += b"%x\r\n" % content_length
         await self._connection.send(head + first if self._declared_length else head)
         return self._connection.socket
 

@@ -48,6 +48,7 @@ class Served:
                 await trio.sleep_forever()
             exchange.finish(sent=2)
             return
+        exchange.is_chunked = request.path == "/no-length"
         body = b"" if request.path == "/unread" else await exchange.read_body(100)
         await exchange.respond(200, {}, f"{request.method} {request.path} ".encode() + body)
 
@@ -104,6 +105,12 @@ async def test_empty_lines_before_a_request_are_skipped(served: Served) -> None:
     answers = await served.converse(b"\r\n" + get("/1") + b"\r\n", b"\r", b"\n" + get("/2"), b"\r\n")
 
     assert bodies(answers) == [b"GET /1 ", b"GET /2 "]
+
+
+async def test_a_head_response_without_a_length_ends_with_its_headers(served: Served) -> None:
+    head, _, rest = (await served.converse(get("/no-length", method="HEAD"))).partition(b"\r\n\r\n")
+
+    assert (statuses(head), b"content-length" in head.lower(), rest) == ([200], False, b"")
 
 
 async def test_a_request_typed_by_hand_is_answered(served: Served) -> None:
