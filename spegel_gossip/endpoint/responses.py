@@ -98,6 +98,9 @@ class RegistryResponse:
     message: str = ""
     """Text for the status line, which is all that a runtime shows of a failed `HEAD`."""
 
+    has_length: bool = True
+    """Whether the response has a Content-Length. Only a response to `HEAD` may lack one."""
+
     @property
     def reason(self) -> str:
         """The reason phrase, or "" for the standard one. Tools match the standard words, so they stay."""

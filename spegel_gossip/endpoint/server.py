@@ -157,7 +157,7 @@ class RegistryServer:
         log.debug("sending response", method=method, target=request.target, status=response.status)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
-        exchange.is_chunked = client is Client.RUNTIME and response.status == 206
+        exchange.is_chunked = (client is Client.RUNTIME and response.status == 206) or not response.has_length
         # From here on, the pump detects a disconnect and reports the bytes sent.
         ledger = self._ledgers.get(client) if method == "GET" else None
         relay = None if ledger is None else _open_relay(ledger, response)

@@ -209,7 +209,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
             on_download=swarm.engine.slots.declined,
         ),
         preparation=preparation,
-        interceptors=[one for one in (proof, opinion) if one is not None],
+        interceptors=[one for one in (proof, None if opinion is None else opinion.tester) if one is not None],
         pump=pump,
         reach=reach if needs_reach else None,
         ledger=ledger,

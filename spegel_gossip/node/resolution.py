@@ -21,6 +21,7 @@ from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
+from spegel_gossip.pullpath.testpull import MAX_TEST_PULLS, PullTester
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -73,8 +74,8 @@ def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | No
 
 def make_second_opinion(config: NodeConfig, path: PullPath, store: ContainerdStore) -> ContainerdOpinion:
     # A puller of its own, so that test pulls do not wait behind prefetches.
-    puller = ContainerdPuller(config.containerd, store.link)
-    return ContainerdOpinion(path, puller, puller.discard)
+    puller = ContainerdPuller(config.containerd, store.link, max_threads=MAX_TEST_PULLS)
+    return ContainerdOpinion(path, PullTester(puller, puller.discard, path.mirror.port))
 
 
 def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:

@@ -4,4 +4,5 @@ hosts              writes, repairs and removes the hosts.toml files
 containerd_config  reads containerd's own configuration
 model              the configuration, directories, hosts and trust, each known or unknown
 second_opinion     has containerd confirm a failed probe, because its proxy and resolver are unknown
+testpull           runs the test pulls for that, and interprets containerd's errors
 """

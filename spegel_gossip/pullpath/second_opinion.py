@@ -1,176 +1,137 @@
 """Asks containerd whether a registry is really down, before the cluster resolves a name in its place.
 
 A pod has a copy of the node's /etc/hosts from the time of its start, and neither a pod nor a unit can see
-containerd's proxy. So a probe can fail although containerd would get through. The *test pull* asks containerd
-for a random digest, which no registry has. If it gets further than the probe did, there is no outage.
+containerd's proxy. So a probe can fail although containerd would get through. There is an outage only if a
+test pull fails too, at each host at which the probe has failed.
 """
 
 from __future__ import annotations
 
 import math
-import re
-import secrets
-from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
-import structlog
 import trio
 
-from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
-from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, loses_headers, url_at
 from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeResult
-from spegel_gossip.endpoint.responses import RegistryResponse
-from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
-from spegel_gossip.net.http.head import Request
+from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
-from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.pullpath.testpull import FailedHost, PullTester, Result, Route
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.resources import run_in_thread
 
-log = structlog.get_logger(__name__)
-
 TEST_TIMEOUT: Final = 8.0
-"""Seconds that a test pull may take. It needs only one response in this time."""
+"""Seconds in which a second opinion is reached, however many test pulls it takes."""
+
+SLOW_PROBE: Final = 1.0
+"""Seconds above which a probe's failure explains a late test pull, which sends several requests for one."""
 
 MAX_REGISTRIES: Final = 256
 
-_STATUS: Final = re.compile(r"(?:: |status |code )([45])\d\d [A-Z]")
-_HANDSHAKE: Final = re.compile(r"x509: |tls: |HTTP response to HTTPS client")
+_ABSENT: Final = Digest.of(b"no registry has this manifest")
 
 
 @dataclass(slots=True)
-class _Test:
-    """One test pull. containerd looks for its digest twice: under `manifests/`, and then under `blobs/`."""
-
-    failures: Sequence[ProbeResult]
-    """The probe's result for each host that has failed, in containerd's order."""
-
-    digest: Digest
-    scope: trio.CancelScope
-    done: trio.Event = field(default_factory=trio.Event)
-    requests: Counter[str] = field(default_factory=Counter)
-    opinion: Opinion = Opinion.PENDING
+class _Latest:
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    opinion: Opinion = Opinion.UNSURE
     ended_at: float = -math.inf
-    has_download: bool = False
-
-    redirected_to: ProbeResult | None = None
-    """The failed host that the first search went to, and whose error containerd then reports."""
-
-    def redirect(self, request: ManifestRequest | BlobRequest, head: Request, *, ranks_errors: bool) -> str:
-        """Count a request, and return its URL at a host whose probe has failed, or "" if there is none."""
-        route, turn = ("manifests", 0) if isinstance(request, ManifestRequest) else ("blobs", 1)
-        if turn >= len(self.failures):
-            return ""
-        # Each search checks one host. The registry comes first, because a failing cache would hide it.
-        failure = sorted(self.failures, key=_is_cache)[turn]
-        self.requests[route] += head.method == "HEAD"
-        # containerd repeats its HEAD here when the host responds with a challenge.
-        if self.requests[route] > 1 and failure.progress < Progress.RESPONDED:
-            self.end(Opinion.DISAGREES)
-        if (host := failure.endpoint) is None or self.scope.cancel_called:
-            return ""
-        # The error that a lost setting causes would hide the host's response. containerd 2.x ranks a failed
-        # handshake below any status, so a lost CA hides nothing there.
-        is_lossy = host.headers or host.client_files or host.rewrites if ranks_errors else host.has_settings
-        if (is_lossy or loses_headers(head)) and failure.progress > Progress.NONE:
-            return ""
-        self.redirected_to = self.redirected_to if turn else failure
-        path = f"/{request.repository}/{route}/{self.digest}"
-        return url_at(host.with_tls() if host.tries_tls_first else host, path, request.registry)
-
-    def end(self, opinion: Opinion) -> None:
-        if not self.scope.cancel_called:
-            self.opinion = opinion
-            self.scope.cancel()
 
 
 class ContainerdOpinion:
-    """A `SecondOpinion` from test pulls, and the `Interceptor` of their requests."""
+    """A `SecondOpinion` from test pulls."""
 
-    def __init__(
-        self, path: PullPath, puller: ImagePuller, discard: Callable[[Digest], Awaitable[None]]
-    ) -> None:
-        """`discard` removes containerd's unfinished download of a digest."""
+    def __init__(self, path: PullPath, tester: PullTester) -> None:
         self._path = path
-        self._puller = puller
-        self._discard = discard
-        self._locks: BoundedTable[str, trio.Lock] = BoundedTable(MAX_REGISTRIES)
-        self._tests: BoundedTable[str, _Test] = BoundedTable(MAX_REGISTRIES)
-        """The latest test pull from each registry."""
+        self.tester = tester
+        self._latest: BoundedTable[str, _Latest] = BoundedTable(MAX_REGISTRIES)
 
     async def ask(self, name: Reference, failure: ProbeResult) -> Opinion:
-        """Pulls share a test pull that ends while they wait. An older one may be from before a recovery."""
+        """Pulls share an opinion that is reached while they wait. An older one may predate a recovery."""
         asked_at = trio.current_time()
         if not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
             return Opinion.AGREES
-        lock = self._locks[name.registry] = self._locks.get(name.registry) or trio.Lock()
-        async with lock:
-            test = self._tests.get(name.registry)
-            if test is None or test.ended_at < asked_at:
-                digest = Digest("sha256", secrets.token_hex(32))
-                test = self._tests[name.registry] = _Test(
-                    failure.failures or [failure], digest, trio.move_on_after(TEST_TIMEOUT)
-                )
-                await self._run(test, pinned(name, digest))
-        return test.opinion
+        latest = self._latest[name.registry] = self._latest.get(name.registry) or _Latest()
+        async with latest.lock:
+            if latest.ended_at < asked_at:
+                latest.opinion = await self._test_hosts(name, failure)
+                latest.ended_at = trio.current_time()
+            return latest.opinion
 
-    async def _run(self, test: _Test, name: Reference) -> None:
-        detail = ""
-        try:
-            with test.scope:
-                await self._puller.pull(name)
-        except PullFailedError as exc:
-            test.end(_interpret(exc, test.redirected_to or test.failures[0]))
-            detail = exc.detail
-        finally:
-            test.done.set()
-        test.ended_at, result = trio.current_time(), test.opinion.name.lower()
-        log.info("tested a registry through containerd", registry=name.registry, result=result, error=detail)
-        if test.has_download:
-            await self._discard(test.digest)
+    async def gets_through(self, name: Reference) -> bool:
+        is_hidden = await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True)
+        return is_hidden and await self.tester.pull(name) not in {Result.FAILED, Result.UNSUPPORTED}
 
-    async def intercept(
-        self, request: ManifestRequest | BlobRequest, head: Request
-    ) -> RegistryResponse | None:
-        test = self._tests.get(request.registry)
-        if test is None or request.name.digest != test.digest:
-            return None
-        # A download accepts one media type. Other GETs fetch the text of a 403, or a missing length.
-        if head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
-            # A host claims to have the digest, as a web page does. The pull ends before it stores that.
-            test.has_download = True
-            test.end(Opinion.AGREES)
-            await test.done.wait()
-        containerd = ContainerdRelease.of(user_agent_of(head))
-        ranks_errors = containerd is not None and containerd.ranks_errors
-        url = test.redirect(request, head, ranks_errors=ranks_errors)
-        # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
-        return decline_test(request, location=url or (f"{MESSAGE_SCHEME}:test" if ranks_errors else ""))
+    async def _test_hosts(self, name: Reference, failure: ProbeResult) -> Opinion:
+        listed = await run_in_thread(self._path.hosts, name.registry, abandon_on_cancel=True)
+        opinion, deadline = Opinion.AGREES, trio.current_time() + TEST_TIMEOUT
+        hosts: dict[str, FailedHost] = {}
+        for one in failure.failures:
+            if (endpoint := one.endpoint) is not None:
+                others = [other for other in listed.endpoints if other.url != endpoint.url]
+                hosts.setdefault(endpoint.url, FailedHost(endpoint, one, others))
+
+        async def test(host: FailedHost) -> None:
+            nonlocal opinion
+            # A redirect would give up after the `dial_timeout` of the mirror's entry.
+            may_redirect = not (listed.mirror_has_dial_timeout and host.failure.has_timed_out)
+            found = await self._test_host(name, host, deadline, may_redirect=may_redirect)
+            if found is not Opinion.AGREES:
+                opinion = found
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for host in hosts.values():
+                nursery.start_soon(test, host)
+        return opinion
+
+    async def _test_host(
+        self, name: Reference, host: FailedHost, deadline: float, *, may_redirect: bool
+    ) -> Opinion:
+        pull, failure = partial(self.tester.pull, name, host, deadline=deadline), host.failure
+        alone = result = await pull(Route.ALONE) if may_redirect else Result.NOT_REDIRECTED
+        if alone is Result.BAD_HANDSHAKE and failure.progress is Progress.NONE:
+            return Opinion.DISAGREES
+        if alone is Result.UNKNOWN_STATUS:
+            result = await pull(Route.FIRST)
+        elif alone in {Result.BAD_HANDSHAKE, Result.NOT_REDIRECTED}:
+            result = await pull(Route.USUAL)
+            # Only an error says which host it comes from. A 404, a web page and a delay do not.
+            if host.others and result not in {Result.FAILED, Result.HIDDEN, Result.UNSUPPORTED}:
+                return Opinion.UNSURE
+        match result:
+            case Result.FAILED | Result.WEB_PAGE | Result.UNSUPPORTED:
+                return Opinion.AGREES
+            case Result.GOT_FURTHER:
+                return Opinion.DISAGREES
+            case Result.ANSWERED:
+                return await self._probe_again(name, host, deadline)
+            case Result.PENDING:
+                return _if_slow(failure)
+            case Result.HIDDEN if alone is Result.BAD_HANDSHAKE and failure.is_partly_down:
+                return Opinion.AGREES  # The probe's address is in use, and containerd has got no status.
+            case _:
+                return Opinion.UNSURE
+
+    async def _probe_again(self, name: Reference, host: FailedHost, deadline: float) -> Opinion:
+        """Find out why containerd got an answer. A registry may fail only for the images that it has."""
+        if host.failure.has_timed_out and host.failure.progress is Progress.NONE:
+            return Opinion.DISAGREES
+        prober = RegistryProber(
+            lambda registry: replace(self._path.view(registry), endpoints=[host.endpoint])
+        )
+        opinion = Opinion.UNSURE
+        with trio.move_on_at(deadline):
+            if (await prober.probe(pinned(name, _ABSENT))).outcome.is_failure:
+                return Opinion.DISAGREES
+            opinion = _if_slow(host.failure)
+            return Opinion.AGREES if (await prober.probe(name)).outcome.is_failure else Opinion.UNSURE
+        return opinion
 
 
-def _is_cache(failure: ProbeResult) -> bool:
-    return failure.endpoint is not None and failure.endpoint.is_cache
-
-
-def _interpret(error: PullFailedError, failure: ProbeResult) -> Opinion:
-    """Compare a test pull's error with a probe's failure."""
-    if error.problem is PullProblem.UNSUPPORTED:
-        return Opinion.AGREES  # Without CRI, probes are all the evidence that there is.
-    status = found[1] if (found := _STATUS.search(error.detail)) else ""
-    if status == "4" or error.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}:
-        return Opinion.ANSWERED
-    if status == "5":
-        return Opinion.AGREES
-    if error.problem is PullProblem.UNAVAILABLE:
-        return Opinion.UNSURE
-    # The redirect lacks the host's CA, and its error can hide a refused login, but not a status.
-    if failure.progress <= Progress.NONE and _HANDSHAKE.search(error.detail):
-        return Opinion.DISAGREES
-    return (
-        Opinion.UNSURE if failure.progress is Progress.CONNECTED and failure.status >= 500 else Opinion.AGREES
-    )
+def _if_slow(failure: ProbeResult) -> Opinion:
+    return Opinion.AGREES if failure.seconds > SLOW_PROBE else Opinion.UNSURE

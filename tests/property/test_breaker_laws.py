@@ -267,6 +267,13 @@ def test_a_containerd_without_a_timeout_waits_for_one_response_of_a_slow_registr
     assert (history[-1].resolver, requests[2:]) == ("registry", [Depth.PING, Depth.RESOLVE])
 
 
+def test_a_containerd_without_a_timeout_waits_for_only_one_slow_error():
+    failing = Pull(Registry.SLOW_ERROR, has_timeout=False, after=KUBELET_BACKOFF[0])
+    history, _ = run([Pull(Registry.HEALTHY), replace(failing, after=60), failing])
+
+    assert [one.resolver for one in history] == ["registry", None, "cluster"]
+
+
 def test_a_registry_that_was_slow_from_the_start_is_covered():
     history, _ = run([Pull(Registry.SLOW), Pull(Registry.SERVER_ERROR, after=0)])
 

@@ -21,6 +21,9 @@ def _scenarios(source, is_quick):
     """Return the scenarios by name: those of a seed, of a range of seeds, or of a Python file."""
     if source.endswith(".py"):
         defined = runpy.run_path(source, vars(vocabulary))
+        for name, value in [*defined.items()]:
+            if isinstance(value, list):
+                defined |= {f"{name}[{index}]": one for index, one in enumerate(value)}
         return {name: one for name, one in defined.items() if isinstance(one, vocabulary.Scenario)}
     first, _, last = source.partition("-")
     if not (first.isdigit() and (last or first).isdigit()):

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 
 from twin.registry import Request
-from twin.scenario import Pull, Setup, Story
+from twin.scenario import Move, Pull, Setup, Story
 
 HANGS = "the pull hangs"
 
@@ -77,8 +77,8 @@ class Situation:
     ended_at: float = 0.0
     """When the previous attempt ended."""
 
-    has_stale_address: bool = False
-    """Whether the registry has moved in /etc/hosts, of which a pod has only an old copy."""
+    unseen_moves: tuple[Move, ...] = ()
+    """The hosts that have moved in /etc/hosts, of which a pod has only an old copy."""
 
     has_failed_before: bool = False
     """Whether the story has had a fault or a failed pull."""
@@ -111,4 +111,4 @@ class Attempt:
 
     @property
     def are_probes_blocked(self):
-        return self.setup.proxy == "required" or self.situation.has_stale_address
+        return self.setup.proxy == "required" or bool(self.situation.unseen_moves)

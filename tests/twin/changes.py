@@ -8,6 +8,7 @@ from functools import partial
 from lab.kubelet import enable_cri
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
+from twin.scenario import FIREWALL_FAULTS
 from twin.stage import image_id
 
 HOSTS_CACHE = 5.5
@@ -19,20 +20,22 @@ def _move_tag(stage):
     stage.update(current=image_id(stage.registry.image))
 
 
-def _move_registry(stage, *, old_address):
-    old = stage.hosts["registry"]
+def move_host(stage, move):
+    old = stage.hosts[move.host]
     if not old.has_name or old.has_moved:
         return
-    new = stage.hosts["registry"] = old.moved()
+    new = stage.hosts[move.host] = old.moved()
     stage.serve(new)
     if stage.story.in_etc_hosts:
         for node in stage.twins.all:
             text = node.path("/etc/hosts").read_text()
             node.replace_file("/etc/hosts", text.replace(f"{old.address} ", f"{new.address} "))
         time.sleep(HOSTS_CACHE)
-        stage.update(has_stale_address=not stage.setup.platform.startswith("unit"))
-    if old_address != "fails":
-        stage.lasting_blocks |= {(old.address, port): old_address for port in old.ports}
+        if not stage.setup.platform.startswith("unit"):
+            stage.update(unseen_moves=(*stage.situation.unseen_moves, move))
+    stage.registry.old_addresses[move.host] = move.old_address
+    if move.old_address in FIREWALL_FAULTS:
+        stage.lasting_blocks |= {(old.address, port): move.old_address for port in old.ports}
 
 
 def _write_files_again(stage):
@@ -65,7 +68,7 @@ def _create_directory_again(stage):
             shutil.copytree(twins.plain.path(node.certs), node.path(node.certs), dirs_exist_ok=True)
     _wait_for_entry(stage)
     if not stage.setup.platform.startswith("unit"):
-        stage.update(has_stale_address=False)  # A new container gets a new copy of /etc/hosts.
+        stage.update(unseen_moves=())  # A new container gets a new copy of /etc/hosts.
 
 
 def _wait_for_entry(stage):
@@ -105,7 +108,7 @@ def _kill_mirror(stage):
 def _start_mirror(stage):
     stage.twins.start_mirror(stage.twins.mirrored)
     stage.twins.wait_for_cluster()
-    stage.update(has_stale_address=False)
+    stage.update(unseen_moves=())
 
 
 def _restart_mirror(stage):
@@ -134,9 +137,6 @@ def _command(name):
 
 CHANGES = {
     "tag moves": _move_tag,
-    "registry moves, old address refuses": partial(_move_registry, old_address="refused"),
-    "registry moves, old address drops": partial(_move_registry, old_address="dropped"),
-    "registry moves, old address fails": partial(_move_registry, old_address="fails"),
     "hosts.toml is written again": _write_files_again,
     "hosts.toml follows its folder": _write_files_after_folder,
     "certs.d is created again": _create_directory_again,

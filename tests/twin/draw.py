@@ -4,16 +4,25 @@ import random
 from dataclasses import replace
 
 from twin.places import NAMES, SINGLE_NAMES
-from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, STATUSES, Change, Fault, Pull, Scenario, Setup, Story
+from twin.scenario import (
+    LONG_FAULTS,
+    NETWORK_FAULTS,
+    STATUSES,
+    Change,
+    Fault,
+    Move,
+    Pull,
+    Scenario,
+    Setup,
+    Story,
+)
 
 STORIES, QUICK_STORIES = 8, 4
 
 PLATFORMS = ("aks", "eks", "k0s", "k3s", "kubeadm", "microk8s", "rke2", "talos", "unit", "unit-k3s")
 _CHANGES = {
     "tag moves": 8,
-    "registry moves, old address refuses": 3,
-    "registry moves, old address drops": 5,
-    "registry moves, old address fails": 2,
+    "a host moves": 12,
     "hosts.toml is written again": 2,
     "hosts.toml follows its folder": 2,
     "certs.d is created again": 2,
@@ -22,6 +31,15 @@ _CHANGES = {
     "mirror dies": 1,
     "pause": 1,
     "loopback dropped": 1,
+}
+_OLD_ADDRESSES = {
+    "refused": 3,
+    "dropped": 3,
+    503: 2,
+    "web page": 2,
+    "closed": 1,
+    "no backend": 1,
+    "silent": 1,
 }
 
 
@@ -38,6 +56,8 @@ def draw(seed, *, is_quick=False):
 def _is_quick(step):
     if isinstance(step, Change):
         return step.what != "loopback dropped"
+    if isinstance(step, Move):
+        return step.old_address != "silent"
     return not any(fault.response in LONG_FAULTS for fault in step.faults)
 
 
@@ -70,6 +90,7 @@ class _Dice:
             quirk=self._pick({"none": 12, "no digest": 1, "no HEAD": 1, "redirects": 2}),
             has_node_login=self._chance(0.06),
             streams_pages=self._chance(0.5),
+            error_body=self._pick({"none": 1, "JSON": 2, "text": 1, "HTML": 1}),
             has_cdn=self._chance(0.3),
             in_etc_hosts=self._chance(0.5),
             latency=self._pick({0.0: 3, 0.3: 1}),
@@ -107,7 +128,7 @@ class _Dice:
 
     def _steps(self, story):
         for _ in range(self._rng.randint(4, 10)):
-            changes = [Change(self._pick(_CHANGES)) for _ in range(self._pick({0: 15, 1: 4, 2: 1}))]
+            changes = [self._change(story) for _ in range(self._pick({0: 15, 1: 4, 2: 1}))]
             yield from changes
             # A fault would hide what a change does.
             faults = self._pick({0: 20 if changes else 8, 1: 10, 2: 1})
@@ -119,11 +140,18 @@ class _Dice:
                 keeps_image=self._chance(0.1),
             )
 
+    def _change(self, story):
+        if (what := self._pick(_CHANGES)) != "a host moves":
+            return Change(what)
+        host = self._pick({"registry": 4, "token": 1, "cache": 2 * (story.cache != "none")})
+        return Move(self._pick(_OLD_ADDRESSES), host)
+
     def _fault(self, story):
         host = "cache" if story.cache != "none" and self._chance(0.25) else "registry"
         response = self._pick(
             dict.fromkeys(STATUSES, 2)
-            | {503: 5, "web page": 3, "slow": 3, "closed": 2, "refused": 3, "no such host": 1.5}
+            | {503: 5, "web page": 3, "slow": 3, "closed": 2}
+            | {"refused": 3, "no such host": 1.5, "no backend": 1}
             | dict.fromkeys(LONG_FAULTS, 0.8)
         )
         if response in NETWORK_FAULTS:

@@ -1,6 +1,6 @@
 """Faults that pulls have had, and outages that the manual promises to cover, as fixed scenarios."""
 
-from twin.scenario import Change, Fault, Pull, Scenario, Setup, Story
+from twin.scenario import Change, Fault, Move, Pull, Scenario, Setup, Story
 
 
 def _failing(*faults, **pull):
@@ -61,7 +61,7 @@ outages = Scenario(
         Story(_failing(Fault(503, "token")), access="private", trust="ca.crt"),
         Story(_failing(Fault(500)), trust="ca", hosts_file="k3s"),
         Story(_failing(Fault(503)), quirk="no HEAD"),
-        Story(_failing(Fault("refused")), hosts_file="server", cache="empty"),
+        Story(_failing(Fault("refused")), hosts_file="server", cache="empty", trust="ca"),
     )
 )
 
@@ -77,17 +77,17 @@ outages_with_more_hosts = Scenario(
 moved_registries = Scenario(
     tuple(
         Story(
-            (Change(f"registry moves, old address {verb}"), Pull(login="none"), Change("tag moves"), Pull()),
+            (Move(old_address), Pull(login="none"), Change("tag moves"), Pull()),
             access="private",
             in_etc_hosts=True,
             **more,
         )
-        for verb, more in [
-            ("drops", {"latency": 0.3}),
-            ("drops", {"hosts_file": "server", "needs_header": True}),
-            ("refuses", {"trust": "ca.crt"}),
-            ("drops", {"name": "Docker Hub", "hosts_file": "MicroK8s"}),
-            ("fails", {"hosts_file": "server", "cache": "empty"}),
+        for old_address, more in [
+            ("dropped", {"latency": 0.3}),
+            ("dropped", {"hosts_file": "server", "needs_header": True}),
+            ("no backend", {"trust": "ca.crt"}),
+            ("dropped", {"name": "Docker Hub", "hosts_file": "MicroK8s"}),
+            (503, {"hosts_file": "server", "cache": "empty"}),
         ]
     )
 )
@@ -95,7 +95,7 @@ moved_registries = Scenario(
 moved_behind_an_empty_cache = Scenario(
     tuple(
         Story(
-            (Change(f"registry moves, old address {verb}"), Pull(login="none", is_retried=True)),
+            (Move(old_address), Pull(login="none", is_retried=True)),
             access="private",
             in_etc_hosts=True,
             hosts_file="server",
@@ -103,17 +103,13 @@ moved_behind_an_empty_cache = Scenario(
             trust="ca",
             latency=0.3,
         )
-        for verb, cache in [
-            ("refuses", "empty"),
-            ("drops", "empty"),
-            ("fails", "empty"),
-            ("fails", "slow to miss"),
+        for old_address, cache in [
+            ("refused", "empty"),
+            ("dropped", "empty"),
+            (503, "empty"),
+            (503, "slow to miss"),
         ]
     )
-)
-
-dropped_behind_an_empty_cache = Scenario(
-    (Story(_failing(Fault("dropped")), hosts_file="k3s", cache="empty"),)
 )
 
 unused_token_service = Scenario(
@@ -130,7 +126,7 @@ moved_registry_returns = Scenario(
     (
         Story(
             (
-                Change("registry moves, old address refuses"),
+                Move("refused"),
                 Pull(faults=(Fault("refused"),)),
                 Pull(login="none"),
             ),
@@ -143,17 +139,14 @@ moved_registry_returns = Scenario(
 moved_behind_a_failing_cache = Scenario(
     tuple(
         Story(
-            (
-                Change(f"registry moves, old address {verb}"),
-                Pull("none", faults=(Fault(fault, host="cache"),)),
-            ),
+            (Move(fault), Pull("none", faults=(Fault(fault, host="cache"),))),
             access="private",
             in_etc_hosts=True,
             hosts_file="server",
             cache="empty",
             trust=trust,
         )
-        for verb, fault in [("refuses", "refused"), ("drops", "dropped")]
+        for fault in ("refused", "dropped")
         for trust in ("public", "ca")
     )
 )
@@ -164,6 +157,7 @@ long_waits = Scenario(
         Story(_failing(Fault(429, "token")), name="Docker Hub", access="public", hosts_file="MicroK8s"),
         Story(_failing(Fault("closed", delay=0.8))),
         Story(_failing(Fault("dropped")), access="private"),
+        Story(_failing(Fault("DNS timeout")), access="public"),
         Story(_failing(Fault("silent")), access="private"),
         Story((Change("loopback dropped"), Pull(), Pull())),
     )

@@ -19,9 +19,11 @@ def _outage_cover(attempt, difference):
     return difference.kind == "not refused" and is_covered
 
 
-def _open_registry(attempt, difference):
-    story, situation = attempt.story, attempt.situation
-    is_hidden = story.access == "open" and story.cache != "none" and situation.has_stale_address
+def _old_address(attempt, difference):
+    situation = attempt.situation
+    is_hidden = attempt.story.has_settings and any(
+        move.host == "token" and move.old_address in {503, "web page"} for move in situation.unseen_moves
+    )
     expected = situation.current if attempt.pull.by_digest else situation.confirmed
     return (
         difference.kind in {"not refused", "other image"} and is_hidden and attempt.mirrored.image == expected
@@ -88,7 +90,7 @@ EXCEPTIONS = {
     "A pull of a held image can wait 12 s for evidence": _wait_for_evidence,
     "A pull with one bad layer fails after the other layers": _queue,
     "A new firewall rule can delay a pull by a minute": _new_firewall,
-    "Behind a cache, a registry without logins can be taken for down": _open_registry,
+    "A moved registry can be taken for down if its old address still responds": _old_address,
 }
 
 

@@ -40,12 +40,11 @@ class Internet:
             stack.enter_context(_serving(namespace, PROXY_ADDRESS, PROXY_PORT, partial(self._proxy, node)))
 
     @contextmanager
-    def serving(self, host, role_of):
-        """Accept connections to a host. `role_of()` returns its role at that time."""
+    def serving(self, host):
         with ExitStack() as stack:
             for node, namespace in self._namespaces.items():
                 for port in host.ports:
-                    handle = partial(self._connection, node, role_of)
+                    handle = partial(self._connection, node, host)
                     stack.enter_context(_serving(namespace, host.address, port, handle))
             yield
 
@@ -83,11 +82,14 @@ class Internet:
             return
         if is_tunnel:
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        self._connection(node, lambda: host.role, connection)
+        self._connection(node, host, connection)
 
-    def _connection(self, node, role_of, connection):
-        registry, role = self.registry, role_of()
-        speaks = registry.story.speaks if role in {"registry", "old"} else "TLS"
+    def _connection(self, node, host, connection):
+        registry, role = self.registry, host.role
+        is_at_old_address = registry.hosts[role] != host
+        if (registry.old_addresses if is_at_old_address else self.broken).get(role) == "no backend":
+            return
+        speaks = registry.story.speaks if role == "registry" else "TLS"
         is_tls = connection.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE
         if is_tls and speaks == "HTTP":
             connection.recv(65_536)
@@ -95,7 +97,7 @@ class Internet:
             return
 
         def respond(*parts):
-            request = Request(node, role, "https" if is_tls else "http", *parts)
+            request = Request(node, role, "https" if is_tls else "http", *parts, is_at_old_address)
             if is_tls or speaks != "TLS":
                 return registry.respond(request)
             registry.record(request)

@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass
 
-from twin.scenario import DNS_FAULTS, LONG_FAULTS, NETWORK_FAULTS
+from twin.scenario import DNS_FAULTS, FIREWALL_FAULTS, NETWORK_FAULTS
 
 ALLOWANCE = 3.0
 """Seconds that a pull may take beyond twice its time with no mirror."""
@@ -72,7 +72,7 @@ def _credentials(attempt):
 def _is_for(kind, request):
     """Whether a credential is meant for a host that the plain twin may not have reached."""
     if kind == "hosts.toml header":
-        return request.role in {"registry", "old"}
+        return request.role == "registry"
     return request.role in {"registry", "token"} and not request.is_probe
 
 
@@ -149,18 +149,33 @@ def cover_promised_by(attempt):
     is_public = story.access in {"open", "public"} and not story.needs_header and story.cache == "none"
     if fault.response not in OUTAGES and not (fault.response == 429 and is_public):
         return None
-    is_refusal = fault.response in NETWORK_FAULTS and fault.response != "dropped"
-    if is_refusal and story.has_settings and story.cache in {"empty", "slow to miss"} and not attempt.is_old:
-        return None
     if fault.response == "silent" and attempt.is_old:
         return None
     is_slow = fault.delay > 1 or story.latency or story.cache == "slow to miss"
-    if (is_slow or fault.response in LONG_FAULTS) and story.has_settings and story.cache != "none":
+    if _is_hidden_by_settings(attempt, fault, is_slow=is_slow):
         return None
     if is_slow or fault.response in {"silent", "DNS timeout"}:
         return LAST_RETRY
     is_plain = fault.step == "all" and fault.response != 429 and story.cache == "none"
     return 0 if is_plain and situation.began_at - situation.ended_at > CHECK_INTERVAL else 1
+
+
+def _is_hidden_by_settings(attempt, fault, *, is_slow):
+    """Whether the manual excludes an outage because a redirect would lose the registry's settings."""
+    story = attempt.story
+    has_headers = story.needs_header or attempt.setup.header == "Authorization"
+    if not (story.has_settings or has_headers) or fault.response in {429, *FIREWALL_FAULTS, *DNS_FAULTS}:
+        return False
+    if fault.response == "no backend":
+        return has_headers
+    if fault.response == "closed" or (has_headers and fault.step == "token"):
+        return True
+    if story.hosts_file in {"kubespray", "MicroK8s"}:
+        return True
+    if attempt.is_old and (story.cache == "dead" or attempt.setup.header == "User-Agent"):
+        return True
+    is_plain_error = isinstance(fault.response, int) and fault.step != "token" and not is_slow
+    return story.cache != "none" and not is_plain_error
 
 
 _NAMED = ("name", "IPv6 name", "Docker Hub")

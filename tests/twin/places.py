@@ -29,7 +29,7 @@ SINGLE_NAMES = {"localhost", "localhost:80", "Docker Hub"}
 @dataclass(frozen=True)
 class Host:
     role: str
-    """"registry", "token", "cdn", "cache", "web site", or "old", which the registry has left."""
+    """"registry", "token", "cdn", "cache" or "web site"."""
 
     name: str
     address: str

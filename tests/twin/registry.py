@@ -42,6 +42,11 @@ class Response:
 
 CLOSED = Response(0)
 _WEB_PAGE = Response(200, b"<html><body>We will be back soon.</body></html>", {"Content-Type": "text/html"})
+_ERROR_BODIES = {
+    "JSON": ("application/json", b'{"errors": [{"code": "UNKNOWN", "message": "this did not work"}]}'),
+    "text": ("text/plain; charset=utf-8", b"This did not work."),
+    "HTML": ("text/html", b"<html><body>This did not work.</body></html>"),
+}
 
 
 @dataclass
@@ -53,6 +58,7 @@ class Request:
     target: str
     headers: dict
     body: str = ""
+    is_at_old_address: bool = False
 
     status: int = 0
     has_failed: bool = False
@@ -102,6 +108,9 @@ class Registry:
         self.requests = []
         self.image = None
         self.faults = ()
+        self.old_addresses = {}
+        """How the address that a host has left responds, by the host's role."""
+
         self._seed = seed
         self._blobs = {}
         self._spent = set()
@@ -131,6 +140,9 @@ class Registry:
         self.record(request)
         time.sleep(self.story.latency)
         response = self._fault(request) or self._healthy(request)
+        if response.status >= 400 and self.story.error_body in _ERROR_BODIES:
+            media_type, body = _ERROR_BODIES[self.story.error_body]
+            response = replace(response, body=body, headers=response.headers | {"Content-Type": media_type})
         request.status = response.status
         is_challenge = response.status == 401 and "authorization" not in request.headers
         # containerd falls back to GET, from OAuth's POST and from a HEAD that is not allowed.
@@ -141,7 +153,9 @@ class Registry:
         return response
 
     def _fault(self, request):
-        host = {"cache": "cache", "web site": None, "old": None}.get(request.role, "registry")
+        if request.is_at_old_address:
+            return self._fail(request, self.old_addresses[request.role])
+        host = {"cache": "cache", "web site": None}.get(request.role, "registry")
         is_first_layer = request.reference == self.image.blobs[1].digest
         steps = {"all", request.step, "layer" if is_first_layer else ""}
         for fault in self.faults:
@@ -154,15 +168,18 @@ class Registry:
             if fault.response == "slow":
                 time.sleep(fault.delay)
                 continue
-            request.met_fault = request.has_failed = True
-            time.sleep(fault.delay)
-            if fault.response == "silent":
-                self._healed.wait()
-            if isinstance(fault.response, int):
-                return Response(fault.response)
-            page = replace(_WEB_PAGE, has_length=not self.story.streams_pages)
-            return page if fault.response == "web page" else CLOSED
+            return self._fail(request, fault.response, fault.delay)
         return None
+
+    def _fail(self, request, response, delay=0.0):
+        request.met_fault = request.has_failed = True
+        time.sleep(delay)
+        if response == "silent":
+            self._healed.wait()
+        if isinstance(response, int):
+            return Response(response)
+        page = replace(_WEB_PAGE, has_length=not self.story.streams_pages)
+        return page if response == "web page" else CLOSED
 
     def _healthy(self, request):
         match request.role:
@@ -174,8 +191,6 @@ class Registry:
                 return self._cache(request)
             case "web site":
                 return _WEB_PAGE
-            case "old":
-                return Response(503)
         if self.story.needs_header and request.headers.get(SECRET_HEADER[0].lower()) != SECRET_HEADER[1]:
             return Response(403)
         if challenge := self._challenge(request):

@@ -10,12 +10,12 @@ import grpc
 
 from lab.kubelet import back_off, outcome_of, pulling
 from twin.attempt import HANGS, Attempt, Result
-from twin.changes import CHANGES
+from twin.changes import CHANGES, move_host
 from twin.internet import Internet
 from twin.nodes import Twins
 from twin.oracle import LAST_RETRY, cover_promised_by
 from twin.registry import LOGINS, REPOSITORY, TAG
-from twin.scenario import Change
+from twin.scenario import Change, Move
 from twin.stage import Stage
 
 PATIENCE = 45.0
@@ -44,6 +44,8 @@ def play(scenario, version, *, save_logs=None):
                 for step in stage.story.steps:
                     if isinstance(step, Change):
                         CHANGES[step.what](stage)
+                    elif isinstance(step, Move):
+                        move_host(stage, step)
                     else:
                         yield from _pull(stage, step)
 

@@ -5,8 +5,8 @@ from dataclasses import dataclass, fields
 STATUSES = (403, 404, 429, 500, 502, 503)
 FIREWALL_FAULTS = ("refused", "dropped")
 DNS_FAULTS = ("no such host", "DNS timeout")
-NETWORK_FAULTS = FIREWALL_FAULTS + DNS_FAULTS
-"""These concern a whole host, whatever the step."""
+NETWORK_FAULTS = (*FIREWALL_FAULTS, *DNS_FAULTS, "no backend")
+"""These concern a whole host, whatever the step. A load balancer with no backend closes each connection."""
 
 LONG_FAULTS = ("silent", "dropped", "DNS timeout")
 """containerd waits for a timeout."""
@@ -57,10 +57,21 @@ class Change(_Terse):
 
 
 @dataclass(frozen=True, repr=False)
+class Move(_Terse):
+    """A host gets a new address. A pod keeps the old one if the host is in /etc/hosts."""
+
+    old_address: int | str = "refused"
+    """How the old address responds afterwards: a `Fault.response` that does not concern DNS."""
+
+    host: str = "registry"
+    """"registry", "token" or "cache"."""
+
+
+@dataclass(frozen=True, repr=False)
 class Story(_Terse):
     """One registry, the node's files for it, and what happens."""
 
-    steps: tuple[Pull | Change, ...] = (Pull(),)
+    steps: tuple[Pull | Change | Move, ...] = (Pull(),)
 
     name: str = "name"
     """A key of `places.NAMES`."""
@@ -95,6 +106,9 @@ class Story(_Terse):
 
     streams_pages: bool = False
     """Whether its web pages lack a `Content-Length`."""
+
+    error_body: str = "none"
+    """The body of an error response: "none", "JSON", "text" or "HTML"."""
 
     has_cdn: bool = False
     in_etc_hosts: bool = False

@@ -12,7 +12,7 @@ from twin.hosts_files import files_of
 from twin.internet import server_context
 from twin.places import hosts_of, registry_name
 from twin.registry import LOGINS, REPOSITORY, SLOW_MISS, TAG, Registry
-from twin.scenario import DNS_FAULTS, FIREWALL_FAULTS
+from twin.scenario import DNS_FAULTS, FIREWALL_FAULTS, NETWORK_FAULTS
 
 _AUTHORITIES = {"public": "public", "expired": "public", "node's store": "node"}
 
@@ -51,7 +51,6 @@ class Stage:
             )
             self.internet.tls[role] = server_context(files)
             self.serve(host)
-        self.internet.tls["old"] = self.internet.tls["registry"]
         self.set_faults(())
         if self.story.is_held:
             self._hold()
@@ -65,10 +64,7 @@ class Stage:
         self.cleanup.__exit__(*error)
 
     def serve(self, host):
-        def role():
-            return host.role if self.hosts[host.role] == host else "old"
-
-        self.cleanup.enter_context(self.internet.serving(host, role))
+        self.cleanup.enter_context(self.internet.serving(host))
 
     def write_files(self):
         for node in self.twins.all:
@@ -82,9 +78,8 @@ class Stage:
         self.registry.set_faults(faults)
         broken = {"cache": "refused"} if self.story.cache == "dead" else {}
         for fault in faults:
-            if fault.response in FIREWALL_FAULTS or (
-                fault.response in DNS_FAULTS and not self.story.in_etc_hosts
-            ):
+            is_bypassed = fault.response in DNS_FAULTS and self.story.in_etc_hosts
+            if fault.response in NETWORK_FAULTS and not is_bypassed:
                 roles = ["cache"] if fault.host == "cache" else ["registry", "token", "cdn"]
                 broken |= dict.fromkeys(roles, fault.response)
         self.internet.broken = broken
@@ -101,7 +96,7 @@ class Stage:
 
     def _hold(self):
         def has_probed():
-            return any(one.is_probe and one.step == "name" for one in self.registry.requests)
+            return any(map(self._ends_probe, self.registry.requests))
 
         peer, name = self.twins.peer, f"{self.name}/{REPOSITORY}:{TAG}"
         if (image := pull(peer, name, LOGINS["right"]).image_id) is None:
@@ -114,3 +109,9 @@ class Stage:
         count = -1
         while count != (count := len(self.registry.requests)):
             time.sleep(0.5 + 4 * self.story.latency + SLOW_MISS * (self.story.cache == "slow to miss"))
+
+    def _ends_probe(self, request):
+        if not (request.is_probe and request.status and request.role != "cache"):
+            return False
+        is_final = request.status != 401 or "authorization" in request.headers or self.story.access == "Basic"
+        return is_final if request.step == "name" else request.step == "token" and request.status == 401

@@ -11,7 +11,6 @@ from twin.verdict import describe, judge
 
 SEEDS = {NEWEST: (1, 2), OLDEST: (3,)}
 LONG_EXAMPLES = (
-    "dropped_behind_an_empty_cache",
     "long_waits",
     "moved_behind_a_failing_cache",
     "moved_behind_an_empty_cache",

@@ -18,8 +18,8 @@ sh scripts/make docker
 sh scripts/make skopeo
 PATH="$root/.tools/docker:$PATH" sh scripts/test e2e --containerd all
 "$venv/bin/pytest" -q -n 4 --timeout 1200 tests/twin
-sh scripts/test twin 101-112
-sh scripts/test twin 113-116 --containerd debian
+sh scripts/test twin tests/twin/grid.py 101-112
+sh scripts/test twin tests/twin/grid.py 113-116 --containerd debian
 "$venv/bin/pytest" -q tests/chaos
 sh scripts/test deploy
 sh scripts/test browser

@@ -123,19 +123,18 @@ class ProbeResult:
     response_seconds: float = 0.0
     """The duration of the slowest request, with its DNS lookup and connection."""
 
+    seconds: float = 0.0
+    """The duration of all requests to the host."""
+
     @property
     def has_timed_out(self) -> bool:
-        """Whether a connection timed out, at this host or at the registry behind a cache."""
-        return ProbeOutcome.UNREACHABLE in {self.outcome, (self.server or self).outcome}
+        """Whether the last request got no connection or no response in time."""
+        return self.outcome is ProbeOutcome.UNREACHABLE or self.is_silent
 
     @property
-    def is_hard_to_confirm(self) -> bool:
-        """Whether a cache's delay or 404 could hide from a test pull that the registry responds.
-
-        A challenge would show that at once, but a redirect that loses the registry's settings gets none.
-        """
-        hosts = (one.endpoint for one in (self.server or self, *self.failures) if one.endpoint)
-        return self.has_cache and any(host.has_settings and not host.is_cache for host in hosts)
+    def is_partly_down(self) -> bool:
+        """Whether the probe failed although both the registry and its token service have responded."""
+        return self.outcome.is_failure and self.progress is Progress.RESPONDED and self.status != 401
 
     @property
     def proves_public(self) -> bool:
@@ -161,17 +160,14 @@ class Opinion(Enum):
     DISAGREES = auto()
     """containerd got further than the probe, so they take different routes."""
 
-    ANSWERED = auto()
-    """A host has refused the test image. A cache, or a registry that is partly down, does so too."""
-
     UNSURE = auto()
-
-    PENDING = auto()
-    """containerd has had no result in time."""
 
 
 class SecondOpinion(Protocol):
     async def ask(self, name: Reference, failure: ProbeResult) -> Opinion: ...
+
+    async def gets_through(self, name: Reference) -> bool:
+        """Return whether containerd may get a response that a probe does not. This can take forever."""
 
 
 EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]

@@ -243,6 +243,7 @@ class _Exchange:
         self.certificate_error: ssl.SSLCertVerificationError | None = None
 
     async def run(self) -> ProbeResult:
+        began_at = trio.current_time()
         try:
             outcome, detail = await self._classify()
         finally:
@@ -265,6 +266,7 @@ class _Exchange:
             round_trip=self._dialer.round_trip,
             lookup_seconds=self._dialer.lookup_seconds,
             response_seconds=self._response_seconds,
+            seconds=trio.current_time() - began_at,
         )
 
     def _is_like_containerd(self) -> bool:

@@ -39,7 +39,7 @@ from spegel_gossip.endpoint.resolve.probe import (
 from spegel_gossip.endpoint.resolve.reachability import Reachability
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference, pinned, repository_of
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, format_names
 
@@ -53,9 +53,6 @@ NEAR: Final = 0.05
 
 PROBE_WAIT: Final = 4.5
 """Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
-
-PATIENT_WAIT: Final = PROBE_PATIENCE + PROBE_WAIT
-"""The same for a pull that would hang at a silent registry, so that no retry would follow."""
 
 BRIEF_WAIT: Final = 1.5
 """The same for a name that the cluster cannot resolve, for which a probe only improves an error message."""
@@ -89,7 +86,6 @@ _STATES: Final = {
 }
 _NO_RESULT: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, "no registry outage has been detected")
 _PENDING: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
-_ABSENT: Final = Digest.of(b"no registry has this manifest")
 _FIX_PROBES: Final = (
     "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
     "certificates as containerd"
@@ -129,6 +125,9 @@ class _Probe:
     event: Event = Event.PENDING
     done: trio.Event = field(default_factory=trio.Event)
 
+    has_been_tried: trio.Event = field(default_factory=trio.Event)
+    """Set when it is done, or when an attempt has failed and another follows."""
+
     is_slow: bool = False
     """Whether its attempts took longer than `SLOW_FAILURE` each."""
 
@@ -137,6 +136,10 @@ class _Probe:
 
     is_outdated: bool = False
     """Whether the same probe has since succeeded for `doctor`. Only reports heed that."""
+
+    def end(self) -> None:
+        self.has_been_tried.set()
+        self.done.set()
 
 
 @dataclass(slots=True)
@@ -242,36 +245,13 @@ class Upstreams:
         """
         if (failure := assessment.failure) is None or self._second_opinion is None:
             return assessment
-        registry = self._registry(name.registry)
-        latest = registry.latest
-        # containerd sends up to twelve requests where a probe sends three, so it is then expected to be late.
-        was_slow = latest is not None and registry.ended_at - latest.started_at > SLOW_FAILURE
+        latest = self._registry(name.registry).latest
         opinion = await self._second_opinion.ask(name, failure)
-        if opinion is Opinion.ANSWERED:
-            opinion = await self._compare_routes(name, failure)
-        is_as_slow = opinion is Opinion.PENDING and was_slow and not failure.is_hard_to_confirm
-        if opinion is Opinion.AGREES or is_as_slow:
+        if opinion is Opinion.AGREES:
             return assessment
         if opinion is Opinion.DISAGREES and latest:
             latest.result = replace(latest.result, doubt=Doubt.NETWORK)
         return replace(assessment, state=RegistryState.UNDISCLOSED, failure=None)
-
-    async def _compare_routes(self, name: Reference, failure: ProbeResult) -> Opinion:
-        """Find out why containerd got an answer for an image that does not exist."""
-        if failure.has_timed_out:
-            return Opinion.DISAGREES
-        server = failure.server or failure
-        # containerd would have reported the registry's 5xx, which outranks a cache's 404.
-        is_status = server.progress is Progress.CONNECTED and server.status >= 500
-        if failure.is_hard_to_confirm and (server.progress is Progress.NONE or is_status):
-            return Opinion.UNSURE
-        with trio.move_on_after(PROBE_WAIT):
-            if (await self._probe(pinned(name, _ABSENT))).outcome.is_failure:
-                return Opinion.DISAGREES
-            # The routes are alike. The registry has just returned, or fails only for the images that it has.
-            again = await self._without_cache_miss(name.registry, await self._probe(name))
-            return Opinion.AGREES if again.outcome.is_failure else Opinion.UNSURE
-        return Opinion.PENDING
 
     async def assess_exactly(self, name: Reference, *, may_hang: bool = False) -> Assessment:
         """Return the state of the registry, and whether it has `name`."""
@@ -500,9 +480,25 @@ class Upstreams:
             probe = self._start(name, depth)
             probe.is_awaited = True
             is_stalled = registry.breaker.state(trio.current_time()) is BreakerState.STALLED
-            with trio.move_on_after(PATIENT_WAIT if may_hang and not is_stalled else PROBE_WAIT):
+            with trio.move_on_after(PROBE_WAIT):
                 await probe.done.wait()
+            if may_hang and not (is_stalled or probe.has_been_tried.is_set()):
+                await self._wait_while_silent(probe)
         return registry.breaker.handle(probe.event, probe.started_at), probe.result
+
+    async def _wait_while_silent(self, probe: _Probe) -> None:
+        """Wait for the probe's first attempt, unless containerd shows that its pull would not hang."""
+
+        async def ask_containerd(second_opinion: SecondOpinion) -> None:
+            if await second_opinion.gets_through(probe.name):
+                nursery.cancel_scope.cancel()
+
+        with trio.move_on_after(PROBE_PATIENCE):
+            async with trio.open_nursery() as nursery:
+                if self._second_opinion is not None:
+                    nursery.start_soon(ask_containerd, self._second_opinion)
+                await probe.has_been_tried.wait()
+                nursery.cancel_scope.cancel()
 
     def _start(self, name: Reference, depth: Depth) -> _Probe:
         now = trio.current_time()
@@ -516,7 +512,7 @@ class Upstreams:
             self._running.append(probe)
             self._tasks.send_nowait(partial(self._run_probe, probe))
         else:
-            probe.done.set()
+            probe.end()
         return probe
 
     async def _run_probe(self, probe: _Probe) -> None:
@@ -543,7 +539,7 @@ class Upstreams:
             metrics.PROBES.labels(result.outcome.name.lower()).inc()
             self._record(probe)
         self._running.remove(probe)
-        probe.done.set()
+        probe.end()
 
     async def _probe_patiently(self, probe: _Probe) -> ProbeResult:
         attempts, is_check = 0, probe.depth.is_check
@@ -554,8 +550,10 @@ class Upstreams:
             average = (trio.current_time() - probe.started_at) / attempts
             probe.is_slow = average > SLOW_FAILURE
             is_over = is_check or attempts == ATTEMPTS or average * (attempts + 1) > PROBE_PATIENCE
-            if result.outcome is not ProbeOutcome.FAILED or result.has_timed_out or is_over:
+            has_timed_out = (result.server or result).outcome is ProbeOutcome.UNREACHABLE
+            if result.outcome is not ProbeOutcome.FAILED or has_timed_out or is_over:
                 return result
+            probe.has_been_tried.set()
             await trio.sleep(ATTEMPT_INTERVAL)
 
     async def _without_cache_miss(self, registry: str, result: ProbeResult) -> ProbeResult:
@@ -569,7 +567,14 @@ class Upstreams:
             return result
         if not await self._reachability.has_reached_server(registry):
             return result
-        return replace(server, outcome=ProbeOutcome.FAILED, server=server, has_cache=True, doubt=result.doubt)
+        return replace(
+            server,
+            outcome=ProbeOutcome.FAILED,
+            server=server,
+            failures=result.failures,
+            has_cache=True,
+            doubt=result.doubt,
+        )
 
     def _record(self, probe: _Probe) -> None:
         name, now = probe.name.registry, trio.current_time()

@@ -47,6 +47,8 @@ class _Host:
     is_plain: bool = False
     """Whether the host has no settings. containerd uses one client and one token for all such hosts."""
 
+    has_dial_timeout: bool = False
+
 
 @dataclass(frozen=True, slots=True)
 class HostList:
@@ -57,6 +59,10 @@ class HostList:
     @property
     def has_mirror(self) -> bool:
         return any(host.is_mirror for host in self._hosts)
+
+    @property
+    def mirror_has_dial_timeout(self) -> bool:
+        return any(host.is_mirror and host.has_dial_timeout for host in self._hosts)
 
     @property
     def endpoints(self) -> list[RegistryEndpoint]:
@@ -157,6 +163,7 @@ def _parse(content: bytes, registry: str, folder: Path, mirror: Address) -> Iter
             is_mirror=_is_mirror(endpoint.url, mirror),
             can_pull="pull" in map(str.lower, table.get("capabilities") or ["pull"]),
             is_plain=table.keys() <= _PLAIN_KEYS,
+            has_dial_timeout="dial_timeout" in table,
         )
 
 

@@ -42,10 +42,12 @@ _UNKNOWN = re.compile(_STATUS.format("404") + r"|\bnot found\b|manifest unknown|
 class ContainerdPuller:
     """An `ImagePuller` that pulls images through containerd's CRI API."""
 
-    def __init__(self, config: ContainerdConfig, link: ContainerdLink) -> None:
+    def __init__(
+        self, config: ContainerdConfig, link: ContainerdLink, *, max_threads: int = MAX_PULL_THREADS
+    ) -> None:
         self._config = config
         self._link = link
-        self._limiter = trio.CapacityLimiter(MAX_PULL_THREADS)
+        self._limiter = trio.CapacityLimiter(max_threads)
 
     async def pull(self, image: Reference) -> None:
         """Make containerd pull an image, and wait for it. Cancelling the call also cancels the pull."""

@@ -1,0 +1,241 @@
+"""Has containerd pull a random digest, to see what it gets from a host at which a probe has failed.
+
+No registry has that digest, so the pull fails and stores nothing. Its requests come to the mirror first,
+which chooses their route.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import Final
+from urllib.parse import urlsplit
+
+import structlog
+import trio
+
+from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
+from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, loses_headers, url_at
+from spegel_gossip.endpoint.resolve.breaker import Progress
+from spegel_gossip.endpoint.resolve.probe import ProbeResult
+from spegel_gossip.endpoint.responses import RegistryResponse
+from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
+from spegel_gossip.net.http.head import Request
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.util.bounded import BoundedTable
+
+log = structlog.get_logger(__name__)
+
+MAX_TEST_PULLS: Final = 32
+"""Test pulls at once. When a node loses its uplink, each host of each registry gets one."""
+
+MAX_REMEMBERED: Final = 256
+DISCARD_TIMEOUT: Final = 2.0
+
+_OWN_ERROR: Final = f"{MESSAGE_SCHEME}:test"
+_STATUS: Final = re.compile(r"(?:: |status |code )([45])\d\d [A-Z]")
+_HANDSHAKE: Final = re.compile(r"x509: |tls: |HTTP response to HTTPS client")
+_FAILED_REQUEST: Final = re.compile(r"failed to do request|failed to authorize")
+
+_NO_CONNECTION: Final = re.compile(
+    r'": (?:dial tcp|proxyconnect|Bad Gateway|Service Unavailable|Gateway Time)'
+)
+"""The last three are a proxy's responses to CONNECT."""
+
+_DIAL_TIMEOUT: Final = re.compile(r"dial tcp(?:: lookup)? \S+: i/o timeout")
+"""containerd's own timeout outlasts a test pull, so this is the `dial_timeout` of the mirror's entry."""
+
+
+class Route(Enum):
+    ALONE = auto()
+    """containerd asks only the failed host.
+
+    The mirror responds to the `HEAD` with a 200 that lacks a length. containerd then sends a `GET`, for which
+    it tries no other host, and the mirror redirects that.
+    """
+
+    FIRST = auto()
+    """The mirror redirects the `HEAD` to the failed host. containerd then asks all hosts as usual."""
+
+    USUAL = auto()
+    """containerd asks all hosts, each with its own settings."""
+
+
+class Result(Enum):
+    FAILED = auto()
+    """No connection, no response or a server error, from the host or from its token service."""
+
+    WEB_PAGE = auto()
+
+    ANSWERED = auto()
+    """A 404 or another 4xx, as from a working registry."""
+
+    GOT_FURTHER = auto()
+    """The host has responded to containerd, but not to the probe."""
+
+    BAD_HANDSHAKE = auto()
+    """TLS has failed, perhaps because a redirect lacks the host's CA."""
+
+    NOT_REDIRECTED = auto()
+    """A redirect would lose another setting, or CRI bypasses the mirror."""
+
+    UNKNOWN_STATUS = auto()
+    """There was a response. On the route `ALONE`, containerd 1.x does not look at its status."""
+
+    HIDDEN = auto()
+    """containerd reports the mirror's error, as 2.x does for a refused login and for a failed request."""
+
+    UNCLEAR = auto()
+    """The error is about another host or the mirror's port, or containerd is unavailable."""
+
+    PENDING = auto()
+
+    UNSUPPORTED = auto()
+    """containerd has no CRI."""
+
+
+@dataclass(frozen=True, slots=True)
+class FailedHost:
+    endpoint: RegistryEndpoint
+    failure: ProbeResult
+
+    others: Sequence[RegistryEndpoint]
+    """The registry's other hosts, apart from the mirror."""
+
+
+@dataclass(slots=True)
+class _Pull:
+    host: FailedHost | None
+    route: Route
+    scope: trio.CancelScope
+    done: trio.Event = field(default_factory=trio.Event)
+    result: Result = Result.PENDING
+    redirects: int = 0
+    loses_headers: bool = False
+
+    def end(self, result: Result) -> None:
+        if not self.scope.cancel_called:
+            self.result = result
+            self.scope.cancel()
+
+    def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
+        if self.host is None or self.route is Route.USUAL or isinstance(request, BlobRequest):
+            return _decline(request, head)
+        self._observe(self.host.endpoint, self.host.failure, head)
+        if self.scope.cancel_called:
+            return _decline(request, head)
+        if self.route is Route.ALONE and head.method == "HEAD":
+            return replace(decline_test(request), status=200, body=b"", has_length=False)
+        host, path = self.host.endpoint, f"/{request.repository}/manifests/{request.name.digest}"
+        url = url_at(host.with_tls() if host.tries_tls_first else host, path, request.registry)
+        return decline_test(request, location=url)
+
+    def _observe(self, host: RegistryEndpoint, failure: ProbeResult, head: Request) -> None:
+        """End the pull if a request shows its result."""
+        is_alone = self.route is Route.ALONE
+        self.loses_headers = loses_headers(head) or bool(host.headers or host.client_files or host.rewrites)
+        if self.loses_headers and failure.progress > Progress.NONE:
+            self.end(Result.NOT_REDIRECTED)
+        self.redirects += head.method == ("GET" if is_alone else "HEAD")
+        # containerd repeats a request after a challenge. Alone, it also does so after a quick failure.
+        is_telling = failure.has_timed_out or not is_alone
+        if self.redirects > 1 and failure.progress < Progress.RESPONDED and is_telling:
+            self.end(Result.GOT_FURTHER)
+
+    def result_of_error(self, error: PullFailedError, mirror_port: int) -> Result:
+        text = error.detail
+        status = found[1] if (found := _STATUS.search(text)) else ""
+        if error.problem is PullProblem.UNSUPPORTED:
+            return Result.UNSUPPORTED
+        is_about_mirror = re.search(rf'"https?://[^/]+:{mirror_port}/', text)
+        if error.problem is PullProblem.UNAVAILABLE or is_about_mirror or self._is_about_another_host(text):
+            return Result.UNCLEAR
+        if _OWN_ERROR in text:
+            return Result.HIDDEN
+        if status == "4" or error.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}:
+            return Result.ANSWERED
+        if _HANDSHAKE.search(text):
+            return Result.BAD_HANDSHAKE
+        is_unconnected = _NO_CONNECTION.search(text) and "failed to authorize" not in text
+        if _DIAL_TIMEOUT.search(text) or (self.loses_headers and not is_unconnected):
+            return Result.NOT_REDIRECTED
+        return Result.FAILED if status or _FAILED_REQUEST.search(text) else Result.UNKNOWN_STATUS
+
+    def _is_about_another_host(self, error: str) -> bool:
+        if self.host is None or self.route is Route.ALONE:
+            return False
+        others = (urlsplit(one.url) for one in self.host.others)
+        # For a status, containerd 1.6 names the host but not the URL.
+        return any(f"//{url.netloc}{url.path}/" in error or f"host {url.netloc} " in error for url in others)
+
+
+class PullTester:
+    """Runs test pulls, and is the `Interceptor` of their requests."""
+
+    def __init__(
+        self, puller: ImagePuller, discard: Callable[[Digest], Awaitable[None]], mirror_port: int
+    ) -> None:
+        """`discard` removes containerd's unfinished download of a digest."""
+        self._puller = puller
+        self._discard = discard
+        self._mirror_port = mirror_port
+        self._pulls: BoundedTable[Digest | None, _Pull] = BoundedTable(MAX_REMEMBERED)
+        """The latest test pulls. A request may still arrive after its pull has been cancelled."""
+
+    async def pull(
+        self,
+        name: Reference,
+        host: FailedHost | None = None,
+        route: Route = Route.USUAL,
+        *,
+        deadline: float = math.inf,
+    ) -> Result:
+        digest, detail = Digest("sha256", secrets.token_hex(32)), ""
+        pull = self._pulls[digest] = _Pull(host, route, trio.move_on_at(deadline))
+        try:
+            with pull.scope:
+                await self._puller.pull(pinned(name, digest))
+        except PullFailedError as exc:
+            pull.end(pull.result_of_error(exc, self._mirror_port))
+            detail = exc.detail
+        finally:
+            pull.scope.cancel()
+            pull.done.set()
+            with trio.CancelScope(relative_deadline=DISCARD_TIMEOUT, shield=True):
+                await self._discard(digest)
+        if route is not Route.USUAL and not pull.redirects and pull.result is not Result.UNSUPPORTED:
+            pull.result = Result.NOT_REDIRECTED
+        log.info(
+            "tested a registry through containerd",
+            registry=name.registry,
+            host=host and urlsplit(host.endpoint.url).hostname,
+            route=route.name.lower(),
+            result=pull.result.name.lower(),
+            error=detail,
+        )
+        return pull.result
+
+    async def intercept(
+        self, request: ManifestRequest | BlobRequest, head: Request
+    ) -> RegistryResponse | None:
+        if (pull := self._pulls.get(request.name.digest)) is None:
+            return None
+        # A download accepts one media type. Other GETs fetch the text of a 403, or a missing length.
+        if head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
+            # containerd has taken some response for the image. The pull ends before it stores that.
+            pull.end(Result.UNKNOWN_STATUS if pull.route is Route.ALONE else Result.WEB_PAGE)
+            await pull.done.wait()
+        return pull.respond(request, head)
+
+
+def _decline(request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
+    # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
+    containerd = ContainerdRelease.of(user_agent_of(head))
+    return decline_test(request, location=_OWN_ERROR if containerd and containerd.ranks_errors else "")
