@@ -61,6 +61,7 @@ outages = Scenario(
         Story(_failing(Fault(503, "token")), access="private", trust="ca.crt"),
         Story(_failing(Fault(500)), trust="ca", hosts_file="k3s"),
         Story(_failing(Fault(503)), quirk="no HEAD"),
+        Story(_failing(Fault(503)), name="name:port", speaks="HTTP", hosts_file="Talos"),
         Story(_failing(Fault("refused")), hosts_file="server", cache="empty", trust="ca"),
     )
 )

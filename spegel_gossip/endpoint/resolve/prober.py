@@ -130,12 +130,17 @@ async def _probe_all(
 ) -> ProbeResult:
     started_at = trio.current_time()
     results: dict[RegistryEndpoint, ProbeResult] = {}
+    plain_hosts = {_host_of(one.url) for one in endpoints if one.url.startswith("http:")}
 
     async def run(endpoint: RegistryEndpoint, done: trio.Event) -> None:
-        results[endpoint] = await _probe_endpoint(view, endpoint, name, depth)
-        # With its credentials and CA, containerd would probably get no further than this endpoint.
-        if results[endpoint].outcome <= ProbeOutcome.INCONCLUSIVE:
-            nursery.cancel_scope.cancel()
+        result = await _probe_endpoint(view, endpoint, name, depth)
+        # k3s and Talos list a plain HTTP registry twice, and containerd fails at the HTTPS URL too.
+        is_duplicate = endpoint.url.startswith("https:") and _host_of(endpoint.url) in plain_hosts
+        if not (is_duplicate and result.detail.endswith(_NOT_TLS)):
+            results[endpoint] = result
+            # With its credentials and CA, containerd would probably get no further than this endpoint.
+            if result.outcome <= ProbeOutcome.INCONCLUSIVE:
+                nursery.cancel_scope.cancel()
         done.set()
 
     async with trio.open_nursery() as nursery:
