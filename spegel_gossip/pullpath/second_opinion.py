@@ -18,6 +18,7 @@ from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeResult
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.testpull import FailedHost, PullTester, Result, Route
@@ -62,9 +63,9 @@ class ContainerdOpinion:
                 latest.ended_at = trio.current_time()
             return latest.opinion
 
-    async def gets_through(self, name: Reference) -> bool:
+    async def gets_any_result(self, name: Reference) -> bool:
         is_hidden = await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True)
-        return is_hidden and await self.tester.pull(name) not in {Result.FAILED, Result.UNSUPPORTED}
+        return is_hidden and await self.tester.pull(name) is not Result.UNSUPPORTED
 
     async def _test_hosts(self, name: Reference, failure: ProbeResult) -> Opinion:
         listed = await run_in_thread(self._path.hosts, name.registry, abandon_on_cancel=True)
@@ -72,7 +73,7 @@ class ContainerdOpinion:
         hosts: dict[str, FailedHost] = {}
         for one in failure.failures:
             if (endpoint := one.endpoint) is not None:
-                others = [other for other in listed.endpoints if other.url != endpoint.url]
+                others = [other for other in listed.endpoints if _place(other) != _place(endpoint)]
                 hosts.setdefault(endpoint.url, FailedHost(endpoint, one, others))
 
         async def test(host: FailedHost) -> None:
@@ -131,6 +132,10 @@ class ContainerdOpinion:
             opinion = _if_slow(host.failure)
             return Opinion.AGREES if (await prober.probe(name)).outcome.is_failure else Opinion.UNSURE
         return opinion
+
+
+def _place(endpoint: RegistryEndpoint) -> str:
+    return endpoint.url.partition("://")[2]
 
 
 def _if_slow(failure: ProbeResult) -> Opinion:

@@ -33,7 +33,13 @@ def _old_address(attempt, difference):
 def _other_source(attempt, difference):
     has_met_fault = bool(attempt.pull.faults)
     is_allowed = attempt.mirrored.is_resolved and attempt.mirrored.image == attempt.situation.current
-    return difference.kind == "not refused" and has_met_fault and is_allowed
+    has_gone_on = attempt.plain.error and _downloads(attempt.mirrored) > _downloads(attempt.plain)
+    is_its_effect = difference.kind == "not refused" or (difference.kind == "late" and has_gone_on)
+    return is_its_effect and has_met_fault and is_allowed
+
+
+def _downloads(result):
+    return sum(one.step == "blobs" and one.status == 200 for one in result.requests)
 
 
 def _first_response(attempt, difference):

@@ -166,8 +166,8 @@ class Opinion(Enum):
 class SecondOpinion(Protocol):
     async def ask(self, name: Reference, failure: ProbeResult) -> Opinion: ...
 
-    async def gets_through(self, name: Reference) -> bool:
-        """Return whether containerd may get a response that a probe does not. This can take forever."""
+    async def gets_any_result(self, name: Reference) -> bool:
+        """Return True once a test pull has ended, which may be never, or False if none is sent."""
 
 
 EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]

@@ -490,7 +490,7 @@ class Upstreams:
         """Wait for the probe's first attempt, unless containerd shows that its pull would not hang."""
 
         async def ask_containerd(second_opinion: SecondOpinion) -> None:
-            if await second_opinion.gets_through(probe.name):
+            if await second_opinion.gets_any_result(probe.name):
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(PROBE_PATIENCE):
