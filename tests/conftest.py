@@ -1,5 +1,6 @@
 """Options and marks that every suite shares."""
 
+import gc
 import os
 import signal
 
@@ -31,6 +32,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise each full collection scans all imported modules and thousands of test items.
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -39,7 +39,7 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("slow_holder_and_unmeasured_registry", 1),
         ("slow_holder_after_a_slow_spell", 1),
         ("slow_holder_after_a_brief_fast_pull", 1),
-        ("herd_requests_in_different_orders", 2),
+        pytest.param("herd_requests_in_different_orders", 2, marks=pytest.mark.slow),
         pytest.param("every_uplink_is_slow", 5, marks=pytest.mark.slow),
         pytest.param("herd_leaves_for_throttled_connections", 1, marks=pytest.mark.slow),
         ("other_holders_are_slow_too", 1),

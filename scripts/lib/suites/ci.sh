@@ -23,6 +23,7 @@ trap 'kill -- -$builds 2>/dev/null || true' EXIT
 trap 'exit 130' INT TERM
 
 run sh scripts/test
+run sh scripts/test clusters
 run sh scripts/test newest-python
 run sh scripts/test e2e
 run sh scripts/test twin
