@@ -28,6 +28,9 @@ from spegel_gossip.util.resources import run_in_thread
 TEST_TIMEOUT: Final = 8.0
 """Seconds in which a second opinion is reached, however many test pulls it takes."""
 
+REPEAT_WITHIN: Final = TEST_TIMEOUT / 3
+"""Seconds below which a failure must repeat itself. The second attempt has twice as long."""
+
 SLOW_PROBE: Final = 1.0
 """Seconds above which a probe's failure explains a late test pull, which sends several requests for one."""
 
@@ -69,7 +72,7 @@ class ContainerdOpinion:
 
     async def _test_hosts(self, name: Reference, failure: ProbeResult) -> Opinion:
         listed = await run_in_thread(self._path.hosts, name.registry, abandon_on_cancel=True)
-        opinion, deadline = Opinion.AGREES, trio.current_time() + TEST_TIMEOUT
+        opinion, began_at = Opinion.AGREES, trio.current_time()
         hosts: dict[str, FailedHost] = {}
         for one in failure.failures:
             if (endpoint := one.endpoint) is not None:
@@ -80,7 +83,11 @@ class ContainerdOpinion:
             nonlocal opinion
             # A redirect would give up after the `dial_timeout` of the mirror's entry.
             may_redirect = not (listed.mirror_has_dial_timeout and host.failure.has_timed_out)
-            found = await self._test_host(name, host, deadline, may_redirect=may_redirect)
+            attempt = partial(self._test_host, name, host, began_at + TEST_TIMEOUT, may_redirect=may_redirect)
+            found = await attempt()
+            # While probes are blocked, one passing error would otherwise count as an outage.
+            if found is Opinion.AGREES and trio.current_time() - began_at < REPEAT_WITHIN:
+                found = await attempt()
             if found is not Opinion.AGREES:
                 opinion = found
                 nursery.cancel_scope.cancel()

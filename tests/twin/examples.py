@@ -113,6 +113,16 @@ moved_behind_an_empty_cache = Scenario(
     )
 )
 
+passing_error_after_a_move = Scenario(
+    (
+        Story(
+            (Move("refused"), *_failing(Fault(502, "token", is_once=True), login="none")),
+            access="private",
+            in_etc_hosts=True,
+        ),
+    )
+)
+
 unused_token_service = Scenario(
     (
         Story(

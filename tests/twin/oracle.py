@@ -43,14 +43,17 @@ def _result(attempt):
     elif plain.image != mirrored.image:
         yield Difference("other image" if plain.image else "not refused", f"with no mirror: {plain.error}")
     elif plain.cause not in {mirrored.cause, "hangs"} and not (
-        _is_dialling(plain) and mirrored.cause == "hangs"
+        _is_dialling(attempt) and mirrored.cause == "hangs"
     ):
         yield Difference("other error", f"{mirrored.cause}, not {plain.cause}: {mirrored.error}")
 
 
-def _is_dialling(result):
+def _is_dialling(attempt):
     """containerd repeats a connection that has timed out by chance, so it fails after 30 to 150 s."""
-    return "dial tcp" in result.error and result.cause == "timeout"
+    plain = attempt.plain
+    is_dropped = any(fault.response == "dropped" for fault in attempt.lasting_faults)
+    is_hidden_by_cache = is_dropped and plain.cause == "404" and plain.seconds >= 30
+    return ("dial tcp" in plain.error and plain.cause == "timeout") or is_hidden_by_cache
 
 
 def _credentials(attempt):
@@ -86,7 +89,7 @@ def _requests(attempt):
         per_blob = Counter(one.path for one in attempt.plain.requests if one.has_failed)
         plain["blobs"] = max(plain["blobs"], max(per_blob.values()) * min(SLOTS, attempt.story.layers + 1))
     has_tests = any(one.is_test for one in attempt.mirrored.requests)
-    # A test pull's requests for a token cannot be told from the pull's.
+    # A cancelled test pull's request for a token cannot be told from the pull's.
     counts = [sum(one.values()) - has_tests * one["token"] for one in (plain, mirrored)]
     # A pull that succeeds, as beside a cache that misses, pays for nothing twice.
     factor = 1 if attempt.plain.image and not attempt.pull.faults else 2
@@ -112,7 +115,7 @@ def _requests(attempt):
 def _leftovers(attempt):
     mirrored = attempt.mirrored
     # Failed pulls leave the downloads that they had begun, and those differ by chance.
-    tested = {one.reference for one in mirrored.requests if one.is_test}
+    tested = {one.reference for one in mirrored.requests if one.is_test and one.step != "token"}
     stray = {name for name in mirrored.contents if any(reference in name for reference in tested)}
     if not mirrored.image and not attempt.plain.contents:
         stray |= {name for name in mirrored.contents if "/team/" in name}
@@ -164,13 +167,13 @@ def _is_hidden_by_settings(attempt, fault, *, is_slow):
     """Whether the manual excludes an outage because a redirect would lose the registry's settings."""
     story = attempt.story
     has_headers = story.needs_header or attempt.setup.header == "Authorization"
+    if has_headers and story.hosts_file in {"kubespray", "MicroK8s"}:
+        return True
     if not (story.has_settings or has_headers) or fault.response in {429, *FIREWALL_FAULTS, *DNS_FAULTS}:
         return False
     if fault.response == "no backend":
         return has_headers
     if fault.response == "closed" or (has_headers and fault.step == "token"):
-        return True
-    if story.hosts_file in {"kubespray", "MicroK8s"}:
         return True
     if attempt.is_old and (story.cache == "dead" or attempt.setup.header == "User-Agent"):
         return True
@@ -218,5 +221,5 @@ def _is_true(attempt, check, summary):
 
 def _time(attempt):
     plain, mirrored = attempt.plain, attempt.mirrored
-    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE and not (_is_dialling(plain) and mirrored.error):
+    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE and not (_is_dialling(attempt) and mirrored.error):
         yield Difference("late", f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")

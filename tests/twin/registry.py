@@ -134,6 +134,9 @@ class Registry:
     def record(self, request):
         is_known = request.reference == TAG or request.reference in self._blobs
         request.is_test = request.step in {"name", "manifest"} and not is_known
+        if request.step == "token" and not request.is_probe:
+            earlier = (one for one in self.requests[::-1] if one.node == request.node and not one.is_probe)
+            request.is_test = next((one.is_test for one in earlier), False)
         self.requests.append(request)
 
     def respond(self, request):
@@ -162,9 +165,9 @@ class Registry:
             if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:
                 continue
             if fault.is_once:
-                if request.is_probe or request.is_test or (fault, request.node) in self._spent:
+                if request.is_probe or (key := (fault, request.node, request.is_test)) in self._spent:
                     continue
-                self._spent.add((fault, request.node))
+                self._spent.add(key)
             if fault.response == "slow":
                 time.sleep(fault.delay)
                 continue

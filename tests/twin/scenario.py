@@ -32,7 +32,7 @@ class Fault(_Terse):
 
     delay: float = 0.0
     is_once: bool = False
-    """Whether only containerd's first such request is hit."""
+    """Whether only the pull's first such request is hit, and the first of any test pulls."""
 
 
 @dataclass(frozen=True, repr=False)
