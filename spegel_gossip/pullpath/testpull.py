@@ -87,7 +87,7 @@ class Result(Enum):
     """A redirect would lose another setting, or CRI bypasses the mirror."""
 
     UNKNOWN_STATUS = auto()
-    """There was a response. On the route `ALONE`, containerd 1.x does not look at its status."""
+    """There was a response. On the route `ALONE`, older containerds do not look at its status."""
 
     HIDDEN = auto()
     """containerd reports the mirror's error, as 2.x does for a refused login and for a failed request."""

@@ -112,3 +112,9 @@ class Attempt:
     @property
     def are_probes_blocked(self):
         return self.setup.proxy == "required" or bool(self.situation.unseen_moves)
+
+    @property
+    def are_probes_inconclusive(self):
+        """Whether probes lack the node's CA, or use HTTPS where containerd 1.6 does not."""
+        is_plain = self.is_old and (self.story.name, self.story.speaks) == ("localhost", "HTTP")
+        return self.story.trust == "node's store" or (is_plain and self.story.hosts_file == "none")

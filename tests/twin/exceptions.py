@@ -83,6 +83,8 @@ def _new_firewall(attempt, difference):
     # containerd looks for a digest in two places, and each request times out after 30 s.
     delay = 60 if attempt.pull.by_digest else 30
     is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + delay + ALLOWANCE
+    # After the name, containerd reads hosts.toml once more. Each download then times out by itself.
+    is_bounded = is_bounded or attempt.mirrored.is_resolved
     is_delay = difference.kind == "late" or attempt.mirrored.cause == "hangs"
     return is_delay and is_new and is_bounded
 
@@ -95,7 +97,7 @@ EXCEPTIONS = {
     "A dead mirror can appear in the error": _dead_mirror,
     "A pull of a held image can wait 12 s for evidence": _wait_for_evidence,
     "A pull with one bad layer fails after the other layers": _queue,
-    "A new firewall rule can delay a pull by a minute": _new_firewall,
+    "A new firewall rule can delay a running pull": _new_firewall,
     "A moved registry can be taken for down if its old address still responds": _old_address,
 }
 

@@ -137,7 +137,7 @@ def cover_promised_by(attempt):
     """Return the retry by which the manual promises the held image, or None if it promises nothing."""
     story, situation, faults = attempt.story, attempt.situation, attempt.lasting_faults
     wanted = situation.current if attempt.pull.by_digest else situation.confirmed
-    is_visible = not attempt.are_probes_blocked and story.trust != "node's store"
+    is_visible = not (attempt.are_probes_blocked or attempt.are_probes_inconclusive)
     if situation.mirror != "up" or not wanted or wanted != situation.at_peer or not is_visible:
         return None
     if len(attempt.pull.faults) != 1 or not faults or attempt.plain.is_resolved:
@@ -215,7 +215,7 @@ def _is_true(attempt, check, summary):
         # With this header, containerd needs no token, but probes do.
         lacks_token = attempt.setup.header == "Authorization" and situation.has_failed_before
         return attempt.are_probes_blocked or lacks_token
-    is_hidden = attempt.are_probes_blocked or attempt.story.trust == "node's store"
+    is_hidden = attempt.are_probes_blocked or attempt.are_probes_inconclusive
     return is_failing or situation.has_failed_before or is_hidden
 
 
