@@ -29,7 +29,7 @@ TEST_TIMEOUT: Final = 8.0
 """Seconds in which a second opinion is reached, however many test pulls it takes."""
 
 REPEAT_WITHIN: Final = TEST_TIMEOUT / 3
-"""Seconds below which a failure must repeat itself. The second attempt has twice as long."""
+"""Seconds below which a failed test is repeated. The second attempt has twice as long."""
 
 SLOW_PROBE: Final = 1.0
 """Seconds above which a probe's failure explains a late test pull, which sends several requests for one."""
@@ -85,7 +85,7 @@ class ContainerdOpinion:
             may_redirect = not (listed.mirror_has_dial_timeout and host.failure.has_timed_out)
             attempt = partial(self._test_host, name, host, began_at + TEST_TIMEOUT, may_redirect=may_redirect)
             found = await attempt()
-            # While probes are blocked, one passing error would otherwise count as an outage.
+            # While probes are blocked, one transient error would otherwise count as an outage.
             if found is Opinion.AGREES and trio.current_time() - began_at < REPEAT_WITHIN:
                 found = await attempt()
             if found is not Opinion.AGREES:

@@ -113,7 +113,7 @@ moved_behind_an_empty_cache = Scenario(
     )
 )
 
-passing_error_after_a_move = Scenario(
+transient_error_after_a_move = Scenario(
     (
         Story(
             (Move("refused"), *_failing(Fault(502, "token", is_once=True), login="none")),

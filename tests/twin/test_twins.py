@@ -16,7 +16,7 @@ LONG_EXAMPLES = (
     "moved_behind_an_empty_cache",
     "moved_registry_returns",
     "outages_with_more_hosts",
-    "passing_error_after_a_move",
+    "transient_error_after_a_move",
     "unused_token_service",
 )
 
