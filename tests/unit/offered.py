@@ -12,6 +12,7 @@ import yaml
 from prometheus_client import REGISTRY
 
 import spegel_gossip
+from kubectl_spegel_gossip.main import cli as plugin_cli
 from spegel_gossip.cli.main import cli
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.setting import KEY
@@ -40,6 +41,11 @@ def commands(command: click.Command = cli, path: str = "") -> dict[str, list[str
         return found
     words = [word for option in command.params for word in (*option.opts, *option.secondary_opts)]
     return {path: sorted(words)}
+
+
+def plugin() -> dict[str, list[str]]:
+    """The same for the kubectl plugin."""
+    return commands(plugin_cli)
 
 
 def settings() -> dict[str, str]:
@@ -94,6 +100,7 @@ def chart_values(values: object = None, path: str = "") -> list[str]:
 def everything() -> dict[str, object]:
     return {
         "commands": commands(),
+        "plugin": plugin(),
         "settings": settings(),
         "metrics": metrics(),
         "json": json_keys(),

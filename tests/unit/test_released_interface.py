@@ -25,10 +25,11 @@ def offered():
     return module
 
 
-@pytest.mark.parametrize("kind", ["commands", "metrics", "json"])
+@pytest.mark.parametrize("kind", ["commands", "plugin", "metrics", "json"])
 def test_released_flags_labels_and_json_keys_still_exist(offered, released, kind):
     now = getattr(offered, "json_keys" if kind == "json" else kind)()
-    gone = {name: sorted(set(had) - set(now.get(name, ()))) for name, had in released[kind].items()}
+    recorded = released.get(kind, {}) if kind == "plugin" else released[kind]  # new in 0.8.0
+    gone = {name: sorted(set(had) - set(now.get(name, ()))) for name, had in recorded.items()}
     assert {name: words for name, words in gone.items() if words or name not in now} == {}
 
 
