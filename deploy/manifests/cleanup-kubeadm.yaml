@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -30,8 +30,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -53,8 +53,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -81,8 +81,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "0"
@@ -110,8 +110,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "0"
@@ -139,7 +139,7 @@ spec:
       terminationGracePeriodSeconds: 5
       containers:
         - name: cleanup
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.8.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - cleanup
@@ -247,8 +247,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-2"
@@ -268,7 +268,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: pull
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.8.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - --version
@@ -333,8 +333,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.8.0
-    helm.sh/chart: spegel-gossip-0.8.0
+    app.kubernetes.io/version: 0.9.0
+    helm.sh/chart: spegel-gossip-0.9.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "1"
@@ -355,7 +355,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: wait
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.8.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - cleanup
