@@ -121,6 +121,12 @@ class SimSwarm:
         self.run_for(15)
         return self
 
+    def limit_cpus(self, limit):
+        """Give every mirror a `CpuLimit`."""
+        for node in self.nodes.values():
+            node.mirror.cpu.limit = limit
+        return self
+
     def lose(self, node):
         """Stop waiting for a node's pull, and let gossip declare it dead in time."""
         self.pulling.pop(node, None)

@@ -27,6 +27,13 @@ def cold(swarm, image=IMAGE, *, head_start=0.0):
     return swarm
 
 
+def within(seconds, swarm, image):
+    """Start the pulls at random times."""
+    for node in swarm.nodes.values():
+        swarm.pull([node], image, after=swarm.rng.uniform(0, seconds))
+    return swarm
+
+
 def warm(swarm, image=IMAGE):
     first, *others = swarm.nodes.values()
     swarm.hold(first, image)

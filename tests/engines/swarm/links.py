@@ -1,7 +1,7 @@
 """A discrete-event clock, and hosts whose uplinks and downlinks are shared by their flows.
 
 A flow has one chunk under way, which queues first at the sender's uplink and then at the receiver's downlink.
-Flows therefore share a link equally. TCP, packet headers and CPU time cost nothing.
+Flows therefore share a link equally. TCP and packet headers cost nothing.
 """
 
 import heapq

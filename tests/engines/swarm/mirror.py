@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from functools import partial
 
+from engines.swarm.cpu import Cpu
 from engines.swarm.links import Flow
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, TICK_INTERVAL
@@ -12,6 +13,8 @@ from spegel_gossip.swarm.state import Ending, Failure, Upstream
 from spegel_gossip.transfer.config import TransferConfig
 
 CONFIG = TransferConfig()
+ADVERTISE_AGAIN = 1.0
+"""Seconds after which a holder repeats an advertisement that a full socket has dropped."""
 
 
 @dataclass(eq=False)
@@ -48,6 +51,7 @@ class SimMirror:
         self._swarm, self._clock, self._net = swarm, swarm.clock, swarm.net
         self.node, self.name, self.host = node, node.name, node.host
         self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng, on_decision=swarm.decisions.append)
+        self.cpu = Cpu(swarm.clock)
         self.is_running = swarm.has_mirrors
         self.responses = {}
         self.uploads = {}
@@ -109,13 +113,21 @@ class SimMirror:
     # Messages and time.
 
     def receive(self, message, sender):
+        self.cpu.receive(self._handle, message, sender)
+
+    def _handle(self, message, sender):
         if self.is_running:
-            if (deal := self.engine.receive(message, sender, self._clock.now)) is not None:
+            if (deal := self.cpu.run(self.engine.receive, message, sender, self._clock.now)) is not None:
                 self.engine.outbox.append((sender, deal))
             self._flush()
 
     def holder_added(self, key, name):
-        self.engine.holder_added(key, name, self._clock.now)
+        if not self.cpu.receive(self._handle_advertisement, key, name):
+            self._clock.after(ADVERTISE_AGAIN, self.holder_added, key, name)
+
+    def _handle_advertisement(self, key, name):
+        self.cpu.run(self.engine.holder_added, key, name, self._clock.now)
+        self.cpu.send(lambda: None)  # the receipt
         self._flush()
 
     def _tick(self):
@@ -126,7 +138,7 @@ class SimMirror:
             self.engine.blocked(response.fetch, is_blocked=response.waits_for_disk or bool(streams))
             for stream in streams:
                 stream.heard_at = now
-        self.engine.tick(now)
+        self.cpu.run(self.engine.tick, now)
         for digest in self.uploads:
             self._tell_readers(digest)
         for response in list(self.responses.values()):
@@ -147,7 +159,7 @@ class SimMirror:
             for name, message in outbox:
                 target = swarm.nodes[name].mirror
                 if not swarm.loss or swarm.rng.random() >= swarm.loss:
-                    self._net.send(self.host, target.host, target.receive, message, self.name)
+                    self.cpu.send(self._net.send, self.host, target.host, target.receive, message, self.name)
             while engine.searches:
                 fetch = engine.searches.pop()
                 engine.found(fetch, swarm.directory_of(self.name).holders_of(fetch.key), self._clock.now)
