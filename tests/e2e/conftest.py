@@ -10,6 +10,7 @@ from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import (
     ANY,
+    BOTH,
     NEWEST,
     OLDEST,
     SUPPORTED,
@@ -28,15 +29,17 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("containerd_version", chosen, scope="module")
 
 
-def _versions(module, wanted: str) -> Sequence[str]:
+def _versions(module, wanted: str) -> Sequence[object]:
     """Return the containerd versions to run a test file on.
 
     A file lists its relevant versions in CONTAINERD_VERSIONS, and its minimum version in SINCE. The default
-    is the newest version. Versions given on the command line take precedence.
+    is the newest version. Of `BOTH`, the oldest is a `matrix` case, unless the file sets DIFFERS_BY_VERSION.
+    Versions given on the command line take precedence.
     """
     usual = getattr(module, "CONTAINERD_VERSIONS", (NEWEST,))
     if wanted == "usual":
-        return usual
+        is_repeated = usual == BOTH and not getattr(module, "DIFFERS_BY_VERSION", False)
+        return (pytest.param(OLDEST, marks=pytest.mark.matrix), NEWEST) if is_repeated else usual
     named = SUPPORTED if wanted == "all" else wanted.split(",")
     if usual == ANY:
         return [one for one in named if one == OLDEST]

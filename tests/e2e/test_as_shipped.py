@@ -99,7 +99,7 @@ def test_the_mirror_gives_way_when_containerd_begins_to_read_a_later_directory(l
     assert f"--hosts-dir {CERTS}:{later}" in str(node.problems())
 
 
-@pytest.mark.parametrize("kind", [matrix("gke"), "mirrors", "unmounted"])
+@pytest.mark.parametrize("kind", [matrix("gke"), "mirrors", matrix("unmounted")])
 def test_a_healthy_cache_behind_the_mirror_decides_while_the_registry_fails(lab, boot, tmp_path, kind):
     files = Authority(tmp_path).issue("origin", lab.registry.namespace.address)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -13,7 +13,9 @@ def blocked(node: Node, name: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("above", "said"), [(0, "connection fails"), (1000, "large ones are lost")], ids=["closed", "mtu"]
+    ("above", "said"),
+    [(0, "connection fails"), pytest.param(1000, "large ones are lost", marks=pytest.mark.matrix)],
+    ids=["closed", "mtu"],
 )
 def test_a_node_with_blocked_tcp_is_reported_until_its_port_opens(lab: Lab, above: int, said: str) -> None:
     lab.start_nodes()

@@ -16,6 +16,7 @@ from spegel_gossip.pullpath.containerd_config.config_toml import (
 )
 
 CONTAINERD_VERSIONS = BOTH
+DIFFERS_BY_VERSION = True
 
 TABLES = {
     "none": "",

@@ -18,6 +18,7 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
 CONTAINERD_VERSIONS = BOTH
+DIFFERS_BY_VERSION = True
 NODES = 1
 
 OLD, NEW = 'plugins."io.containerd.grpc.v1.cri"', 'plugins."io.containerd.cri.v1.images"'

@@ -71,7 +71,15 @@ def wait_connected(node: Node, *, expected: bool) -> None:
 OUTAGES: list[Callable[[Node], AbstractContextManager[None]]] = [stopped, killed, forbidden, moved]
 
 
-@pytest.mark.parametrize("outage", OUTAGES)
+@pytest.mark.parametrize(
+    "outage",
+    [
+        pytest.param(stopped, marks=pytest.mark.matrix),
+        killed,
+        pytest.param(forbidden, marks=pytest.mark.matrix),
+        moved,
+    ],
+)
 def test_a_node_serves_from_disk_while_containerd_is_down_and_then_reconnects(
     lab: Lab, outage: Callable[[Node], AbstractContextManager[None]]
 ) -> None:

@@ -21,6 +21,7 @@ from spegel_gossip.oci.reference import TagName
 
 STORE_WITHOUT_ROOT = Path(__file__).with_name("store_without_root.py")
 CONTAINERD_VERSIONS = BOTH
+DIFFERS_BY_VERSION = True
 
 
 @pytest.fixture(scope="module")

@@ -78,7 +78,12 @@ def test_the_demo_passes_its_checks_and_cleans_up(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
+    ("number", "code"),
+    [
+        (signal.SIGINT, 130),
+        pytest.param(signal.SIGTERM, 143, marks=pytest.mark.matrix),
+        pytest.param(signal.SIGHUP, 129, marks=pytest.mark.matrix),
+    ],
 )
 def test_an_interrupted_demo_stops_its_processes_and_cleans_up(
     folder: Path, number: signal.Signals, code: int

@@ -11,8 +11,6 @@ from lab.cluster import Lab
 
 ON_EVERY_CHANGE = {
     "source black-holed",
-    "source frozen",
-    "blob collected while it is sent",
     "only source pauses in an outage",
     "only source trickles",
     "own mirror killed",

@@ -82,6 +82,7 @@ def test_a_holder_offers_a_good_copy_after_doctors_remedy(lab: Lab) -> None:
     assert a.containerd.wrong_digests(image.digests) == []
 
 
+@pytest.mark.matrix
 def test_an_immediate_retry_succeeds(lab: Lab) -> None:
     a, c = lab.nodes[0], lab.nodes[2]
     kubelet.enable_cri([c])

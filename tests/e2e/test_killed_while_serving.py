@@ -65,6 +65,7 @@ def test_another_holder_resumes_after_the_source_is_killed(lab: Lab) -> None:
     assert c.containerd.wrong_digests(image.digests) == []
 
 
+@pytest.mark.matrix
 def test_another_holder_resumes_a_layer_that_is_truncated_on_disk(lab: Lab) -> None:
     a, b, c = lab.nodes
     image = images.image(64, [LAYER_SIZE])

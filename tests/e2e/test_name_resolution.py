@@ -103,7 +103,11 @@ def scene(shared_lab, tokens, request):
     return Scene(shared_lab, tokens)
 
 
-any_auth = pytest.mark.parametrize("scene", ["none", "basic", "bearer"], indirect=True)
+any_auth = pytest.mark.parametrize(
+    "scene",
+    [*(pytest.param(one, marks=pytest.mark.matrix) for one in ("none", "basic")), "bearer"],
+    indirect=True,
+)
 with_auth = pytest.mark.parametrize("scene", ["basic", "bearer"], indirect=True)
 
 

@@ -4,6 +4,8 @@ No lab has an API server, DNS or internet access, and every test checks that no 
 This file covers settings that appear to need such access.
 """
 
+import pytest
+
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import ANY
@@ -14,6 +16,7 @@ NOWHERE = "10.200.0.1"
 """An address whose packets the bridge drops. The API server's address is avoided, as it is monitored."""
 
 
+@pytest.mark.matrix
 def test_an_unresolvable_seed_name_blocks_nothing(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     image = images.image(91, [0, 100_000])

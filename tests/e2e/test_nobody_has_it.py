@@ -7,6 +7,7 @@ from lab.cluster import Lab
 from lab.process import CommandError
 
 
+@pytest.mark.matrix
 def test_the_registry_sends_content_for_the_first_pull_only(running_lab: Lab) -> None:
     a, b, c = running_lab.nodes
     image = images.image(31, [0, 700_000, 2 * images.MIB])
@@ -41,6 +42,7 @@ def test_layers_shared_with_another_image_come_from_a_peer(running_lab: Lab) -> 
     assert asked == {blob.digest for blob in derived.blobs} - shared
 
 
+@pytest.mark.matrix
 def test_an_image_that_no_node_has_fails_while_the_registry_is_stopped(running_lab: Lab) -> None:
     (a, *_) = running_lab.nodes
     running_lab.registry.stop()

@@ -52,9 +52,16 @@ FAULTS = {
     "reset-after-connecting": reset(100),
     "silent-proxy": silent_proxy,
 }
+ON_EVERY_CHANGE = {"no-connection", "large-packets-lost", "reset-after-connecting"}
+"""One fault that stops the connection, one that stops the response, and one that is an error at once."""
+
+CASES = [
+    pytest.param(fault, id=name, marks=() if name in ON_EVERY_CHANGE else pytest.mark.matrix)
+    for name, fault in FAULTS.items()
+]
 
 
-@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS.keys())
+@pytest.mark.parametrize("fault", CASES)
 def test_a_holder_with_blocked_tcp_delays_at_most_one_request(lab: Lab, fault: Fault) -> None:
     holder, puller, _ = lab.nodes
     lab.start_nodes()

@@ -58,7 +58,7 @@ def test_cold_nodes_share_one_download(lab, layer_sizes):
         pytest.param("the peer stops", marks=pytest.mark.matrix),
         pytest.param("the peer removes the image", marks=pytest.mark.matrix),
         pytest.param("the local mirror stops", marks=pytest.mark.matrix),
-        "the local mirror dies",
+        pytest.param("the local mirror dies", marks=pytest.mark.matrix),
     ],
 )
 def test_a_pull_survives_the_loss_of_its_source(lab, loss):

@@ -39,7 +39,9 @@ def test_a_working_node_is_proven_without_a_download(running_lab, node):
     assert node.containerd.images() == before
 
 
-@pytest.mark.parametrize("is_private", [False, True], ids=["air-gapped", "private"])
+@pytest.mark.parametrize(
+    "is_private", [False, pytest.param(True, marks=pytest.mark.matrix)], ids=["air-gapped", "private"]
+)
 def test_a_registry_that_serves_no_test_pull_is_not_proven(running_lab, node, is_private):
     running_lab.registry.start(is_private=True) if is_private else running_lab.registry.stop()
 

@@ -124,7 +124,7 @@ def test_a_slow_registry_is_asked_once_all_the_same(lab: Lab) -> None:
     ("fault", "seed", "owner_fetches"),
     [
         (kill_mirror, 940, False),
-        (kill_containerd, 941, False),
+        pytest.param(kill_containerd, 941, False, marks=pytest.mark.matrix),
         (black_hole, 952, True),
         pytest.param(black_hole, 942, False, marks=pytest.mark.matrix),
         pytest.param(kill_mirror, 950, True, marks=pytest.mark.matrix),

@@ -31,7 +31,8 @@ def assert_accounted(herd: Herd) -> None:
 
 # One layer is one chain through all nodes; ten stand in line for containerd's three slots.
 @pytest.mark.parametrize(
-    ("count", "mebibytes"), [pytest.param(4, 8, marks=pytest.mark.matrix), (1, 32), (10, 2)]
+    ("count", "mebibytes"),
+    [pytest.param(4, 8, marks=pytest.mark.matrix), (1, 32), pytest.param(10, 2, marks=pytest.mark.matrix)],
 )
 def test_a_cold_herd_asks_the_registry_once(lab: Lab, count: int, mebibytes: int) -> None:
     herds.start(lab)

@@ -49,7 +49,7 @@ def are_right(node: Node, image: Artifact) -> bool:
     return found == sizes
 
 
-@pytest.mark.parametrize("layouts", [6, 3], ids=["all", "half"])
+@pytest.mark.parametrize("layouts", [pytest.param(6, marks=pytest.mark.matrix), 3], ids=["all", "half"])
 def test_a_herd_of_layouts_asks_the_registry_once(lab: Lab, layouts: int) -> None:
     with_layout = lab.nodes[:layouts]
     start(lab, with_layout)

@@ -40,6 +40,7 @@ def test_pulls_a_moment_apart_read_what_is_still_arriving(lab: Lab) -> None:
     assert_sent_once(image, herd.result().blob_bytes, lab.leases())
 
 
+@pytest.mark.matrix
 def test_a_warm_roll_out_asks_the_registry_for_no_blob(lab: Lab) -> None:
     image = images.image(920, [16 * images.MIB] * 2)
     reference = push(lab, image, "herd/warm")
@@ -57,6 +58,7 @@ def test_a_warm_roll_out_asks_the_registry_for_no_blob(lab: Lab) -> None:
     assert herd.result().blob_bytes == 0
 
 
+@pytest.mark.matrix
 def test_one_node_that_pulls_alone_fetches_everything_once(lab: Lab) -> None:
     image = images.image(930, [8 * images.MIB] * 3)
     alone = lab.nodes[3]

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from e2e import herds
 from e2e.herds import Herd, HerdResult, Links
 from lab import images
@@ -61,6 +63,7 @@ def test_a_node_with_an_unreadable_root_reads_from_others_and_fetches_where_it_i
         assert_all_have_it(herd.result(), most=1.0)
 
 
+@pytest.mark.matrix
 def test_nobody_waits_for_a_copy_that_cannot_be_read(lab: Lab) -> None:
     blind, *others = lab.nodes
     with with_unreadable_root(lab, blind):

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from lab import images, kubelet
-from lab.containerd import NEWEST, OLDEST
+from lab.containerd import BOTH
 from lab.images import MIB, Blob
 from lab.process import run, wait_until
 from lab.warming import (
@@ -27,7 +27,7 @@ from lab.warming import (
 )
 
 NODES = 2
-CONTAINERD_VERSIONS = (pytest.param(OLDEST, marks=pytest.mark.matrix), NEWEST)
+CONTAINERD_VERSIONS = BOTH
 WARM = "--warm=team/app"
 
 
