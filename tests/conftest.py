@@ -24,11 +24,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="the containerds of the end-to-end tests: usual (each file's own), all, debian (the system's), "
         "or versions by commas",
     )
+    parser.addoption(
+        "--kubernetes",
+        default="k3s",
+        choices=("k3s", "kubeadm", "kubeadm-ipv6"),
+        help="the platform of the tests in tests/kube",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # CI's `timeout` sends SIGTERM. Treat it as Ctrl-C, so that the labs are torn down before exit.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    config.addinivalue_line("markers", "k3s: needs a feature of k3s; deselected on other platforms")
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")
@@ -37,6 +44,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_finish() -> None:
     # Otherwise each full collection scans all imported modules and thousands of test items.
     gc.freeze()
+    # Under nohup or in the background these signals are ignored, which the tests' programs would inherit.
+    # They do not inherit a handler. It is set this late so that pytest-xdist's workers still ignore them.
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from kube.objects import pod
 from kubelab.archives import program_image, write_archive
-from kubelab.node import KubeNode
+from kubelab.k3s import K3sNode
+from kubelab.node import NodeSettings
 from kubelab.programs import program
 from kubelab.runtime import EMBEDDED, PAUSE_IMAGE, runtime
 from lab.cgroups import Cgroup
@@ -20,12 +21,8 @@ from lab.process import wait_until
 
 # The pod is static, so it needs no scheduler.
 MANIFEST = Path("/var/lib/rancher/k3s/agent/pod-manifests/limited.json")
-UNUSED = ("scheduler", "cloud-controller", "helm-controller", "network-policy", "kube-proxy")
-CONFIG = {
-    "flannel-backend": "none",
-    "disable": ["coredns", "local-storage", "metrics-server", "servicelb", "traefik"],
-    **{f"disable-{name}": True for name in UNUSED},
-}
+UNUSED = ("scheduler", "cloud-controller", "network-policy", "kube-proxy")
+CONFIG = {f"disable-{name}": True for name in UNUSED}
 
 
 def main(limit: str) -> None:
@@ -35,11 +32,10 @@ def main(limit: str) -> None:
         archive = Path(directory, "pause.tar")
         write_archive(program_image(program("pause")), archive, PAUSE_IMAGE)
         cgroup, namespace = Cgroup(network.prefix), network.add("n1", 11, open_ports=[])
-        node = KubeNode("n1", 1, namespace, Path(directory), cgroup, runtime(EMBEDDED))
+        node = K3sNode("n1", 1, namespace, Path(directory), cgroup, runtime(EMBEDDED))
         stack.callback(node.machine.delete)
-        node.prepare(
-            role="server", config=CONFIG, files={MANIFEST: json.dumps(limited)}, images={"pause": archive}
-        )
+        settings = NodeSettings(role="server", config=CONFIG, images={"pause": archive})
+        node.prepare(settings, joins=None, dns=None, files={MANIFEST: json.dumps(limited)})
         node.begin_start()
         node.finish_start()
         containers = cgroup.path("memory") / "k8s.io"

@@ -1,13 +1,14 @@
-"""Fixtures for a k3s cluster per containerd version, with the chart installed."""
+"""Fixtures for clusters of the platform that `--kubernetes` names, with the chart installed."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
 from kube.release import IMAGE, Release
 from kubelab.archives import read_archive
 from kubelab.cluster import KubeCluster, missing_for_cluster
-from kubelab.runtime import EMBEDDED
+from kubelab.platforms import PLATFORMS
 from lab.absent import not_run
 from lab.built import image_archive
 
@@ -15,19 +16,38 @@ NODES = 3
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    # A test module can override the defaults with CONTAINERD, VALUES (for the chart) and HAS_DNS.
-    if "containerd_version" in metafunc.fixturenames:
-        version = getattr(metafunc.module, "CONTAINERD", EMBEDDED)
-        metafunc.parametrize("containerd_version", [version], scope="session")
+    # Modules with the same CLUSTER, which holds options of `KubeCluster`, share a cluster. A module can also
+    # override VALUES (for the chart) and HAS_DNS.
+    if "cluster_options" in metafunc.fixturenames:
+        options = getattr(metafunc.module, "CLUSTER", {})
+        name = options.get("containerd", "-".join(options) or "usual")
+        metafunc.parametrize("cluster_options", [tuple(options.items())], ids=[name], scope="session")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("kubernetes") != "k3s":
+        config.hook.pytest_deselected(items=[one for one in items if one.get_closest_marker("k3s")])
+        items[:] = [one for one in items if not one.get_closest_marker("k3s")]
 
 
 @pytest.fixture(scope="session")
-def cluster(containerd_version: str) -> Iterator[KubeCluster]:
+def new_cluster(pytestconfig: pytest.Config) -> Callable[..., KubeCluster]:
+    """Returns a cluster that is not started yet. It takes the options of `KubeCluster`."""
+    platform = PLATFORMS[pytestconfig.getoption("kubernetes")]
+
+    def describe(*, containerd: str = platform.containerd, **options: Any) -> KubeCluster:
+        if reason := missing_for_cluster(containerd, platform):
+            not_run(reason)
+        return KubeCluster(containerd=containerd, platform=platform, **options)
+
+    return describe
+
+
+@pytest.fixture(scope="session")
+def cluster(new_cluster: Callable[..., KubeCluster], cluster_options: tuple) -> Iterator[KubeCluster]:
     """A cluster of three nodes, with the mirror's image in its registry."""
-    if reason := missing_for_cluster(containerd_version):
-        not_run(reason)
     archive = image_archive()
-    with KubeCluster(nodes=NODES, containerd=containerd_version) as cluster:
+    with new_cluster(nodes=NODES, **dict(cluster_options)) as cluster:
         cluster.push(read_archive(archive), "spegel-gossip", "dev")
         yield cluster
 

@@ -114,8 +114,7 @@ class Release:
     def _chart(self) -> list[str]:
         repository, _, tag = self._image.rpartition(":")
         chosen = (f"image.repository={repository}", f"image.tag={tag}", *self._values)
-        platform = "k3s" if self._cluster.runtime.is_embedded else "kubeadm"
-        files = f"--values={_DEPLOY}/platforms/{platform}.yaml"
+        files = f"--values={_DEPLOY}/platforms/{self._cluster.values_file}"
         return [NAME, str(CHART), "-n", NAMESPACE, files, *(f"--set={one}" for one in chosen)]
 
     def wait_ready(self, count: int) -> None:

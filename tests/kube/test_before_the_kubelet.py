@@ -8,12 +8,12 @@ from kubelab.archives import program_image
 from kubelab.programs import program
 from lab.images import MIB
 
-pytestmark = pytest.mark.matrix
+pytestmark = [pytest.mark.matrix, pytest.mark.k3s]
 
 
 @pytest.fixture
 def new(cluster, release):
-    (node,) = cluster.prepare_nodes(config={"node-label": [systemd.LABEL]})
+    (node,) = cluster.prepare_nodes(labels=[systemd.LABEL])
     yield node
     cluster.kubectl("delete", "pod/first", "--force", "--ignore-not-found")
     cluster.remove_node(node)

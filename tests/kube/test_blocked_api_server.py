@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from ipaddress import ip_network
 
 import pytest
 
@@ -17,18 +18,15 @@ from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
 
-API_SERVICE = "10.43.0.1"
-CONNECT = f"""
-import socket
+CONNECT = """
+import os, socket
 try:
-    socket.create_connection(("{API_SERVICE}", 443), 3)
+    socket.create_connection((os.environ["KUBERNETES_SERVICE_HOST"], 443), 3)
     print("reached")
 except OSError:
     print("cut off")
 """
 
-# NetworkPolicies do not apply to host-network pods, so the node's firewall drops their traffic.
-FIREWALL = ("iptables", "-t", "raw", "-I", "OUTPUT", "-d", API_SERVICE, "-j", "DROP")
 _PEERS = [{"podSelector": {}}]
 
 
@@ -36,7 +34,7 @@ def policy(registry_address):
     """Without the rule for the registry, probes are blocked, and an outage has no cover."""
     egress = [
         {"to": _PEERS},
-        {"to": [{"ipBlock": {"cidr": f"{registry_address}/32"}}]},
+        {"to": [{"ipBlock": {"cidr": str(ip_network(registry_address))}}]},
         {"ports": [{"port": 53, "protocol": one} for one in ("UDP", "TCP")]},
     ]
     return {
@@ -52,6 +50,10 @@ def policy(registry_address):
     }
 
 
+def change_firewall(node: KubeNode, *arguments: str) -> None:
+    node.namespace.run(node.namespace.iptables, "-t", "raw", *arguments)
+
+
 @dataclass(frozen=True)
 class Case:
     """The pods' network mode, and whether they use the API server for discovery."""
@@ -60,13 +62,14 @@ class Case:
     asks_api_server: bool
 
 
-CASES = {
-    "node's network": Case(is_on_host=True, asks_api_server=True),
-    "pods' network": Case(is_on_host=False, asks_api_server=False),
-}
+CASES = [
+    pytest.param(Case(is_on_host=True, asks_api_server=True), id="node's network"),
+    # In the lab, only k3s enforces a NetworkPolicy.
+    pytest.param(Case(is_on_host=False, asks_api_server=False), id="pods' network", marks=pytest.mark.k3s),
+]
 
 
-@pytest.fixture(params=CASES.values(), ids=CASES)
+@pytest.fixture(params=CASES)
 def case(request: pytest.FixtureRequest) -> Case:
     return request.param
 
@@ -80,14 +83,15 @@ def blocked(cluster: KubeCluster, case: Case) -> Iterator[Release]:
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
         policy(cluster.registry.namespace.address),
     )
-    if case.is_on_host:
-        for node in cluster.nodes:
-            node.namespace.run(*FIREWALL)
+    # NetworkPolicies do not apply to host-network pods, so the node's firewall drops their traffic.
+    service = cluster.get("service", "kubernetes")["spec"]["clusterIP"]
+    for node in cluster.nodes if case.is_on_host else []:
+        change_firewall(node, "-I", "OUTPUT", "-d", service, "-j", "DROP")
     discovery = "kubernetes" if case.asks_api_server else "dns"
     release.install(f"hostNetwork={json.dumps(case.is_on_host)}", f"discovery.kind={discovery}")
     yield release
     for node in cluster.nodes if case.is_on_host else []:
-        node.namespace.run("iptables", "-t", "raw", "-F", "OUTPUT")
+        change_firewall(node, "-F", "OUTPUT")
     cluster.registry.start()
     release.uninstall()
     release.wait_gone()
@@ -147,5 +151,5 @@ def test_a_release_without_the_api_server_pulls_restarts_and_is_upgraded(
 
     if case.is_on_host:
         wait_until(lambda: names_api_server(release, first), what="the new pod to miss the API server")
-        first.namespace.run("iptables", "-t", "raw", "-F", "OUTPUT")
+        change_firewall(first, "-F", "OUTPUT")
         wait_until(lambda: not names_api_server(release, first), what="the finding to end", timeout=120)

@@ -69,7 +69,8 @@ def test_with_the_nodes_cas_a_repository_counts_as_public(cluster, release):
 
 
 def test_a_credential_provider_logs_in_and_the_layers_come_from_a_peer(cluster, release):
-    (node,) = cluster.prepare_nodes()
+    flags = (f"config={PROVIDERS}/config.yaml", f"bin-dir={PROVIDERS}/bin")
+    (node,) = cluster.prepare_nodes(kubelet_flags=[f"image-credential-provider-{one}" for one in flags])
     provider = {
         "name": "lab",
         "apiVersion": PROVIDER_API,
@@ -92,7 +93,7 @@ def test_a_credential_provider_logs_in_and_the_layers_come_from_a_peer(cluster, 
     cluster.registry.start(is_private=True)
     cluster.registry.forget()
     with pytest.raises(CommandError):
-        node.pull(reference)  # crictl has no provider
+        node.pull(reference)  # only the kubelet asks the provider
 
     cluster.apply(pod("provided", reference, node=node.name))
 

@@ -7,7 +7,7 @@ from kubelab.cluster import KubeCluster
 from kubelab.node import API_PORT
 from kubelab.programs import program
 
-CONTAINERD = "debian"
+CLUSTER = {"containerd": "debian"}
 VALUES = ("discovery.kind=kubernetes", "zoneFromNode=true")
 HAS_DNS = False
 

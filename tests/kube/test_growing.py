@@ -9,24 +9,23 @@ import pytest
 
 from kube.release import IMAGE, Release
 from kubelab.archives import program_image, read_archive, with_note
-from kubelab.cluster import KubeCluster, missing_for_cluster
+from kubelab.cluster import KubeCluster
 from kubelab.node import KubeNode
 from kubelab.programs import program
-from kubelab.runtime import EMBEDDED, PAUSE_IMAGE
-from lab.absent import not_run
+from kubelab.runtime import PAUSE_IMAGE
 from lab.built import image_archive
 from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
 
+pytestmark = pytest.mark.k3s
+
 
 @pytest.fixture(scope="module")
-def growing() -> Iterator[KubeCluster]:
+def growing(new_cluster) -> Iterator[KubeCluster]:
     """A k3s of one node that others can join as servers, and our image in its registry."""
-    if reason := missing_for_cluster(EMBEDDED):
-        not_run(reason)
     archive = image_archive()
-    with KubeCluster(nodes=1, containerd=EMBEDDED, config={"cluster-init": True}) as cluster:
+    with new_cluster(nodes=1, config={"cluster-init": True}) as cluster:
         cluster.push(read_archive(archive), "spegel-gossip", "dev")
         yield cluster
 
@@ -91,8 +90,8 @@ def test_every_pull_succeeds_while_k3s_grows_from_one_node_and_loses_it(growing:
 
     # Restart k3s on each node in turn, which rewrites its hosts.toml.
     for node in cluster.nodes:
-        node.stop_k3s()
-        node.start_k3s()
+        node.stop_kubernetes()
+        node.start_kubernetes()
         wait_mirrored(node)
         node.remove_image(references[0])
         pull_with_retries(node, references[0])

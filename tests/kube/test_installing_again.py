@@ -10,10 +10,7 @@ import pytest
 
 from kube.documents import command
 from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kubelab.cluster import KubeCluster, holds_yet, missing_for_cluster
-from kubelab.programs import program
-from kubelab.runtime import EMBEDDED
-from lab.absent import not_run
+from kubelab.cluster import holds_yet
 from lab.process import CommandError, wait_until
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
@@ -22,17 +19,15 @@ INSTALL = command("README.md", "scripts/install")
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    if reason := missing_for_cluster(EMBEDDED):
-        not_run(reason)
-    with KubeCluster(nodes=1, containerd=EMBEDDED) as cluster:
+def cluster(new_cluster):
+    with new_cluster(nodes=1) as cluster:
         yield cluster
 
 
 @contextmanager
 def job(cluster, script):
     """Start a command in its own process group, as a terminal's shell does, and kill it afterwards."""
-    argv = cluster.shell_argv(f"exec env --default-signal=INT {script} 2>&1")
+    argv = cluster.shell_argv(f"exec env {script} 2>&1")
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, process_group=0) as process:
         try:
             yield process
@@ -72,7 +67,7 @@ def test_an_install_that_is_interrupted_at_each_step_ends_with_one_rollout(clust
     press_ctrl_c(cluster, after="trying the mirror")
     helm = tmp_path / "helm"
     helm.write_text(
-        f'#!/bin/sh\n[ $1 != upgrade ] || (sleep 0.3; kill -INT -$PPID)\nexec {program("helm")} "$@"'
+        f'#!/bin/sh\n[ $1 != upgrade ] || (sleep 0.3; kill -INT -$PPID)\nexec {cluster.program("helm")} "$@"'
     )
     helm.chmod(0o755)
     with job(cluster, f'PATH="{tmp_path}:$PATH" {INSTALL}') as process:

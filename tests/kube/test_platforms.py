@@ -1,4 +1,4 @@
-"""Each platform's values on k3s nodes that are configured as that platform ships, with no manual edit."""
+"""Each platform's values on nodes that are configured as that platform ships, with no manual edit."""
 
 import json
 from dataclasses import replace
@@ -9,10 +9,8 @@ import pytest
 from kube.documents import code_block, command
 from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image
-from kubelab.cluster import KubeCluster, missing_for_cluster
 from kubelab.programs import program
-from kubelab.runtime import EMBEDDED, EXTERNAL_CONFIG, PAUSE_IMAGE
-from lab.absent import not_run
+from kubelab.runtime import EXTERNAL_CONFIG, PAUSE_IMAGE
 from lab.built import image_archive
 from lab.containerd import NEWEST
 from lab.images import MIB
@@ -44,12 +42,6 @@ GKE_ADMISSION = {
 }
 
 
-def described_cluster(containerd, **arguments):
-    if reason := missing_for_cluster(containerd):
-        not_run(reason)
-    return KubeCluster(containerd=containerd, **arguments)
-
-
 def configuration_files(node):
     paths = [
         one
@@ -60,8 +52,8 @@ def configuration_files(node):
 
 
 @pytest.mark.parametrize("platform", SHIPPED)
-def test_a_second_pull_costs_no_blob_and_the_uninstall_restores_files_and_labels(platform):
-    cluster = described_cluster(NEWEST, nodes=2)
+def test_a_second_pull_costs_no_blob_and_the_uninstall_restores_files_and_labels(new_cluster, platform):
+    cluster = new_cluster(containerd=NEWEST, nodes=2)
     config = cluster.runtime.files[EXTERNAL_CONFIG].partition(f"{IMAGES}.registry]")[0] + SHIPPED[platform]
     cluster.runtime = replace(cluster.runtime, files={EXTERNAL_CONFIG: config})
     with cluster:
@@ -84,10 +76,10 @@ def test_a_second_pull_costs_no_blob_and_the_uninstall_restores_files_and_labels
         assert not any(f"gc.ref.content.{NAME}" in node.ctr("content", "ls") for node in cluster.nodes)
 
 
-def test_an_imported_image_installs_and_uninstalls_under_gkes_quota_rule():
+@pytest.mark.k3s
+def test_an_imported_image_installs_and_uninstalls_under_gkes_quota_rule(new_cluster):
     admission = Path("/etc/admission.json")
-    config = {"kube-apiserver-arg": [f"admission-control-config-file={admission}"]}
-    cluster = described_cluster(EMBEDDED, nodes=1, config=config)
+    cluster = new_cluster(nodes=1, api_server_flags=[f"admission-control-config-file={admission}"])
     cluster.runtime.files[admission] = json.dumps(GKE_ADMISSION)
     with cluster:
         (node,) = cluster.nodes

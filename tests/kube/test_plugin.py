@@ -268,7 +268,7 @@ def test_it_works_with_the_previous_release(cluster, release, laptop, start_pod)
     cluster.push(read_archive(previous_image_archive()), NAME, "previous")
     deploy = previous_release() / "deploy"
     values = (
-        f"--values={deploy}/platforms/k3s.yaml",
+        f"--values={deploy}/platforms/{cluster.values_file}",
         f"--set=image.repository={HOST}/{NAME},image.tag=previous",
     )
     cluster.helm("install", NAME, f"{deploy}/chart", "-n", NAMESPACE, *values)

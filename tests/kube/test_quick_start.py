@@ -83,7 +83,7 @@ def failing_helm_test(cluster):
 @pytest.mark.matrix
 def test_helm_test_fails_for_a_node_that_never_joined(cluster, release, request):
     # The taint keeps the test pod away, so that a member reports. The mirror tolerates it.
-    (new,) = cluster.prepare_nodes(config={"node-taint": ["lab=new:NoSchedule"]})
+    (new,) = cluster.prepare_nodes(taints=["lab=new:NoSchedule"])
     request.addfinalizer(lambda: cluster.remove_node(new))
     new.namespace.black_hole(port=PEER_PORT)
     cluster.start_nodes([new])

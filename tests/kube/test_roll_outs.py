@@ -106,7 +106,9 @@ def test_a_pod_without_a_pull_secret_cannot_run_a_private_image_that_the_cluster
     cluster.kubectl("delete", "pod/owner", "--wait=false")
 
 
-def test_pulls_continue_while_k3s_is_stopped_on_the_server(cluster: KubeCluster, release: Release) -> None:
+def test_pulls_continue_while_kubernetes_is_stopped_on_the_server(
+    cluster: KubeCluster, release: Release
+) -> None:
     server, *others = cluster.nodes
     reference = cluster.push(app(3), "team/stopped", "v1")
     server.pull(reference)
@@ -115,12 +117,12 @@ def test_pulls_continue_while_k3s_is_stopped_on_the_server(cluster: KubeCluster,
     cluster.registry.stop()
 
     # This stops both the API server and the containerd of the only node that has the image.
-    server.stop_k3s()
+    server.stop_kubernetes()
     for node in others:
         node.pull(reference)
 
     assert release.alive(others[0]) == len(cluster.nodes)
-    server.start_k3s()
+    server.start_kubernetes()
     for node in cluster.nodes:
         cluster.wait_node(node, is_ready=True)
     assert release.restarts() == 0

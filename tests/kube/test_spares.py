@@ -1,16 +1,11 @@
 """Spare copies with the chart, real kubelets and the default delay."""
 
-from pathlib import Path
-
 import pytest
 
 from kube.objects import pod
 from kube.release import IMAGE, Release
 from kubelab.archives import program_image, read_archive
-from kubelab.cluster import KubeCluster, missing_for_cluster
 from kubelab.programs import program
-from kubelab.runtime import EMBEDDED
-from lab.absent import not_run
 from lab.built import image_archive
 from lab.images import MIB
 from lab.process import wait_until
@@ -18,8 +13,7 @@ from lab.process import wait_until
 # The kubelet collects images every five minutes.
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1500)]
 
-EAST, WEST = ({"node-label": [f"topology.kubernetes.io/zone={zone}"]} for zone in ("east", "west"))
-KUBELET_DROP_IN = Path("/var/lib/rancher/k3s/agent/etc/kubelet.conf.d/50-gc.conf")
+EAST, WEST = ([f"topology.kubernetes.io/zone={zone}"] for zone in ("east", "west"))
 COLLECT_UNUSED_IMAGES = """
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -43,12 +37,10 @@ def wait_spares(node, *names, timeout=150):
     print(f"{what} after {seconds:.0f} s")  # noqa: T201 - for -rP
 
 
-def test_spares_cross_zones_yield_to_the_kubelet_and_are_uninstalled():
-    if reason := missing_for_cluster(EMBEDDED):
-        not_run(reason)
+def test_spares_cross_zones_yield_to_the_kubelet_and_are_uninstalled(new_cluster):
     archive = read_archive(image_archive())
-    with KubeCluster(nodes=1, containerd=EMBEDDED, config=EAST) as cluster:
-        (east,), (west,) = cluster.add_nodes(config=EAST), cluster.add_nodes(config=WEST)
+    with new_cluster(nodes=1, labels=EAST) as cluster:
+        (east,), (west,) = cluster.add_nodes(labels=EAST), cluster.add_nodes(labels=WEST)
         cluster.push(archive, "spegel-gossip", "dev")
         release = Release(cluster, IMAGE)
         release.install("spegelGossip.minCopies=2", "spegelGossip.minFreeSpace=1MiB")
@@ -65,9 +57,9 @@ def test_spares_cross_zones_yield_to_the_kubelet_and_are_uninstalled():
         wait_spares(east, "job")
         assert spares(west).keys() == {"app"}
 
-        west.stop_k3s()
-        west.machine.write(KUBELET_DROP_IN, COLLECT_UNUSED_IMAGES)
-        west.start_k3s()
+        west.stop_kubernetes()
+        west.machine.write(west.kubelet_drop_ins / "50-gc.conf", COLLECT_UNUSED_IMAGES)
+        west.start_kubernetes()
         wait_spares(west, timeout=400)
         wait_spares(east, "app", "job")
         assert not spares(west)

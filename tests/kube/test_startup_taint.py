@@ -49,8 +49,7 @@ def test_the_first_workload_of_a_new_node_comes_from_its_peers(cluster, release,
     taints = yaml.safe_load(code_block("docs/tasks/new-nodes.md", "node-taint:", language="yaml"))[
         "node-taint"
     ]
-    config = {"node-label": ["pool=new"], "node-taint": [*taints, "other=true:PreferNoSchedule"]}
-    (new,) = cluster.add_nodes(config=config)
+    (new,) = cluster.add_nodes(labels=["pool=new"], taints=[*taints, "other=true:PreferNoSchedule"])
     request.addfinalizer(lambda: cluster.remove_node(new))
     release.wait_running("pending")
 
@@ -87,7 +86,7 @@ def test_other_nodes_remove_the_taint_of_a_node_whose_pod_never_starts(cluster, 
     release.wait_upgraded()
     cluster.registry.stop()
 
-    (new,) = cluster.add_nodes(config={"node-taint": [TAINT]})
+    (new,) = cluster.add_nodes(taints=[TAINT])
     request.addfinalizer(lambda: cluster.remove_node(new))
 
     wait_untainted(cluster, new)

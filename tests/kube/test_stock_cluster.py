@@ -1,4 +1,4 @@
-"""The README's install on an untouched k3s, and the ways out of a mirror that breaks pulls."""
+"""The README's install on an untouched cluster, and the ways out of a mirror that breaks pulls."""
 
 import json
 import os
@@ -12,10 +12,7 @@ from kube.documents import code_block, command
 from kube.objects import deployment
 from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image, read_archive, with_note
-from kubelab.cluster import KubeCluster, missing_for_cluster
 from kubelab.programs import program
-from kubelab.runtime import EMBEDDED
-from lab.absent import not_run
 from lab.built import image_archive
 from lab.images import MIB
 from lab.node import MIRROR_PORT
@@ -47,10 +44,8 @@ def assert_mistakes_show_their_cause(cluster, node):
     cluster.registry.start()
 
 
-def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirror():
-    if reason := missing_for_cluster(EMBEDDED):
-        not_run(reason)
-    with KubeCluster(nodes=1, containerd=EMBEDDED) as cluster:
+def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirror(new_cluster):
+    with new_cluster(nodes=1) as cluster:
         release, (first,) = Release(cluster, IMAGE), cluster.nodes
         assert first.hosts_files() == {}
         # Slow enough that the pulls of a Deployment overlap.
@@ -133,7 +128,17 @@ def test_an_upgrade_repairs_nodes_that_cannot_pull(cluster, faulty):
         chart, old = [str(CHART), f"--values={faulty}"], with_note(read_archive(image_archive()), "old")
     repository = cluster.push(old, "old", "old").removesuffix(":old")
     values = f"image.repository={repository},image.tag=old,updateStrategy.rollingUpdate.maxUnavailable=100%"
-    cluster.helm("install", NAME, *chart, "-n", NAMESPACE, "-f", "deploy/platforms/k3s.yaml", "--set", values)
+    cluster.helm(
+        "install",
+        NAME,
+        *chart,
+        "-n",
+        NAMESPACE,
+        "-f",
+        f"deploy/platforms/{cluster.values_file}",
+        "--set",
+        values,
+    )
     release, (_, by_hand, frozen) = Release(cluster, IMAGE), cluster.nodes
     release.wait_ready(3)
     with pytest.raises(CommandError, match="failed to resolve"):

@@ -24,9 +24,11 @@ INSTALL = command("README.md", "scripts/install")
 _seeds = count(700)
 
 
-def from_manual(page, containing, *, tag):
+def from_manual(cluster, page, containing, *, tag):
     """Return the Helm commands with which a code block begins."""
-    block = code_block(page, containing).partition("\nkubectl")[0].replace("kubeadm.yaml", "k3s.yaml")
+    block = (
+        code_block(page, containing).partition("\nkubectl")[0].replace("kubeadm.yaml", cluster.values_file)
+    )
     return block.replace("REGISTRY", HOST).replace("TAG", tag)
 
 
@@ -43,7 +45,7 @@ def release(cluster):
     release.remember_hosts()
     cluster.registry.start()
     cluster.push(read_archive(previous_image_archive()), NAME, "previous")
-    install = from_manual("docs/install/helm.md", "helm install", tag="previous")
+    install = from_manual(cluster, "docs/install/helm.md", "helm install", tag="previous")
     cluster.shell(f"cd {previous_release()}\n{install}")
     release.wait_ready(len(cluster.nodes))
     yield release
@@ -97,7 +99,7 @@ def assert_shares(cluster, release, *, holder, puller):
 
 def test_old_and_new_nodes_share_images_during_the_manuals_upgrade(cluster, release):
     (old, new, *_), key = cluster.nodes, release.key()
-    helm_upgrade = from_manual(UPGRADE, "current.yaml", tag="dev").replace(
+    helm_upgrade = from_manual(cluster, UPGRADE, "current.yaml", tag="dev").replace(
         "current.yaml", "$HOME/current.yaml"
     )
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from kube.release import NAMESPACE
 from kubelab.cluster import ROOT, KubeCluster
-from kubelab.programs import program
 from lab.laptop import Laptop
 from lab.process import run
 
@@ -40,7 +39,7 @@ class Workstation:
             str(ROOT / "plugin"),
             timeout=300,
         )
-        shutil.copy(program("kubectl"), self.environment / "bin" / "kubectl")
+        shutil.copy(cluster.program("kubectl"), self.environment / "bin" / "kubectl")
         (self.home / ".kube").mkdir()
         (self.home / ".kube" / "config").write_text(json.dumps(self._kubeconfig()))
         run("chown", "-R", f"{NOBODY}:{NOBODY}", str(self.home))
@@ -66,10 +65,11 @@ class Workstation:
         for namespace, rights in LEAST_RIGHTS.items():
             self._grant(namespace, rights)
         config["clusters"].append({"name": "offline", "cluster": {"server": "https://127.0.0.1:1"}})
+        cluster = config["clusters"][0]["name"]
         pairs = {
-            "admin": ("default", "default"),
-            "operator": ("default", "operator"),
-            "guest": ("default", "guest"),
+            "admin": (cluster, config["users"][0]["name"]),
+            "operator": (cluster, "operator"),
+            "guest": (cluster, "guest"),
             "offline": ("offline", "guest"),
         }
         contexts = [

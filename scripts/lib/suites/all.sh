@@ -1,7 +1,7 @@
-# The release test: CI, k3s, a booted guest, and every supported containerd.
+# The release test: CI, k3s, kubeadm, a booted guest, and every supported containerd.
 #
-# Runs everything in CI, k3s, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case on every
-# supported containerd. Takes over two hours and needs root. A missing tool or a skipped test is a failure.
+# Runs everything in CI, k3s, kubeadm, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case
+# on every supported containerd. Takes over two hours and needs root. A missing tool or a skipped test is a failure.
 export CI=true
 need_micromamba
 need_lab podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
@@ -25,5 +25,7 @@ sh scripts/test deploy
 sh scripts/test browser
 sh scripts/make trivy
 sh scripts/test kubernetes -m ""
+sh scripts/test kubeadm -m ""
+sh scripts/test kubeadm --kubernetes kubeadm-ipv6
 sh scripts/test guest
 say "all passed"

@@ -6,18 +6,17 @@ export CI
 run() {
     began=$(date +%s)
     say "$*"
-    # Tests send SIGINT and SIGHUP, which are ignored if this script runs in the background or under nohup.
-    env --default-signal=INT,HUP "$@" || fail "$* failed."
+    "$@" || fail "$* failed."
     say "$*: $(($(date +%s) - began)) s"
 }
 need_micromamba
 need_lab "cc=gcc libc6-dev" promtool=prometheus chromium=chromium chromedriver=chromium-driver
-# Build containerd and helm at low priority while the first suites run. A suite waits for the program that it needs.
-# If this build failed, the suite builds the program itself and reports the error.
+# Build containerd, helm and kubeadm's programs at low priority while the first suites run. A suite waits for the
+# program that it needs. If this build failed, the suite builds the program itself and reports the error.
 mkdir -p .tools
 # With autogroup scheduling, niceness applies only within a session, so renice the group too.
 setsid sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null
-    nice -n 19 sh scripts/make containerd 2.4.3; nice -n 19 sh scripts/make helm' >.tools/build.log 2>&1 &
+    for target in "containerd 2.4.3" helm kubeadm; do nice -n 19 sh scripts/make $target; done' >.tools/build.log 2>&1 &
 builds=$!
 trap 'kill -- -$builds 2>/dev/null || true' EXIT
 trap 'exit 130' INT TERM
@@ -31,4 +30,5 @@ run "$venv/bin/pytest" -q tests/chaos
 run sh scripts/test deploy
 run sh scripts/test browser
 run sh scripts/test image
-say "all passed. Not run: the chart on k3s (scripts/test kubernetes), and the booted guest (scripts/test guest)"
+run sh scripts/test kubeadm tests/kube/test_tutorial.py
+say "all passed. Not run: the rest of tests/kube (scripts/test kubeadm, scripts/test kubernetes), and the booted guest (scripts/test guest)"

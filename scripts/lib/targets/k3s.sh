@@ -53,9 +53,5 @@ if missing "$dns/coredns"; then
     say "building CoreDNS $coredns (a minute)"
     go_build "$dns" "" "github.com/coredns/coredns@v$coredns" tests/support/kubelab/coredns
 fi
-pause="$root/.tools/pause"
-if missing "$pause/pause"; then
-    mkdir -p "$pause"
-    (cd tests/support/kubelab && GOTOOLCHAIN=local CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags "-s -w" -o "$pause/pause" pause.go)
-fi
+sh scripts/make pause
 say "k3s $version and its supporting programs are in .tools/"

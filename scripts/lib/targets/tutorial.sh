@@ -1,4 +1,5 @@
 # The command output in the tutorial.
 #
-# Follows docs/tutorial.md on a k3s of three nodes, and writes what its commands print into the page. Needs root.
-UPDATE_EXAMPLES=1 exec sh scripts/test kubernetes tests/kube/test_tutorial.py
+# Follows docs/tutorial.md on a kubeadm cluster of three nodes, and writes what its commands print into the page.
+# Needs root.
+UPDATE_EXAMPLES=1 exec sh scripts/test kubeadm tests/kube/test_tutorial.py

@@ -65,9 +65,7 @@ def test_sighup_removes_the_unpacked_archive(tmp_path: Path) -> None:
     unpacked = tmp_path / "tmp"
     unpacked.mkdir()
 
-    # If the tests run under nohup, the program would inherit an ignored SIGHUP.
-    command = ["env", "--default-signal=HUP", *PROGRAM, "serve", str(tmp_path / "images.tar")]
-    command += ["--listen", f"127.0.0.1:{free_port()}"]
+    command = [*PROGRAM, "serve", str(tmp_path / "images.tar"), "--listen", f"127.0.0.1:{free_port()}"]
     environment = os.environ | {"TMPDIR": str(unpacked)}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as server:
         assert server.stderr is not None

@@ -22,13 +22,21 @@ def program_image(program: Path, *, layers: Mapping[int, int] | None = None, not
     blobs = [Blob.of(LAYER, _tar(program.name, program.read_bytes()))]
     for seed, size in (layers or {}).items():
         blobs.append(Blob.of(LAYER, _tar(f"filler-{seed}", random.Random(seed).randbytes(size))))
-    config = {
-        "architecture": "amd64",
-        "os": "linux",
-        "config": {"Entrypoint": [f"/{program.name}"], "Labels": {"note": note}},
-        "rootfs": {"type": "layers", "diff_ids": [blob.digest for blob in blobs]},
-    }
-    return _image(config, blobs)
+    return _runnable({"Entrypoint": [f"/{program.name}"], "Labels": {"note": note}}, blobs)
+
+
+def files_image(files: Mapping[Path, Path]) -> Artifact:
+    """Build an image of one layer, from a map of paths in the image to files on this machine."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for path, source in files.items():
+            _add(archive, str(path.relative_to("/")), source.read_bytes(), 0o755)
+    return _runnable({"Env": ["PATH=/usr/local/bin:/usr/sbin"]}, [Blob.of(LAYER, buffer.getvalue())])
+
+
+def _runnable(settings: Mapping[str, Any], layers: Sequence[Blob]) -> Artifact:
+    rootfs = {"type": "layers", "diff_ids": [blob.digest for blob in layers]}
+    return _image({"architecture": "amd64", "os": "linux", "config": settings, "rootfs": rootfs}, layers)
 
 
 def with_note(artifact: Artifact, note: str) -> Artifact:

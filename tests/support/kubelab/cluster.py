@@ -13,7 +13,8 @@ from typing import Any, Self
 
 from kubelab.archives import program_image
 from kubelab.dns import ClusterDns, SiteDns
-from kubelab.node import API_PORT, KubeNode
+from kubelab.node import KubeNode, NodeSettings
+from kubelab.platforms import K3S, Platform
 from kubelab.programs import ProgramMissingError, cni_directory, program
 from kubelab.runtime import PAUSE_IMAGE, runtime
 from lab.cgroups import Cgroup
@@ -30,17 +31,17 @@ READY_TIMEOUT = 120.0
 HELM_TIMEOUT = 180.0
 _SIZE = "12g"
 _REGISTRY, _DNS, _SITE_DNS, _FIRST_NODE = 2, 3, 4, 11
-_PROGRAMS = ("k3s", "containerd-shim-runc-v2", "coredns", "pause", "helm", "runc", "iptables", "ipset")
+_PROGRAMS = ("kubectl", "helm", "coredns", "pause", "runc", "iptables")
 
 
-def missing_for_cluster(containerd: str) -> str | None:
+def missing_for_cluster(containerd: str, platform: Platform = K3S) -> str | None:
     """Why a cluster cannot run on this machine, with the remedy; None when it can."""
     if reason := missing_for_lab():
         return reason
     try:
-        for name in _PROGRAMS:
-            program(name)
-        runtime(containerd)
+        for name in (*platform.programs, *_PROGRAMS):
+            program(name, platform.name)
+        runtime(containerd, platform.name)
         cni_directory()
     except ProgramMissingError as error:
         return str(error)
@@ -58,29 +59,31 @@ def holds_yet(condition: Callable[[], bool]) -> bool:
 class KubeCluster:
     """A context manager for a cluster of ready nodes named `n1`, `n2` and so on.
 
-    The first node is a k3s server, and the others are agents by default. The nodes reach the registry as
+    The first node is a server, and the others are agents by default. The nodes reach the registry as
     `registry.lab` and as Docker Hub, and have no configuration for it.
     """
 
-    def __init__(self, *, nodes: int, containerd: str, config: Mapping[str, object] | None = None) -> None:
+    def __init__(self, *, nodes: int, containerd: str, platform: Platform = K3S, **servers: Any) -> None:
         """Configure a cluster without starting it.
 
         Args:
             nodes: the initial number of nodes
-            containerd: `kubelab.runtime.EMBEDDED`, a version, or "debian"
-            config: extra k3s settings for the servers
+            containerd: a name that `kubelab.runtime.runtime` takes
+            platform: the distribution of Kubernetes
+            servers: fields of `NodeSettings` for the servers
         """
         self.nodes: list[KubeNode] = []
-        self.runtime = runtime(containerd)
+        self.platform = platform
+        self.runtime = runtime(containerd, platform.name)
         self._count = nodes
-        self._config = config or {}
+        self._server_options = servers
         self._servers: list[KubeNode] = []
         self._added = 0
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            self.network = stack.enter_context(Network())
+            self.network = stack.enter_context(Network(is_ipv6=self.platform.is_ipv6))
             self.directory = self._scratch(stack)
             # Kills any process that is still running after the rest of the teardown.
             stack.callback(Cgroup(self.network.prefix).delete)
@@ -90,10 +93,13 @@ class KubeCluster:
             # Under another file name, the program's layer is not shared with the tests' images.
             sandbox = Path(shutil.copy(program("pause"), self.directory / "sandbox"))
             self.push(program_image(sandbox), *PAUSE_IMAGE.removeprefix("docker.io/").split(":"))
-            self.site_dns = SiteDns(self._namespace("site", _SITE_DNS), self.directory)
+            for image in self.platform.images():
+                self.push(*image)
+            coredns = self.program("coredns")
+            self.site_dns = SiteDns(coredns, self._namespace("site", _SITE_DNS), self.directory)
             stack.callback(self.site_dns.stop)
             self.site_dns.start(self.registry.hosts_file)
-            self.dns = ClusterDns(self._namespace("dns", _DNS), self.directory, self.site_dns)
+            self.dns = ClusterDns(coredns, self._namespace("dns", _DNS), self.directory, self.site_dns)
             stack.callback(self.dns.stop)
             self._log_in()
             stack.callback(self._delete_nodes)
@@ -119,21 +125,30 @@ class KubeCluster:
         """Where the administrator's commands run. It is not a node."""
         return self.dns.namespace
 
+    @property
+    def values_file(self) -> str:
+        """The file in deploy/platforms that fits the nodes' containerd."""
+        return "k3s.yaml" if self.runtime.is_embedded else "kubeadm.yaml"
+
+    def program(self, name: str) -> Path:
+        """Return the path of a program, in the build that this cluster's platform uses."""
+        return program(name, self.platform.name)
+
     def add_nodes(self, count: int = 1, **options: Any) -> list[KubeNode]:
         """Add nodes and wait until they are ready. It takes the options of `prepare_nodes`."""
         new = self.prepare_nodes(count, **options)
         self.start_nodes(new)
         return new
 
-    def prepare_nodes(
-        self,
-        count: int = 1,
-        *,
-        role: str = "agent",
-        images: Mapping[str, Path] | None = None,
-        config: Mapping[str, object] | None = None,
-    ) -> list[KubeNode]:
-        """Add nodes that are still powered off. `images` are archives to preload on them."""
+    def prepare_nodes(self, count: int = 1, **options: Any) -> list[KubeNode]:
+        """Add nodes that are still powered off. The options are the fields of `NodeSettings`."""
+        settings = NodeSettings(**options)
+        if settings.role == "server":
+            settings = NodeSettings(**self._server_options | options)
+        files = {
+            Path("/etc/resolv.conf"): f"nameserver {self.site_dns.address}\n",
+            SYSTEM_CAS: self.registry.authority.read_text(),
+        }
         new = []
         for _ in range(count):
             self._added += 1
@@ -142,37 +157,15 @@ class KubeCluster:
             directory.mkdir()
             cgroup = Cgroup(f"{self.network.prefix}/{name}")
             namespace = self._namespace(name, _FIRST_NODE + self._added - 1)
-            node = KubeNode(name, self._added, namespace, directory, cgroup, self.runtime)
-            node.prepare(
-                role=role,
-                config={**self._config_of(role), **(config or {})},
-                files={
-                    Path("/etc/resolv.conf"): f"nameserver {self.site_dns.address}\n",
-                    SYSTEM_CAS: self.registry.authority.read_text(),
-                },
-                images=images or {},
-            )
+            node = self.platform.node(name, self._added, namespace, directory, cgroup, self.runtime)
+            joins = self.server if self._servers else None
+            node.prepare(settings, joins=joins, dns=self.dns.address, files=files)
             new.append(node)
         self.nodes += new
-        if role == "server":
+        if settings.role == "server":
             self._servers += new
         self._route_pods()
         return new
-
-    def _config_of(self, role: str) -> dict[str, object]:
-        joins = {"server": f"https://{self.server.address}:{API_PORT}"} if self._servers else {}
-        if role == "agent":
-            return joins
-        return {
-            **joins,
-            "flannel-backend": "none",
-            # These add-ons need images from the internet.
-            "disable": ["coredns", "local-storage", "metrics-server", "servicelb", "traefik"],
-            "disable-helm-controller": True,
-            "cluster-dns": self.dns.address,
-            "etcd-disable-snapshots": True,
-            **self._config,
-        }
 
     def start_nodes(self, nodes: Sequence[KubeNode]) -> None:
         """Boot nodes and wait until they are ready."""
@@ -217,7 +210,7 @@ class KubeCluster:
         return self._client("kubectl", *arguments, stdin=stdin)
 
     def helm(self, *arguments: str) -> str:
-        """Run helm as the cluster's administrator, once an API server answers: k3s may be restarting."""
+        """Run helm as the cluster's administrator, once an API server answers: it may be restarting."""
         printed: list[str] = []
 
         def has_run() -> bool:
@@ -253,7 +246,7 @@ class KubeCluster:
             raise CommandError(argv, 1, "no server has written its kubeconfig yet") from None
         # Keep the tools' caches out of the user's home directory.
         environment = (f"HOME={self.directory}", f"KUBECONFIG={kubeconfig}")
-        path = f"PATH={program('helm').parent}:{program('kubectl').parent}:{os.environ['PATH']}"
+        path = f"PATH={self.program('helm').parent}:{self.program('kubectl').parent}:{os.environ['PATH']}"
         return self.workstation.argv("env", f"--chdir={ROOT}", *environment, path, *argv)
 
     def get(self, *arguments: str) -> Any:
@@ -277,10 +270,11 @@ class KubeCluster:
     def _namespace(self, name: str, host: int) -> Namespace:
         namespace = self.network.add(name, host, open_ports=[])
         # Kubernetes uses many ports, so accept everything that a test does not block explicitly.
-        namespace.run("iptables", "-P", "INPUT", "ACCEPT")
+        namespace.run(namespace.iptables, "-P", "INPUT", "ACCEPT")
         # k3s saves and restores the whole filter table, which can bring back a rule that was just removed.
         namespace.drop_table = "mangle"
-        namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
+        if not namespace.is_ipv6:
+            namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
         return namespace
 
     def _log_in(self) -> None:

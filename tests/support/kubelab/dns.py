@@ -1,8 +1,7 @@
-"""Runs CoreDNS outside the nodes, because the CoreDNS bundled with k3s needs an image from the internet."""
+"""Runs CoreDNS outside the nodes, because each platform's own needs an image from the internet."""
 
 from pathlib import Path
 
-from kubelab.programs import program
 from lab.network import Namespace
 from lab.process import Process, wait_until
 
@@ -12,7 +11,8 @@ _READY_PORT = 8181
 class _CoreDns:
     """A DNS server, which has its own IP address."""
 
-    def __init__(self, namespace: Namespace, directory: Path) -> None:
+    def __init__(self, program: Path, namespace: Namespace, directory: Path) -> None:
+        self._program = program
         self.namespace = namespace
         self._directory = directory
         self._process: Process | None = None
@@ -27,10 +27,9 @@ class _CoreDns:
         if self._process is not None:
             return
         corefile = self._directory / f"{self.namespace.name}.corefile"
-        corefile.write_text(
-            f".:53 {{\nbind {self.address}\nerrors\nready {self.address}:{_READY_PORT}\n{plugins}\n}}\n"
-        )
-        argv = self.namespace.argv(str(program("coredns")), "-conf", str(corefile))
+        ready = f"ready {self.namespace.host}:{_READY_PORT}"
+        corefile.write_text(f".:53 {{\nbind {self.address}\nerrors\n{ready}\n{plugins}\n}}\n")
+        argv = self.namespace.argv(str(self._program), "-conf", str(corefile))
         self._process = process = Process(argv, log=corefile.with_suffix(".log"))
         wait_until(
             self._is_answering,
@@ -62,8 +61,8 @@ class SiteDns(_CoreDns):
 class ClusterDns(_CoreDns):
     """The pods' resolver, which forwards the names outside the cluster to `upstream`."""
 
-    def __init__(self, namespace: Namespace, directory: Path, upstream: SiteDns) -> None:
-        super().__init__(namespace, directory)
+    def __init__(self, program: Path, namespace: Namespace, directory: Path, upstream: SiteDns) -> None:
+        super().__init__(program, namespace, directory)
         self._upstream = upstream
 
     def start(self, kubeconfig: str) -> None:

@@ -3,7 +3,7 @@
 import os
 import shutil
 import signal
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -42,9 +42,12 @@ class Machine:
         self._init_pid = 0
         self._daemons: dict[str, Process] = {}
 
-    def prepare(self, binds: Mapping[Path, Path]) -> None:
-        """Create the machine's disk: an overlay of the host's files, plus the bind mounts in `binds`."""
-        for top in ("etc", "opt", "var"):
+    def prepare(self, binds: Mapping[Path, Path], *, writable: Sequence[str] = ()) -> None:
+        """Create the machine's disk: an overlay of the host's files, plus the bind mounts in `binds`.
+
+        The overlay covers /etc, /opt, /var and the top-level directories in `writable`.
+        """
+        for top in ("etc", "opt", "var", *writable):
             (self.directory / "upper" / top).mkdir(parents=True)
             (self.directory / "work" / top).mkdir(parents=True)
         for path in (*_PLAIN, "tmp"):

@@ -23,7 +23,7 @@ for hierarchy in "$@"; do
     esac
 done
 # A copy-on-write view of the host's files.
-for top in etc opt var; do
+for top in $(ls "$directory/work"); do
     mount -t overlay -o "lowerdir=/$top,upperdir=$directory/upper/$top,workdir=$directory/work/$top" overlay "/$top"
 done
 for path in ${plain//,/ }; do

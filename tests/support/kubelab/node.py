@@ -1,7 +1,9 @@
-"""A node: a machine that runs k3s, as a server or as an agent."""
+"""A node: a machine with a containerd and a kubelet. Each platform has a subclass."""
 
 import json
-from collections.abc import Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from kubelab.machine import BIN, Machine
@@ -12,10 +14,7 @@ from lab.network import Namespace
 from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 
 API_PORT = 6443
-_PULL_TIMEOUT = 120.0
-_CONFIG = Path("/etc/rancher/k3s/config.yaml")
-_KUBECONFIG = Path("/etc/rancher/k3s/k3s.yaml")
-_IMAGES = Path("/var/lib/rancher/k3s/agent/images")
+PULL_TIMEOUT = 120.0
 
 # The nodes share the host's memory and disk, so disable eviction and image garbage collection.
 _KUBELET = (
@@ -24,8 +23,38 @@ _KUBELET = (
 )
 
 
-class KubeNode:
+@dataclass(frozen=True, kw_only=True)
+class NodeSettings:
+    """How one node differs from the others. Flags are written as `name=value`."""
+
+    role: str = "agent"
+    """`server` or `agent`."""
+
+    labels: Sequence[str] = ()
+    taints: Sequence[str] = ()
+    """Each as `key=value:Effect`."""
+
+    kubelet_flags: Sequence[str] = ()
+    api_server_flags: Sequence[str] = ()
+    images: Mapping[str, Path] = field(default_factory=dict)
+    """Archives to import at the first start, by name."""
+
+    config: Mapping[str, object] = field(default_factory=dict)
+    """Settings in the platform's own format, which replace the lab's."""
+
+    @property
+    def all_kubelet_flags(self) -> list[str]:
+        return [*_KUBELET, *self.kubelet_flags]
+
+
+class KubeNode(ABC):
     """A Kubernetes node on a simulated machine, whose disk survives a power cut."""
+
+    archives: Path
+    """The directory of the images that are imported when the node starts."""
+
+    kubelet_drop_ins: Path
+    """The directory of further configuration files for the kubelet."""
 
     def __init__(
         self,
@@ -38,48 +67,38 @@ class KubeNode:
     ) -> None:
         self.name = name
         self.namespace = namespace
-        self.pods = f"10.42.{number}.0/24"
+        self.pods = f"fd42:{number}::/64" if namespace.is_ipv6 else f"10.42.{number}.0/24"
         self.machine = Machine(name, namespace, directory, cgroup)
         self.runtime = runtime
-        self._role = "agent"
+        self._settings = NodeSettings()
 
     @property
     def address(self) -> str:
         """The node's InternalIP."""
         return self.namespace.address
 
+    @property
+    def api_endpoint(self) -> str:
+        """The host and port of this server's API."""
+        return f"{self.namespace.host}:{API_PORT}"
+
     def prepare(
-        self,
-        *,
-        role: str,
-        config: Mapping[str, object],
-        files: Mapping[Path, str],
-        images: Mapping[str, Path],
+        self, settings: NodeSettings, *, joins: "KubeNode | None", dns: str | None, files: Mapping[Path, str]
     ) -> None:
         """Create the node's disk and configuration without starting anything.
 
         Args:
-            role: `server` or `agent`
-            config: extra k3s settings for this node
+            settings: this node's own settings
+            joins: a running server, unless this is the first node
+            dns: the address of the pods' resolver
             files: the content of further files, by path
-            images: archives to import at the first start, by name
         """
-        self._role = role
-        names = ("k3s", "runc", "pause")
-        binds = {BIN / name: program(name) for name in names}
-        binds |= {BIN / "crictl": program("k3s"), Path("/opt/cni/bin"): cni_directory()}
-        binds |= {BIN / name: path for name, path in self.runtime.programs.items()}
-        self.machine.prepare(binds)
-        everybody: dict[str, object] = {
-            "node-name": self.name,
-            "node-ip": self.address,
-            "token": "lab",
-            "kubelet-arg": _KUBELET,
-        }
-        if not self.runtime.is_embedded:
-            everybody["container-runtime-endpoint"] = f"unix://{self.runtime.socket}"
+        self._settings = settings
+        programs = {name: program(name) for name in ("runc", "pause")} | self.runtime.programs
+        binds = {BIN / name: path for name, path in (programs | self._programs()).items()}
+        self.machine.prepare(binds | {Path("/opt/cni/bin"): cni_directory()}, writable=self._writable)
         texts = {
-            _CONFIG: json.dumps({**everybody, **config}, indent=1),
+            **self._configuration(joins, dns),
             Path("/etc/cni/net.d/10-lab.conflist"): _cni_config(self.pods),
             Path("/etc/hosts"): f"127.0.0.1 localhost\n{self.address} {self.name}\n",
             **files,
@@ -87,39 +106,62 @@ class KubeNode:
         }
         for path, text in texts.items():
             self.machine.write(path, text)
-        for name, archive in images.items():
-            self.machine.copy(archive, _IMAGES / f"{name}.tar")
+        for name, archive in settings.images.items():
+            self.machine.copy(archive, self.archives / f"{name}.tar")
+
+    _writable: Sequence[str] = ()
+    """The top-level directories to which the platform writes, besides /etc, /opt and /var."""
+
+    @abstractmethod
+    def _programs(self) -> dict[str, Path]:
+        """Return the platform's programs, by name."""
+
+    @abstractmethod
+    def _configuration(self, joins: "KubeNode | None", dns: str | None) -> dict[Path, str]:
+        """Return the content of the platform's configuration files, by path."""
+
+    @abstractmethod
+    def _begin_kubernetes(self) -> None:
+        """Start the platform's services, without waiting."""
+
+    @abstractmethod
+    def start_kubernetes(self) -> None:
+        """Undo `stop_kubernetes`, and wait until images can be pulled."""
+
+    @abstractmethod
+    def stop_kubernetes(self) -> None:
+        """Stop the kubelet, the platform's own containerd and a server's API. Pods keep running."""
+
+    @abstractmethod
+    def kubeconfig(self) -> str:
+        """Return this server's admin kubeconfig, for use from outside the node."""
+
+    @abstractmethod
+    def pull(self, reference: str) -> None:
+        """Pull an image as the kubelet does, without starting a pod. Raises `CommandError` if that fails."""
+
+    @abstractmethod
+    def remove_image(self, reference: str) -> None:
+        """Remove an image and its unshared layers, as the kubelet does."""
 
     def begin_start(self) -> None:
         """Start booting the machine, without waiting."""
         self.machine.begin_boot()
 
     def finish_start(self) -> None:
-        """Start k3s, and do not wait for it."""
+        """Start Kubernetes, and do not wait for it."""
         self.machine.wait_booted()
         if not self.runtime.is_embedded:
             self._start_containerd()
-        self._begin_k3s()
-
-    def _begin_k3s(self) -> None:
-        self.machine.start("k3s", "k3s", self._role)
-
-    def start_k3s(self) -> None:
-        """Start k3s again after `stop_k3s`, and wait until images can be pulled."""
-        self._begin_k3s()
-        self._wait_containerd("k3s")
-
-    def stop_k3s(self) -> None:
-        """Stop k3s as its service does. Pods keep running, but the embedded containerd exits."""
-        self.machine.stop("k3s")
+        self._begin_kubernetes()
 
     def _start_containerd(self) -> None:
         self.machine.start("containerd", *self.runtime.argv)
         self._wait_containerd("containerd")
         # Import the images, as k3s does for its embedded containerd.
-        for archive in sorted(self.machine.path(_IMAGES).glob("*.tar")):
+        for archive in sorted(self.machine.path(self.archives).glob("*.tar")):
             ways = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
-            self.ctr("images", "import", *ways, str(_IMAGES / archive.name), timeout=_PULL_TIMEOUT)
+            self.ctr("images", "import", *ways, str(self.archives / archive.name), timeout=PULL_TIMEOUT)
 
     def _wait_containerd(self, started_by: str) -> None:
         wait_until(
@@ -135,27 +177,10 @@ class KubeNode:
         except CommandError:
             return False
 
-    def kubeconfig(self) -> str:
-        """Return this server's admin kubeconfig, for use from outside the node."""
-        text = self.machine.path(_KUBECONFIG).read_text()
-        return text.replace("127.0.0.1", self.address)
-
     def ctr(self, *arguments: str, timeout: float = WAIT_TIMEOUT) -> str:
         """Run ctr on the namespace k8s.io."""
         address = f"--address={self.runtime.socket}"
         return self.machine.run("ctr", address, "-n", "k8s.io", *arguments, timeout=timeout)
-
-    def pull(self, reference: str, *, timeout: float = _PULL_TIMEOUT) -> None:
-        """Pull an image as the kubelet does, without starting a pod."""
-        self._crictl("pull", reference, timeout=timeout)
-
-    def remove_image(self, reference: str) -> None:
-        """Remove an image and its unshared layers, as the kubelet does."""
-        self._crictl("rmi", reference)
-
-    def _crictl(self, *arguments: str, timeout: float = WAIT_TIMEOUT) -> None:
-        endpoint = f"--runtime-endpoint=unix://{self.runtime.socket}"
-        self.machine.run("crictl", endpoint, f"--timeout={timeout:g}s", *arguments, timeout=timeout)
 
     def reaches(self, address: str, port: int) -> bool:
         """Whether this node can open a TCP connection to the address and port."""
@@ -175,7 +200,8 @@ class KubeNode:
 
 def _cni_config(pods: str) -> str:
     """Return the CNI configuration for a bridge with the subnet `pods` and hostPort support."""
-    ipam = {"type": "host-local", "ranges": [[{"subnet": pods}]], "routes": [{"dst": "0.0.0.0/0"}]}
+    everywhere = "::/0" if ":" in pods else "0.0.0.0/0"
+    ipam = {"type": "host-local", "ranges": [[{"subnet": pods}]], "routes": [{"dst": everywhere}]}
     bridge = {"type": "bridge", "bridge": "cni0", "isGateway": True, "ipMasq": False, "hairpinMode": True}
     plugins = [{**bridge, "ipam": ipam}, {"type": "portmap", "capabilities": {"portMappings": True}}]
     return json.dumps({"cniVersion": "1.0.0", "name": "lab", "plugins": plugins})

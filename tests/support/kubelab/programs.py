@@ -1,25 +1,29 @@
-"""Locates the cluster's executables, which scripts/make k3s builds into .tools/ or Debian provides."""
+"""Locates the cluster's executables, which scripts/make puts into .tools/ or Debian provides."""
 
 import shutil
 from pathlib import Path
 
-from lab.containerd import TOOLS
+from lab.containerd import NEWEST, TOOLS
 
 K3S = "1.35.1"
+KUBERNETES = "1.34.3"
 COREDNS = "1.12.3"
 HELM = "3.18.4"
 SPEGEL = "0.8.1"
+SHIM = "containerd-shim-runc-v2"
+CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 
-_BUILT = {
-    "k3s": f"k3s-{K3S}",
-    "kubectl": f"k3s-{K3S}",
-    "containerd-shim-runc-v2": f"k3s-{K3S}",
-    "coredns": f"lab-coredns-{COREDNS}",
-    "helm": f"helm-{HELM}",
-    "pause": "pause",
-    "spegel": f"spegel-{SPEGEL}",
+_UPSTREAM = ("kubeadm", "kubelet", "kubectl", "kube-proxy", *CONTROL_PLANE, "helm", "coredns")
+_PLATFORMS_OWN = {
+    "k3s": {**dict.fromkeys(("k3s", "kubectl", SHIM), f"k3s-{K3S}"), "coredns": f"lab-coredns-{COREDNS}"},
+    "kubeadm": {**dict.fromkeys(_UPSTREAM, f"kubernetes-{KUBERNETES}/bin"), SHIM: f"shim-{NEWEST}"},
 }
-_DEBIAN = {"ctr": "containerd"}
+"""For each platform, the directories in .tools/ of the programs that its target of scripts/make provides."""
+
+_TARGETS = {"helm": f"helm-{HELM}", "pause": "pause", "spegel": f"spegel-{SPEGEL}"}
+"""The directories of the programs that have a target of their own."""
+
+_DEBIAN = {"ctr": "containerd", "etcd": "etcd-server"}
 _CNI_DIRECTORIES = (Path("/opt/cni/bin"), Path("/usr/lib/cni"))
 
 
@@ -27,18 +31,18 @@ class ProgramMissingError(RuntimeError):
     """A program is not on this machine; the message says how to get it."""
 
 
-def program(name: str) -> Path:
-    """Return the path of a program.
+def program(name: str, platform: str = "k3s") -> Path:
+    """Return the path of a program, in the build that a platform uses.
 
     Raises:
         ProgramMissingError: the program is not installed.
     """
-    if name in _BUILT:
-        path = TOOLS / _BUILT[name] / name
-        if path.exists():
-            return path
-        target = name if name in {"helm", "spegel"} else "k3s"
-        raise ProgramMissingError(f"{name} is not in .tools/: scripts/make {target} builds it")
+    for target, directories in ((platform, _PLATFORMS_OWN[platform]), (name, _TARGETS)):
+        if name in directories:
+            path = TOOLS / directories[name] / name
+            if path.exists():
+                return path
+            raise ProgramMissingError(f"{name} is not in .tools/: scripts/make {target} provides it")
     found = shutil.which(name)
     if found is None:
         raise ProgramMissingError(f"{name} is not installed: apt-get install {_DEBIAN.get(name, name)}")

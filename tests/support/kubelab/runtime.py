@@ -3,16 +3,18 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kubelab.programs import ProgramMissingError, program
-from lab.containerd import ContainerdMissingError, containerd_build
+from kubelab.programs import SHIM, ProgramMissingError, program
+from lab.containerd import NEWEST, ContainerdMissingError, containerd_build
 
 EMBEDDED = "k3s"
 """The version name that selects the containerd embedded in k3s."""
 
-PAUSE_IMAGE = "docker.io/rancher/mirrored-pause:3.6"
-"""The default of k3s. Nodes pull it from the lab's registry, which answers as Docker Hub."""
+STOCK = "stock"
+"""The version name that selects the newest containerd with its default config_path, as a package has it."""
 
-_SHIM = "containerd-shim-runc-v2"
+PAUSE_IMAGE = "docker.io/rancher/mirrored-pause:3.6"
+"""The default of k3s, which every platform uses. Nodes pull it from the lab's registry, as Docker Hub."""
+
 _RANCHER = Path("/var/lib/rancher/k3s/agent")
 EXTERNAL_CONFIG = Path("/etc/containerd/config.toml")
 
@@ -40,8 +42,8 @@ class Runtime:
         return ["containerd", f"--config={EXTERNAL_CONFIG}"]
 
 
-def runtime(version: str) -> Runtime:
-    """Return the containerd embedded in k3s, a version from .tools/, or the system's for "debian".
+def runtime(version: str, platform: str = "k3s") -> Runtime:
+    """Return the containerd `EMBEDDED` or `STOCK`, a version from .tools/, or the system's for "debian".
 
     Raises:
         ProgramMissingError: that version is not installed.
@@ -49,7 +51,7 @@ def runtime(version: str) -> Runtime:
     if version == EMBEDDED:
         k3s = program("k3s")
         return Runtime(
-            programs={"containerd": k3s, "ctr": k3s, _SHIM: program(_SHIM)},
+            programs={"containerd": k3s, "ctr": k3s, SHIM: program(SHIM)},
             socket=Path("/run/k3s/containerd/containerd.sock"),
             hosts=_RANCHER / "etc/containerd/certs.d",
             is_embedded=True,
@@ -61,23 +63,24 @@ def runtime(version: str) -> Runtime:
             },
         )
     try:
-        build = containerd_build(version)
+        build = containerd_build(NEWEST if version == STOCK else version)
     except ContainerdMissingError as error:
         raise ProgramMissingError(str(error)) from None
     hosts = Path("/etc/containerd/certs.d")
     # containerd 1.6 does not understand a shim of version 2.
-    own_shim = build.daemon.with_name(_SHIM)
-    shim = own_shim if own_shim.exists() else program(_SHIM)
+    own_shim = build.daemon.with_name(SHIM)
+    shim = own_shim if own_shim.exists() else program(SHIM, platform)
+    config = _external_config(None if version == STOCK else hosts, is_first=build.version.startswith("1."))
     return Runtime(
-        programs={"containerd": build.daemon, "ctr": build.ctr, _SHIM: shim},
+        programs={"containerd": build.daemon, "ctr": build.ctr, SHIM: shim},
         socket=Path("/run/containerd/containerd.sock"),
         hosts=hosts,
         is_embedded=False,
-        files={EXTERNAL_CONFIG: _external_config(hosts, is_first=build.version.startswith("1."))},
+        files={EXTERNAL_CONFIG: config},
     )
 
 
-def _external_config(hosts: Path, *, is_first: bool) -> str:
+def _external_config(hosts: Path | None, *, is_first: bool) -> str:
     # Version 1 has one CRI plugin where version 2 has two.
     if is_first:
         version, images, runtime = 2, "io.containerd.grpc.v1.cri", "io.containerd.grpc.v1.cri"
@@ -85,7 +88,5 @@ def _external_config(hosts: Path, *, is_first: bool) -> str:
     else:
         version, images, runtime = 3, "io.containerd.cri.v1.images", "io.containerd.cri.v1.runtime"
         pause = f'[plugins."{images}".pinned_images]\n  sandbox = "{PAUSE_IMAGE}"\n'
-    return (
-        f'version = {version}\n[plugins."{runtime}"]\n  {_NO_OOM_SCORE}\n{pause}'
-        f'[plugins."{images}".registry]\n  config_path = "{hosts}"\n'
-    )
+    registry = f'[plugins."{images}".registry]\n  config_path = "{hosts}"\n' if hosts else ""
+    return f'version = {version}\n[plugins."{runtime}"]\n  {_NO_OOM_SCORE}\n{pause}{registry}'

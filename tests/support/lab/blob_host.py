@@ -5,6 +5,7 @@ Usage: blob_host.py DIRECTORY ADDRESS PORT CERTIFICATE KEY. It logs in docker-re
 
 import os
 import re
+import socket
 import ssl
 import sys
 from contextlib import suppress
@@ -63,6 +64,7 @@ def serve(directory, address, port, certificate, key):
     os.chdir(directory)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate, key)
+    Server.address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with Server((address, int(port)), Handler) as server:
         server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         server.serve_forever()

@@ -26,6 +26,7 @@ API_SERVER_ADDRESS = "10.96.0.1"
 
 SUBNET = "10.77.0.0/16"
 BRIDGE_ADDRESS = "10.77.0.1"
+_IPV6_PREFIX = "fd77::"
 CONGESTION_CONTROL = "cubic"
 """Linux's default, whatever the host uses. BBR floods a shaper's queue, and can then stall for seconds."""
 
@@ -37,6 +38,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def _setns(handle: int) -> None:
     if _libc.setns(handle, _CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns: is this root?")
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 class Namespace:
@@ -54,34 +59,51 @@ class Namespace:
         self._network = network
         self._bridge_port = f"p-{short_name}"[:15]
 
+    @property
+    def is_ipv6(self) -> bool:
+        return ":" in self.address
+
+    @property
+    def host(self) -> str:
+        """The address as it is written in front of a port."""
+        return f"[{self.address}]" if self.is_ipv6 else self.address
+
+    @property
+    def iptables(self) -> str:
+        """The program that changes this namespace's firewall."""
+        return "ip6tables" if self.is_ipv6 else "iptables"
+
     def configure(self, open_ports: Sequence[int]) -> None:
         """Set up the link, the address and the firewall. `open_ports` accept TCP and UDP."""
         bridge = self._network.bridge_namespace
         veth = ("type", "veth", "peer", "name", "eth0", "netns", self.name)
         run("ip", "-n", bridge, "link", "add", self._bridge_port, *veth)
         run("ip", "-n", bridge, "link", "set", self._bridge_port, "master", "br0", "up")
+        subnet, gateway = (
+            (f"{_IPV6_PREFIX}/64", f"{_IPV6_PREFIX}1") if self.is_ipv6 else (SUBNET, BRIDGE_ADDRESS)
+        )
         commands = [
             "link set lo up",
-            f"address add {self.address}/16 dev eth0 noprefixroute",
+            f"address add {self.address}/{'64 nodad' if self.is_ipv6 else 16} dev eth0 noprefixroute",
             "link set eth0 up",
-            f"route add {SUBNET} dev eth0 congctl {CONGESTION_CONTROL}",
-            f"route add default via {BRIDGE_ADDRESS}",
+            f"route add {subnet} dev eth0 congctl {CONGESTION_CONTROL}",
+            f"route add default via {gateway}",
         ]
         run("ip", "-n", self.name, "-batch", "-", input_text="\n".join(commands) + "\n")
         rules = [
             "*filter",
             ":INPUT DROP [0:0]",
             "-A INPUT -i lo -j ACCEPT",
-            "-A INPUT -p icmp -j ACCEPT",
+            f"-A INPUT -p {'ipv6-icmp' if self.is_ipv6 else 'icmp'} -j ACCEPT",
             "-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
             *(
-                f"-A INPUT -s {SUBNET} -p {protocol} --dport {port} -j ACCEPT"
+                f"-A INPUT -s {subnet} -p {protocol} --dport {port} -j ACCEPT"
                 for port in open_ports
                 for protocol in ("tcp", "udp")
             ),
             "COMMIT",
         ]
-        run(*self.argv("iptables-restore"), input_text="\n".join(rules) + "\n")
+        run(*self.argv(f"{self.iptables}-restore"), input_text="\n".join(rules) + "\n")
 
     def argv(self, *argv: str) -> list[str]:
         """Return the command that runs `argv` in this namespace."""
@@ -115,7 +137,7 @@ class Namespace:
     def connect(self, host: str, port: int, *, timeout: float = 5.0) -> socket.socket:
         """Open a TCP connection from this namespace."""
         with self.entered():
-            link = socket.socket()
+            link = socket.socket(_family(host))
         link.settimeout(timeout)
         try:
             link.connect((host, port))
@@ -128,7 +150,7 @@ class Namespace:
     def listen(self, port: int) -> socket.socket:
         """Open a TCP listener in this namespace. Clients can connect before any call to `accept`."""
         with self.entered():
-            return socket.create_server((self.address, port))
+            return socket.create_server((self.address, port), family=_family(self.address))
 
     def datagram_socket(self) -> socket.socket:
         """Create an unbound UDP socket in this namespace."""
@@ -190,7 +212,7 @@ class Namespace:
         """Reset TCP connections to and from an address, a port, or both, until `heal`."""
         self._fault("tcp", address, port, "REJECT", "--reject-with", "tcp-reset")
         resets = ["-p", "tcp", "--tcp-flags", "RST", "RST", "-m", "comment", "--comment", _FAULT]
-        self.run("iptables", "-I", "OUTPUT", *resets, "-j", "ACCEPT")
+        self.run(self.iptables, "-I", "OUTPUT", *resets, "-j", "ACCEPT")
 
     def close_port(self, port: int, protocol: str, *, above: int = 0) -> None:
         """Drop inbound packets to a port that are larger than `above` bytes, until `heal`.
@@ -217,18 +239,20 @@ class Namespace:
         with self.listen(0) as listener:
             behind = str(listener.getsockname()[1])
             self.close_port(port, "tcp")  # blocks existing connections
-            self.run("iptables", "-I", "INPUT", *f"-p tcp --dport {behind}".split(), *comment, "-j", "ACCEPT")
+            self.run(
+                self.iptables, "-I", "INPUT", *f"-p tcp --dport {behind}".split(), *comment, "-j", "ACCEPT"
+            )
             match = f"-p tcp --dport {port}".split()
             redirect = ["-j", "REDIRECT", "--to-ports", behind]
-            self.run("iptables", "-t", "nat", "-I", "PREROUTING", *match, *comment, *redirect)
+            self.run(self.iptables, "-t", "nat", "-I", "PREROUTING", *match, *comment, *redirect)
             yield
 
     def heal(self) -> None:
         """Remove all black holes, resets, closed ports and proxies."""
         for table in {"filter", "nat", self.drop_table}:
-            for rule in self.run("iptables", "-t", table, "-S").splitlines():
+            for rule in self.run(self.iptables, "-t", table, "-S").splitlines():
                 if _FAULT in rule:
-                    self.run("iptables", "-t", table, "-D", *rule.split()[1:])
+                    self.run(self.iptables, "-t", table, "-D", *rule.split()[1:])
 
     def _fault(self, protocol: str, address: str | None, port: int | None, *target: str) -> None:
         # Exempt lo: it carries the resets that our REJECT rule sends with the peer's address.
@@ -240,7 +264,18 @@ class Namespace:
     def _insert_fault(self, chain: str, match: Sequence[str], *target: str) -> None:
         table = self.drop_table if target[0] == "DROP" else "filter"
         self.run(
-            "iptables", "-t", table, "-I", chain, *match, "-m", "comment", "--comment", _FAULT, "-j", *target
+            self.iptables,
+            "-t",
+            table,
+            "-I",
+            chain,
+            *match,
+            "-m",
+            "comment",
+            "--comment",
+            _FAULT,
+            "-j",
+            *target,
         )
 
     def bytes_sent(self) -> int:
@@ -251,7 +286,8 @@ class Namespace:
 class Network:
     """The bridge and every namespace on it; a context manager that removes them all."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_ipv6: bool = False) -> None:
+        self._is_ipv6 = is_ipv6
         self.prefix = f"sg{os.urandom(3).hex()}"
         self.bridge_namespace = f"{self.prefix}-sw"
         self._namespaces: list[Namespace] = []
@@ -262,6 +298,7 @@ class Network:
             "link add br0 type bridge",
             f"address add {BRIDGE_ADDRESS}/16 dev br0",
             f"address add {API_SERVER_ADDRESS}/32 dev br0",
+            *([f"address add {_IPV6_PREFIX}1/64 nodad dev br0"] if self._is_ipv6 else []),
             "link set br0 up",
         ]
         try:
@@ -289,12 +326,13 @@ class Network:
             raise ExceptionGroup("namespaces left behind", failures)
 
     def add(self, short_name: str, host: int, *, open_ports: Sequence[int]) -> Namespace:
-        """Add a namespace at 10.77.(host / 256).(host % 256). It is removed with the network."""
+        """Add a namespace at 10.77.(host / 256).(host % 256) or fd77::host. It goes with the network."""
         if not re.fullmatch(r"[a-z0-9]{1,8}", short_name):
             raise ValueError(
                 f"a namespace's short name is 1 to 8 small letters and digits, not {short_name!r}"
             )
-        namespace = Namespace(self, short_name, f"10.77.{host // 256}.{host % 256}")
+        address = f"{_IPV6_PREFIX}{host}" if self._is_ipv6 else f"10.77.{host // 256}.{host % 256}"
+        namespace = Namespace(self, short_name, address)
         run("ip", "netns", "add", namespace.name)
         self._namespaces.append(namespace)
         namespace.configure(open_ports)

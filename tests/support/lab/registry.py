@@ -20,7 +20,7 @@ HOST = "registry.lab"
 """The registry's name in image references. Only a `StockRegistry` is found without a hosts.toml."""
 
 _LINE = re.compile(
-    r'^(?P<client>[\d.]+) - - \[[^]]*\] "(?P<method>[A-Z]+) (?P<path>\S+) HTTP/[\d.]+" '
+    r'^(?P<client>[\da-f.:]+) - - \[[^]]*\] "(?P<method>[A-Z]+) (?P<path>\S+) HTTP/[\d.]+" '
     r'(?P<status>\d+) (?P<size>\d+) "[^"]*" "(?P<agent>[^"]*)"$',
     re.MULTILINE,
 )
@@ -145,7 +145,7 @@ class Registry:
         self.stop()
 
     def _settings(self) -> str:
-        return _CONFIG.format(storage=self._storage, address=self.namespace.address, port=self.port)
+        return _CONFIG.format(storage=self._storage, address=self.namespace.host, port=self.port)
 
     def _connect(self, timeout: float) -> http.client.HTTPConnection:
         return self.namespace.http(self.namespace.address, self.port, timeout=timeout)
