@@ -28,6 +28,12 @@ NO_POD_LABELS: Final = {
 """A node with one of these labels runs the mirror as a systemd unit, or cannot run it at all."""
 
 _STARTING: Final = frozenset({"ContainerCreating", "PodInitializing"})
+_END_UNKNOWN: Final = frozenset({"Unknown", "ContainerStatusUnknown"})
+"""The reasons that a container gets if it is gone when the runtime starts, as after a power cut."""
+
+_SIGNALLED: Final = frozenset({128 + 9, 128 + 15})
+"""The exit codes after SIGKILL and SIGTERM."""
+
 _AUTOMATIC_TAINTS: Final = "node.kubernetes.io/"
 """The prefix of the taints that the pods of every DaemonSet tolerate."""
 
@@ -56,12 +62,18 @@ def check_pod(
         )
     if "deletionTimestamp" in pod["metadata"]:
         return PodProblem(node, "warn", "terminating", "it is being replaced or removed", describe)
+    starting_since = unix_time(pod["metadata"]["creationTimestamp"])
     for container in [*status.get("initContainerStatuses", []), *status.get("containerStatuses", [])]:
         waiting = container["state"].get("waiting", {})
         if waiting.get("reason", "CrashLoopBackOff") not in {*_STARTING, "CrashLoopBackOff"}:
             return PodProblem(node, "fail", "pending", _reason(waiting), describe)
         ended = container["state"].get("terminated") or container.get("lastState", {}).get("terminated")
-        if ended and (ended["exitCode"] or waiting.get("reason") == "CrashLoopBackOff"):
+        if ended and _ended_with_node(ended, status):
+            times = ended.get("finishedAt"), container["state"].get("running", {}).get("startedAt")
+            starting_since = max([starting_since, *map(unix_time, filter(None, times))])
+            if now - starting_since < START_GRACE:
+                warnings = []  # A node that boots reports errors that pass.
+        elif ended and (ended["exitCode"] or waiting.get("reason") == "CrashLoopBackOff"):
             previous = "" if "terminated" in container["state"] else " --previous"
             logs = f"see `{kubectl} logs {mirror.name} -c {container['name']}{previous}`"
             if not container["ready"]:
@@ -70,7 +82,7 @@ def check_pod(
                 return PodProblem(node, "warn", "ready after a crash", _crash(container["name"], ended), logs)
     if mirror.is_ready:
         return None
-    level = "warn" if now - unix_time(pod["metadata"]["creationTimestamp"]) < START_GRACE else "fail"
+    level = "warn" if now - starting_since < START_GRACE else "fail"
     if mirror.started_at is not None:
         remedy = f"see `{PROGRAM} status --node {node}`"
         return PodProblem(node, level, "not ready", "its readiness probe has not passed", remedy)
@@ -81,6 +93,20 @@ def check_pod(
     ]
     reason = _reason(unscheduled[0] if unscheduled else status) or _latest_warning(pod, warnings)
     return PodProblem(node, "fail" if reason else level, "pending", reason or "it is starting", describe)
+
+
+def _ended_with_node(ended: Json, pod_status: Json) -> bool:
+    """Return whether a container was stopped by a power cut or a reboot, which is no crash."""
+    if ended.get("reason") in _END_UNKNOWN:
+        return True
+    if ended["exitCode"] not in _SIGNALLED or ended.get("reason") == "OOMKilled":
+        return False
+    # A shutdown kills the pod's sandbox too. A failed liveness probe does not.
+    return any(
+        one["type"] == "PodReadyToStartContainers"
+        and (one.get("lastTransitionTime") or "") >= (ended.get("finishedAt") or "")
+        for one in pod_status.get("conditions", [])
+    )
 
 
 def _reason(state: Json) -> str:

@@ -47,6 +47,38 @@ def test_a_crash_is_reported_for_a_while_after_the_mirror_is_back():
     assert verdict(recovered, age=1000) is None
 
 
+def after_restart(code, reason, *, sandbox_at, **pod):
+    pod = mirror_pod(
+        "n1", last={"terminated": {"exitCode": code, "reason": reason, "finishedAt": at(90)}}, **pod
+    )
+    sandbox = {"type": "PodReadyToStartContainers", "status": "True", "lastTransitionTime": at(sandbox_at)}
+    pod["status"]["conditions"].append(sandbox)
+    return pod
+
+
+@pytest.mark.parametrize(
+    ("code", "reason", "sandbox_at", "is_crash"),
+    [
+        (255, "Unknown", 0, False),
+        (137, "ContainerStatusUnknown", 0, False),
+        (137, "Error", 95, False),
+        (137, "Error", 0, True),
+        (137, "OOMKilled", 95, True),
+        (255, "Error", 95, True),
+    ],
+)
+def test_a_power_cut_or_a_reboot_is_no_crash(code, reason, sandbox_at, is_crash):
+    assert bool(verdict(after_restart(code, reason, sandbox_at=sandbox_at))) == is_crash
+
+
+def test_after_a_reboot_an_old_pod_gets_time_to_start():
+    pod = after_restart(255, "Unknown", sandbox_at=95, state=CREATING)
+    warnings = [event(50, "NodeNotReady", "Node is not ready", uid="mirror-n1")]
+
+    assert verdict(pod, warnings=warnings)[1:] == ("warn", "pending", "it is starting")
+    assert verdict(pod, warnings=warnings, age=200)[1] == "fail"
+
+
 def test_the_status_of_a_pod_on_a_dead_node_is_not_trusted():
     assert verdict(mirror_pod("n1"), down=["n1"])[1:] == ("fail", "unreachable", "the node is not ready")
 
