@@ -9,11 +9,12 @@ target      what those flags select
 doctor      `doctor`, with the state of the mirror's pods added
 pod_checks  why a node has no working mirror pod
 why         `why POD`
-kubelet     reads the kubelet's account of a pod's pulls from its events
+kubelet     reads the kubelet's account of a pod's pulls from its status and events
 diagnosis   combines that account with the mirror's
 dashboard   `dashboard`
 releases    finds the releases and their pods
 kubectl     runs kubectl, and explains its failures
+login       runs the kubeconfig's credential plugin, once for a command
 session     one `kubectl exec`: the laptop's end
 in_pod      one `kubectl exec`: the pod's end
 output      prints text, sizes and times

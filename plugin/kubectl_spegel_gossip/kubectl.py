@@ -7,12 +7,14 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
 import click
 
+from kubectl_spegel_gossip.login import Login, LoginError, needs_login
 from kubectl_spegel_gossip.output import print_line
 
 Json = dict[str, Any]
@@ -22,7 +24,13 @@ REQUEST_TIMEOUT: Final = 10
 
 PROMPT_DELAY: Final = 2.0
 
+_NO_PREFERENCES: Final = {"KUBERC": "off"}
+"""A user's kuberc gives default flags to kubectl's commands, which would change what our calls return."""
+
 _FIRST_TIMEOUT = re.compile(r"server API group list.*(i/o timeout|Client\.Timeout|deadline exceeded)")
+_ASKS_FOR_USER: Final = "Please enter Username"
+"""What kubectl prints if the context has no credentials. API servers accept no passwords."""
+
 _FORBIDDEN = re.compile(r'cannot (\w+) resource "([^"]+)"(?:.* in the namespace "([^"]+)")?')
 _UNREACHABLE = re.compile(r"Unable to connect to the server|The connection to the server|Client\.Timeout")
 _LOG_LINE = re.compile(r"[EWI]\d{4} ")
@@ -45,16 +53,22 @@ class Kubectl:
     context: str
     server: str
     default_namespace: str
+    login: Login | None = None
 
     @classmethod
     def from_kubeconfig(cls, *, kubeconfig: str | None, context: str | None) -> Kubectl:
         argv = _argv(kubeconfig)
-        done = _run(*argv, "config", "view", "--minify", "--output=json", f"--context={context or ''}")
+        flags = "--minify", "--flatten", "--output=json", f"--context={context or ''}"
+        done = _run(*argv, "config", "view", *flags)
         if done.returncode == 0:
             config = json.loads(done.stdout)
             chosen, server = config["contexts"][0], config["clusters"][0]["cluster"]["server"]
             namespace = chosen["context"].get("namespace") or "default"
-            return cls((*argv, f"--context={chosen['name']}"), chosen["name"], server, namespace)
+            in_context, login = f"--context={chosen['name']}", None
+            if needs_login(config):
+                login = Login(config, kubectl=(*argv, in_context), kubeconfig=kubeconfig)
+                argv = _argv(login.kubeconfig)
+            return cls((*argv, in_context), chosen["name"], server, namespace, login)
         if not (kubeconfig or context) and "KUBERNETES_SERVICE_HOST" in os.environ:
             return cls(argv, "in-cluster", "", "default")
         cause = (
@@ -66,6 +80,13 @@ class Kubectl:
             f"cannot choose a cluster ({cause}): set KUBECONFIG, or give --context with a "
             "name from `kubectl config get-contexts`"
         )
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment for `argv`. This may wait until the user has logged in."""
+        try:
+            return os.environ | _NO_PREFERENCES | (self.login.environment() if self.login else {})
+        except LoginError as exc:
+            raise self._no_credentials(str(exc)) from exc
 
     def items(self, kind: str, *flags: str, namespace: str | None = None) -> list[Json]:
         """List objects in one namespace, or in all."""
@@ -83,17 +104,28 @@ class Kubectl:
         return [line.partition("/")[2] for line in lines]
 
     def pod(self, name: str, *, namespace: str) -> Json | None:
-        found = self._get(
-            "pod", "--output=json", f"--namespace={namespace}", "--ignore-not-found", "--", name
-        )
+        """Return a pod, with the right either to get or to list it."""
+        try:
+            found = self._get(
+                "pod", "--output=json", f"--namespace={namespace}", "--ignore-not-found", "--", name
+            )
+        except ForbiddenError:
+            listed = self.items_if_allowed("pods", field_selector("metadata.name", name), namespace=namespace)
+            if listed is None:
+                raise
+            return next(iter(listed), None)
         return dict(json.loads(found)) if found.strip() else None
 
     def _get(self, *arguments: str) -> str:
         # With this flag, kubectl would ignore the service account of the pod that it runs in.
         timeout = [f"--request-timeout={REQUEST_TIMEOUT}s"] if self.server else []
-        done = _run(*self.argv, "get", *timeout, *arguments)
+        done = _run(*self.argv, "get", *timeout, *arguments, environment=self.environment())
+        if done.stdout.startswith(_ASKS_FOR_USER):
+            raise self._no_credentials("its user has none")
         if done.returncode:
-            raise self.explain(done.stderr) or click.ClickException(
+            # A proxy in front of the API server has its own words for a refusal.
+            error = ForbiddenError if "(Forbidden)" in done.stderr else click.ClickException
+            raise self.explain(done.stderr) or error(
                 f"kubectl failed ({error_line(done.stderr)}): check `kubectl get pods` in context "
                 f"{self.context}"
             )
@@ -110,9 +142,7 @@ class Kubectl:
                 "that right, or choose another --context"
             )
         if "You must be logged in" in message or "getting credentials" in message:
-            return ClusterError(
-                f"context {self.context} has no valid credentials ({message}): log in to the cluster again"
-            )
+            return self._no_credentials(message)
         if _UNREACHABLE.search(message):
             cause = "connection refused" if "was refused" in message else message.partition(": ")[2]
             return ClusterError(
@@ -120,6 +150,11 @@ class Kubectl:
                 "network or VPN, or choose another --context"
             )
         return None
+
+    def _no_credentials(self, cause: str) -> ClusterError:
+        return ClusterError(
+            f"context {self.context} has no valid credentials ({cause}): log in to the cluster again"
+        )
 
 
 def context_names(kubeconfig: str | None) -> list[str]:
@@ -133,10 +168,11 @@ def _argv(kubeconfig: str | None) -> tuple[str, ...]:
     return program, *([f"--kubeconfig={os.path.expanduser(kubeconfig)}"] if kubeconfig else [])  # noqa: PTH111
 
 
-def _run(*argv: str) -> subprocess.CompletedProcess[str]:
-    """Run kubectl, and capture its output. While it waits, show what it says, such as a prompt to log in."""
+def _run(*argv: str, environment: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    """Run kubectl, and capture its output. While it waits, show what it says, such as a wrapper's prompt."""
     shown = 0
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:  # noqa: S603
+    environment = environment or os.environ | _NO_PREFERENCES
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment) as process:  # noqa: S603
         while True:
             try:
                 stdout, stderr = (
@@ -145,6 +181,8 @@ def _run(*argv: str) -> subprocess.CompletedProcess[str]:
                 return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
             except subprocess.TimeoutExpired as exc:
                 lines = (exc.stderr or b"").decode(errors="replace").splitlines()
+                if (exc.stdout or b"").startswith(_ASKS_FOR_USER.encode()):
+                    process.kill()
             if any(map(_FIRST_TIMEOUT.search, lines)):
                 # kubectl would try four more times.
                 process.kill()

@@ -29,6 +29,12 @@ class Target:
             release_name=self.release_name or str(self.release),
         )
 
+    def on_node(self, node: str) -> Target:
+        """Return a target for a node's mirror in any namespace, which needs no second login."""
+        target = replace(self, namespace=None, node=node)
+        vars(target)["kubectl"] = self.kubectl
+        return target
+
     @cached_property
     def kubectl(self) -> Kubectl:
         return Kubectl.from_kubeconfig(kubeconfig=self.kubeconfig, context=self.context)

@@ -74,6 +74,8 @@ class FakeCluster:
             f"PATH={self.directory}",
             f"FAKE_CLUSTER={self.directory}/cluster.json",
             f"PYTHONPATH={PLUGIN}",
+            f"HOME={self.directory}",
+            f"TMPDIR={self.directory}",
         ]
         source = f"from kubectl_spegel_gossip.main import {entry_point}; {entry_point}()"
         return Laptop(["env", "-i", "TERM=xterm", *environment, sys.executable, "-c", source])

@@ -13,7 +13,9 @@ import sys
 
 def forbid(cluster, verb, resource, namespace):
     allowed = cluster.get("rights")
-    if allowed is not None and [resource, namespace] not in allowed:
+    if allowed is not None and not any(
+        [one, namespace] in allowed for one in (resource, f"{verb} {resource}")
+    ):
         where = f'in the namespace "{namespace}"' if namespace else "at the cluster scope"
         sys.exit(
             f'Error from server (Forbidden): {resource} is forbidden: User "ada" cannot {verb} resource '
@@ -59,13 +61,36 @@ def execute(cluster, flags, pod, argv):
     sys.exit(f"command terminated with exit code {code}" if code else 0)
 
 
+def apply_kuberc(kuberc, verb, flags):
+    if kuberc.get("credentialPluginPolicy") == "DenyAll":
+        sys.exit('Unable to connect to the server: getting credentials: plugin "login" not allowed')
+    return kuberc.get(verb, {}) | flags
+
+
+def authenticate(user, flags):
+    """Run the credential plugin. The server accepts the token `valid`."""
+    import subprocess
+
+    if "kubeconfig" in flags:
+        with open(flags["kubeconfig"]) as file:
+            user = json.load(file)["users"][0]["user"]
+    if not user:
+        os.write(1, b"Please enter Username: ")
+        sys.stdin.readline()
+        sys.exit("error: EOF")
+    plugin = user["exec"]
+    done = subprocess.run([plugin["command"], *plugin["args"]], stdout=subprocess.PIPE, check=False)
+    if done.returncode or b'"token": "valid"' not in done.stdout:
+        sys.exit("error: You must be logged in to the server (Unauthorized)")
+
+
 def main(arguments):
     with open(os.environ["FAKE_CLUSTER"]) as file:
         cluster = json.load(file)
     end = arguments.index("--") if "--" in arguments else len(arguments)
     own, rest = arguments[:end], arguments[end + 1 :]
     flags = dict(one[2:].partition("=")[::2] for one in own if one.startswith("--"))
-    verb, subject = (one for one in own if not one.startswith("--"))
+    verb, subject, *_ = [*(one for one in own if not one.startswith("--")), ""]
     if subject == "get-contexts":
         return "prod\nstaging"
     context = flags["context"] or "prod"
@@ -73,7 +98,14 @@ def main(arguments):
         sys.exit(f"error: cannot locate context {context}")
     if verb == "config":
         contexts, server = [{"name": context, "context": {}}], {"server": f"https://{context}.test:6443"}
-        return json.dumps({"contexts": contexts, "clusters": [{"cluster": server}]})
+        users = [{"name": "ada", "user": cluster.get("user", {})}]
+        return json.dumps({"contexts": contexts, "clusters": [{"cluster": server}], "users": users})
+    if "kuberc" in cluster and os.environ.get("KUBERC") != "off":
+        flags = apply_kuberc(cluster["kuberc"], verb, flags)
+    if "user" in cluster:
+        authenticate(cluster["user"], flags)
+    if verb == "version":
+        return ""
     if "says_and_waits" in cluster:
         os.write(2, f"{cluster['says_and_waits']}\n".encode())
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -67,6 +67,9 @@ class Job:
     def resize(self, columns: int) -> None:
         termios.tcsetwinsize(self._keyboard, (30, columns))
 
+    def type_line(self, text: str) -> None:
+        os.write(self._keyboard, f"{text}\n".encode())
+
     def press_ctrl_c(self) -> None:
         """Without a terminal, signal the process group, as a shell does for a pipeline."""
         if self._has_terminal:
