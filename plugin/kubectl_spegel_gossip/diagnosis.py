@@ -18,6 +18,9 @@ TIME_TOLERANCE: Final = 2.0
 """Seconds by which the two accounts may differ. Kubernetes rounds its times down to whole seconds."""
 
 _DENIED = re.compile(r"(?i)\b(401|403|unauthorized|denied|authorization failed)\b")
+_CHECK_LOGIN: Final = "check the image name and the pod's imagePullSecrets"
+"""The remedy for a refusal, which `doctor IMAGE` gives too."""
+
 _NO_CAUSE = re.compile(r" comes from the registry: |so it cannot test the registry")
 """Findings that explain neither a failure nor a delay: a bypass, and a CA that only the mirror lacks."""
 
@@ -29,6 +32,9 @@ class MirrorAccount:
     started_at: float | None = None
     absence: str = ""
     """Why the mirror cannot be asked, if that is so."""
+
+    is_forbidden: bool = False
+    """Whether the user lacks the rights to ask the mirror, which says nothing about the mirror itself."""
 
     explained: Json | None = None
     """The output of `explain --json`."""
@@ -47,6 +53,7 @@ class Diagnosis:
     state: PullState
     level: str
     waited_s: float | None
+    is_estimate: bool
     source: str
     upstream: int | None
     peers: int | None
@@ -56,11 +63,13 @@ class Diagnosis:
     error: str
 
 
-def diagnose(pull: KubeletPull, mirror: MirrorAccount, *, node: str) -> Diagnosis:
+def diagnose(
+    pull: KubeletPull, mirror: MirrorAccount, *, node: str, missing_secrets: Sequence[str] = ()
+) -> Diagnosis:
     record, waited = record_of(pull, mirror), pull.waited(mirror.now)
     level, reason, remedy = "ok", "", ""
     if pull.state is PullState.FAILED:
-        level, (reason, remedy) = "fail", _why_failed(pull, mirror)
+        level, (reason, remedy) = "fail", _why_failed(pull, mirror, missing_secrets)
     elif (waited or _duration(record)) >= SLOW_SECONDS:
         level, (reason, remedy) = "warn", _why_slow(pull, mirror, record, node)
     elif record is None and (bypass := _bypass(pull, mirror, record)):
@@ -71,6 +80,7 @@ def diagnose(pull: KubeletPull, mirror: MirrorAccount, *, node: str) -> Diagnosi
         state=pull.state,
         level=level,
         waited_s=None if waited is None else round(waited, 3),
+        is_estimate=pull.is_estimate,
         source=_source(pull, mirror, record),
         upstream=record["upstream"] if record else None,
         peers=record["peers"] if record else None,
@@ -136,6 +146,8 @@ def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> st
             else "the registry, unless an earlier mirror served it"
         )
         return f"{guess}: {when}"
+    if mirror.is_forbidden:
+        return ""
     if _bypass(pull, mirror, record):
         return "the registry, without the mirror"
     if pull.state is PullState.PULLING:
@@ -155,15 +167,32 @@ def _received(record: Json) -> str:
     return (received or "nothing") + ("" if record["state"] in {"whole", "unpacking"} else " so far")
 
 
-def _why_failed(pull: KubeletPull, mirror: MirrorAccount) -> tuple[str, str]:
+def _why_failed(pull: KubeletPull, mirror: MirrorAccount, missing_secrets: Sequence[str]) -> tuple[str, str]:
     """Prefer the mirror's probe of the registry, because containerd reports only the first host's error."""
     found = _mirror_reasons(mirror)
     suggestion = next((remedy for reason, remedy in found if reason.startswith("no node has")), None)
     causes = [cause for cause in found if not cause[0].startswith(("no node has", "the registry serves"))]
-    login = "the image name and the pod's imagePullSecrets"
-    fallback = f"check {login}" if _DENIED.search(pull.error) else "check the image name and the registry"
+    fallback = _remedy_for(pull.error, otherwise="check the image name and the registry")
     reason, remedy = causes[0] if causes else (pull.error, fallback)
+    if missing_secrets and remedy.startswith(_CHECK_LOGIN):
+        return describe_missing(missing_secrets)
     return reason, suggestion or remedy
+
+
+def describe_missing(secrets: Sequence[str]) -> tuple[str, str]:
+    """Return the problem of a pod that names pull secrets that do not exist, and its remedy."""
+    noun, pronoun = ("secrets", "them") if secrets[1:] else ("secret", "it")
+    return (
+        f"the kubelet did not find the pull {noun} {format_names(secrets)}",
+        f"create {pronoun} in the pod's namespace, or correct the imagePullSecrets of the pod or its service "
+        "account",
+    )
+
+
+def _remedy_for(error: str, *, otherwise: str) -> str:
+    if _DENIED.search(error):
+        return _CHECK_LOGIN
+    return "check the image name, and that it has been pushed" if error.endswith("not found") else otherwise
 
 
 def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, node: str) -> tuple[str, str]:
@@ -172,14 +201,13 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
     unexplained = (pull.waited(mirror.now) or 0.0) - pull.retrying - pull.queued - download - unpacking
     longest = max(pull.retrying, pull.queued, download, unpacking, unexplained)
     took = format_seconds(longest)
-    if longest == pull.retrying or (
-        longest == unexplained and pull.state is PullState.PULLING and pull.failures
-    ):
+    is_end_unknown = pull.state is PullState.PULLING or pull.is_estimate
+    if longest == pull.retrying or (longest == unexplained and is_end_unknown and pull.failures):
         failed = format_count(pull.failures, "failed attempt")
-        return (
-            f"{failed} and the kubelet's back-off took {took}",
-            "check the registry and the network path to it",
-        )
+        if pull.is_estimate:
+            failed, took = f"at least {failed}", "most of that time"
+        remedy = _remedy_for(pull.error, otherwise="check the registry and the network path to it")
+        return f"{failed} and the kubelet's back-off took {took}", remedy
     if longest == pull.queued:
         remedy = (
             "set serializeImagePulls: false in the kubelet's configuration, or raise maxParallelImagePulls"
@@ -192,6 +220,12 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
         )
     if mirror.absence:
         return mirror.absence, f"see `{PROGRAM} doctor`"
+    if mirror.is_forbidden:
+        size = f"{format_bytes(pull.size)} " if pull.size else ""
+        reason = f"downloading and unpacking {size}took {'at most ' * pull.is_estimate}{took}"
+        if pull.state is PullState.PULLING:
+            reason = "it is being downloaded or unpacked, or waits behind other pulls on the node"
+        return reason, "ask an administrator to run this command, which shows where the time went"
     if longest != unpacking and (bypass := _bypass(pull, mirror, record)):
         return f"it had to come from the registry, because {bypass['why']}", bypass["remedy"]
     if found := _mirror_reasons(mirror):

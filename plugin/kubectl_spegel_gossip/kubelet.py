@@ -1,4 +1,8 @@
-"""Reads the kubelet's account of a pod's pulls from the pod's status and events, without I/O."""
+"""Reads the kubelet's account of a pod's pulls from the pod's status and events, without I/O.
+
+The status decides whether an image has arrived, and the events only add times and causes. Any event can be
+missing: they expire, and the kubelet drops most of a pod's events after about 25 of one type.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +17,32 @@ from kubectl_spegel_gossip.kubectl import Json, unix_time
 EVENT_TTL: Final = 3600.0
 """Seconds for which an API server keeps events by default."""
 
+SECRET_EVENT_LEAD: Final = 60.0
+"""Seconds by which the event about a missing pull secret may precede the failure that it explains."""
+
 _PULL_ERRORS: Final = frozenset(
-    {"ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "ImageInspectError"}
+    {
+        "ErrImagePull",
+        "ImagePullBackOff",
+        "ErrImageNeverPull",
+        "InvalidImageName",
+        "ImageInspectError",
+        "RegistryUnavailable",
+        "SignatureValidationFailed",
+    }
 )
+_AFTER_PULL = re.compile(r"CrashLoopBackOff|(?:Create|Run)Container\w*Error|\w+HookError")
+"""The reasons for which a container waits although it has its image."""
+
+_COMBINED: Final = "(combined from similar events)"
+_SECRET_NAMES = re.compile(r"pull secrets \(([^)]*)\)")
 _ERROR_EVENTS: Final = frozenset({"Failed", "InspectFailed", "ErrImageNeverPull"})
 _PULLED_IN = re.compile(r'" in (\S+) \((\S+) including waiting\)(?:\. Image size: (\d+))?')
 _GO_DURATION = re.compile(r"([\d.]+)(h|ms|m|s)")
 _SECONDS: Final = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 _WRAPPING = re.compile(
     r'(?:\(combined from similar events\)|Back-off pulling image "[^"]*"|ErrImagePull'
-    r'|[Ff]ailed to (?:pull image|pull and unpack image|resolve reference) "[^"]*"): '
+    r'|[Ff]ailed to (?:pull image|pull and unpack image|resolve reference) "[^"]*")(?:: |$)'
     r"|rpc error: code = \w+ desc = "
 )
 """What the kubelet and containerd put in front of the cause of a failed pull."""
@@ -39,7 +59,7 @@ class PullState(StrEnum):
 
     FAILED = "failed"
     UNKNOWN = "unknown"
-    """The container has its image, but the events have expired."""
+    """The pull is over, but no event tells how it went."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,6 +85,9 @@ class KubeletPull:
     retrying: float = 0.0
     """Seconds that failed attempts and the back-off after them took."""
 
+    is_estimate: bool = False
+    """Whether the container's start stands in for the end of the pull, whose event is missing."""
+
     failures: int = 0
     error: str = ""
     size: int | None = None
@@ -79,10 +102,7 @@ class KubeletPull:
 
 def pulls_of(pod: Json, events: Sequence[Json]) -> list[KubeletPull]:
     """Return one pull for each image of the pod, in the order in which the kubelet needs them."""
-    spec, metadata = pod["spec"], pod["metadata"]
-    # Events outlive their pod, and the next pod may have the same name. A static pod has a second UID.
-    uids = {metadata["uid"], metadata.get("annotations", {}).get("kubernetes.io/config.mirror")}
-    own = sorted((one for one in events if one["involvedObject"].get("uid", "") in uids), key=_first_at)
+    spec, own = pod["spec"], _own_events(pod, events)
     users: dict[str, list[str]] = {}
     for volume in spec.get("volumes", []):
         if "image" in volume:
@@ -91,6 +111,25 @@ def pulls_of(pod: Json, events: Sequence[Json]) -> list[KubeletPull]:
         for container in spec.get(kind, []):
             users.setdefault(container["image"], []).append(container["name"])
     return [_pull(pod, KubeletPull(image=image, containers=names), own) for image, names in users.items()]
+
+
+def missing_pull_secrets(pod: Json, events: Sequence[Json]) -> list[str]:
+    """Return the pull secrets that the kubelet did not find, unless a later pull failed with all of them."""
+    own = _own_events(pod, events)
+    reports = [one for one in own if one.get("reason") == "FailedToRetrieveImagePullSecret"]
+    if not reports:
+        return []
+    latest = max(reports, key=_last_at)
+    failed_at = max((_last_at(one) for one in own if one.get("reason") == "Failed"), default=0.0)
+    names = _SECRET_NAMES.search(latest.get("message", ""))
+    return names[1].split(", ") if names and failed_at <= _last_at(latest) + SECRET_EVENT_LEAD else []
+
+
+def _own_events(pod: Json, events: Sequence[Json]) -> list[Json]:
+    # Events outlive their pod, and the next pod may have the same name. A static pod has a second UID.
+    metadata = pod["metadata"]
+    uids = {metadata["uid"], metadata.get("annotations", {}).get("kubernetes.io/config.mirror")}
+    return sorted((one for one in events if one["involvedObject"].get("uid", "") in uids), key=_first_at)
 
 
 def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPull:
@@ -107,33 +146,72 @@ def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPu
         failures=sum(one.get("count") or 1 for one in errors),
         error=_cause(max(errors, key=_last_at)["message"]) if errors else "",
     )
-    waiting = [one["state"].get("waiting", {}) for one in statuses]
-    if stuck := next((one for one in waiting if one.get("reason") in _PULL_ERRORS), None):
-        error = pull.error or _cause(stuck.get("message") or stuck["reason"])
-        return replace(pull, state=PullState.FAILED, error=error)
-    if pulled := [one for one in events if one.get("reason") == "Pulled"]:
-        # Another container of the pod may have found the image present within the same second.
-        event = next((one for one in pulled if "already present" not in one["message"]), pulled[0])
-        if "already present" not in event["message"]:
-            return _succeeded(
-                pull, event, has_retried=any(_first_at(one) <= _first_at(event) for one in errors)
-            )
-        # After a restart, the image is present because of a pull whose events may have expired.
-        if not _may_have_expired(pod, pod_events, statuses):
-            return replace(pull, state=PullState.PRESENT)
-    elif pull.began_at is not None:
-        return replace(pull, state=PullState.PULLING)
-    states = [
-        state for one in statuses for state in (*one["state"].values(), *one.get("lastState", {}).values())
-    ]
-    starts = [unix_time(state["startedAt"]) for state in states if state.get("startedAt")]
-    if not (pull.image_id or starts or pod["status"].get("phase") == "Running"):
+    if stuck := next((one for one in statuses if _waits_for(one) in _PULL_ERRORS), None):
+        return _failed(pull, stuck)
+    started_at = min((at for one in statuses for at in _run_times(one, "startedAt")), default=None)
+    if started_at is not None and any(one.get("restartCount") for one in statuses):
+        # A restart pulls again, and its events may be the only ones that got through.
+        events = [one for one in events if _first_at(one) <= started_at]
+    pulled = [one for one in events if one.get("reason") == "Pulled"]
+    # Another container of the pod may have found the image present within the same second.
+    if event := next((one for one in pulled if "already present" not in one["message"]), None):
+        return _succeeded(pull, event, has_retried=any(_first_at(one) <= _first_at(event) for one in errors))
+    if pulled and pull.began_at is None and not _may_have_expired(pod, pod_events, statuses):
+        return replace(pull, state=PullState.PRESENT)
+    phase = pod["status"].get("phase")
+    has_arrived = (
+        bool(pulled or pull.image_id or started_at)
+        or any(_AFTER_PULL.fullmatch(_waits_for(one)) for one in statuses)
+        or (not pull.containers and phase in {"Running", "Succeeded"})
+    )
+    if not has_arrived and pull.began_at is None:
         return pull
+    if not has_arrived and phase != "Failed":
+        return replace(pull, state=PullState.PULLING)
+    # The status knows only a container's last two runs.
+    is_first_start = all(one.get("restartCount", 0) < len(_run_times(one, "startedAt")) for one in statuses)
+    if is_first_start and started_at and pull.began_at and pull.began_at <= started_at:
+        return _estimated(pull, events, began_at=pull.began_at, started_at=started_at)
     began_at = unix_time(pod["status"].get("startTime") or pod["metadata"]["creationTimestamp"])
-    return replace(pull, state=PullState.UNKNOWN, began_at=began_at, ended_at=min(starts, default=None))
+    return replace(pull, state=PullState.UNKNOWN, began_at=began_at, ended_at=started_at)
+
+
+def _waits_for(status: Json) -> str:
+    return str(status["state"].get("waiting", {}).get("reason", ""))
+
+
+def _run_times(status: Json, field: str) -> list[float]:
+    """Return a time of the container's current and previous run. One that could not start gives 1970."""
+    runs = (*status["state"].values(), *status.get("lastState", {}).values())
+    return [at for run in runs if run.get(field) and (at := unix_time(run[field])) > 0]
+
+
+def _failed(pull: KubeletPull, status: Json) -> KubeletPull:
+    waiting = status["state"]["waiting"]
+    error = _cause(waiting.get("message", "")) or pull.error or waiting.get("message") or waiting["reason"]
+    # A container that has run before waits only since that run ended.
+    began_at = max(filter(None, [pull.began_at, *_run_times(status, "finishedAt")]), default=None)
+    return replace(pull, state=PullState.FAILED, error=error, began_at=began_at)
+
+
+def _estimated(
+    pull: KubeletPull, events: Sequence[Json], *, began_at: float, started_at: float
+) -> KubeletPull:
+    """Return a pull that ended by the time its container started. It was retried until its last event."""
+    attempts = (_last_at(one) for one in events if one.get("reason") in {"Pulling", "Failed", "BackOff"})
+    retried_at = max((at for at in attempts if pull.failures and at <= started_at), default=began_at)
+    return replace(
+        pull,
+        state=PullState.PULLED,
+        is_estimate=True,
+        ended_at=started_at,
+        seconds=started_at - retried_at,
+        retrying=retried_at - began_at,
+    )
 
 
 def _may_have_expired(pod: Json, events: Sequence[Json], statuses: Sequence[Json]) -> bool:
+    """After a restart, the image is present because of a pull whose events may have expired."""
     has_restarted = any(status.get("restartCount") for status in statuses)
     return (
         has_restarted and _last_at(events[-1]) - unix_time(pod["metadata"]["creationTimestamp"]) > EVENT_TTL
@@ -170,6 +248,9 @@ def _cause(message: str) -> str:
 
 
 def _first_at(event: Json) -> float:
+    # A combined event has the message of its latest occurrence, and the earlier ones concern other images.
+    if event.get("message", "").startswith(_COMBINED) and event.get("lastTimestamp"):
+        return unix_time(event["lastTimestamp"])
     return unix_time(
         event.get("firstTimestamp") or event.get("eventTime") or event["metadata"]["creationTimestamp"]
     )

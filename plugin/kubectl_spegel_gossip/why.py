@@ -11,9 +11,9 @@ from functools import partial
 import click
 
 from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.diagnosis import Diagnosis, MirrorAccount, diagnose, record_of
-from kubectl_spegel_gossip.kubectl import Json, Kubectl, field_selector
-from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, pulls_of
+from kubectl_spegel_gossip.diagnosis import Diagnosis, MirrorAccount, describe_missing, diagnose, record_of
+from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector
+from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, missing_pull_secrets, pulls_of
 from kubectl_spegel_gossip.output import (
     INDENT,
     PROGRAM,
@@ -42,17 +42,38 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
             f"pod {name} has no node yet{cause}, so nothing was pulled: see `kubectl -n {namespace} describe "
             f"pod {name}`"
         )
-    events = kubectl.items("events", field_selector("involvedObject.name", name), namespace=namespace)
-    mirror = _mirror_on(dataclasses.replace(target, namespace=None, node=node), node)
-    diagnoses = [diagnose(pull, _ask(kubectl, mirror, pull), node=node) for pull in pulls_of(found, events)]
+    events = kubectl.items_if_allowed(
+        "events", field_selector("involvedObject.name", name), namespace=namespace
+    )
+    pulls, secrets = pulls_of(found, events or []), missing_pull_secrets(found, events or [])
+    accounts = _accounts(target.on_node(node), node, pulls)
+    diagnoses = [
+        diagnose(pull, account, node=node, missing_secrets=secrets)
+        for pull, account in zip(pulls, accounts, strict=True)
+    ]
+    note = _note_on_rights(has_events=events is not None, accounts=accounts)
     if as_json:
         images = [dataclasses.asdict(diagnosis) for diagnosis in diagnoses]
-        print_json({"pod": name, "namespace": namespace, "node": node, "images": images})
+        subject = {"pod": name, "namespace": namespace, "node": node}
+        print_json(subject | {"images": images, "missing_pull_secrets": secrets, "note": note})
     else:
         print_line(f"pod {namespace}/{name} on node {node}")
         for diagnosis in diagnoses:
-            _print(diagnosis)
+            _print(diagnosis, has_events=events is not None)
+        _print_missing(secrets, diagnoses)
+        if note:
+            print_line()
+            print_wrapped("note: ", note)
     return int(any(diagnosis.level == "fail" for diagnosis in diagnoses))
+
+
+def _note_on_rights(*, has_events: bool, accounts: Sequence[MirrorAccount]) -> str:
+    gains = []
+    if not has_events:
+        gains.append("the right to list events would add the waits and any missing pull secret")
+    if any(account.is_forbidden for account in accounts):
+        gains.append("the right to list and exec into the mirror's pods would add where the bytes came from")
+    return "; ".join(gains)
 
 
 def _find_pod(kubectl: Kubectl, text: str, namespace: str) -> Json:
@@ -79,6 +100,17 @@ def _similar_pods(kubectl: Kubectl, name: str, namespace: str) -> list[str]:
     except click.ClickException:
         return []
     return [one for one in names if one.startswith(f"{name}-")] or difflib.get_close_matches(name, names)
+
+
+def _accounts(target: Target, node: str, pulls: Sequence[KubeletPull]) -> list[MirrorAccount]:
+    """Return the mirror's account of each pull, or as much of it as the user's rights allow."""
+    mirror = None
+    try:
+        mirror = _mirror_on(target, node)
+        return [_ask(target.kubectl, mirror, pull) for pull in pulls]
+    except ForbiddenError:
+        started_at = mirror.started_at if mirror else None
+        return [MirrorAccount(started_at=started_at, is_forbidden=True, now=time.time())] * len(pulls)
 
 
 def _mirror_on(target: Target, node: str) -> Mirror | None:
@@ -122,16 +154,27 @@ def _findings(kubectl: Kubectl, mirror: Mirror, image: str) -> Sequence[Json]:
     return [one for one in report["findings"] if one["check"] == "image" and one["level"] != "ok"]
 
 
-def _print(diagnosis: Diagnosis) -> None:
+def _print_missing(secrets: Sequence[str], diagnoses: Sequence[Diagnosis]) -> None:
+    """Name missing pull secrets even if they explain no failure, because the next pull may need them."""
+    problem, remedy = describe_missing(secrets)
+    if secrets and all(diagnosis.reason != problem for diagnosis in diagnoses):
+        print_line()
+        print_level("warn", problem)
+        print_wrapped(f"{INDENT}next:   ", remedy)
+
+
+def _print(diagnosis: Diagnosis, *, has_events: bool) -> None:
     waited = "" if diagnosis.waited_s is None else format_seconds(diagnosis.waited_s)
     waits = {
-        PullState.WAITING: "the kubelet has not begun to pull it",
+        PullState.WAITING: "the kubelet has not reported a pull yet",
         PullState.PULLING: f"{waited} so far",
-        PullState.PULLED: waited,
+        PullState.PULLED: f"at most {waited}" if diagnosis.is_estimate else waited,
         PullState.PRESENT: "not at all",
         PullState.FAILED: f"{waited} so far, and the pull has failed" if waited else "the pull has failed",
-        PullState.UNKNOWN: "unknown, because the pod's events have expired",
+        PullState.UNKNOWN: "unknown, because the pull's events have expired or were dropped",
     }
+    if not has_events:
+        waits |= {PullState.WAITING: "the container has not started yet", PullState.UNKNOWN: "unknown"}
     fields = {
         "waited": waits[diagnosis.state],
         "source": diagnosis.source,

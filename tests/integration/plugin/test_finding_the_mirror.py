@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fakes.kube_objects import mirror_pod, node, workload
+from fakes.kube_objects import event, mirror_pod, node, workload
 from kubectl_spegel_gossip.main import run_cli
 from lab.laptop import Result
 
@@ -37,6 +37,41 @@ def test_rights_in_the_mirrors_namespace_are_enough(cluster, laptop):
     cluster.set(rights=ONE_NAMESPACE)
 
     assert laptop.run("--node", "n2", "status").stdout == "mirror-n2"
+
+
+OWN = [["pods", "shop"], ["events", "shop"]]
+MIRROR_RIGHT = "the right to list and exec into the mirror's pods would add where the bytes came from"
+
+
+@pytest.mark.parametrize(
+    ("rights", "waited", "note"),
+    [
+        (OWN, "40.0 s", MIRROR_RIGHT),
+        ([*OWN, ["pods", ""]], "40.0 s", MIRROR_RIGHT),
+        ([["list pods", "shop"], ["events", "shop"]], "40.0 s", MIRROR_RIGHT),
+        (OWN[:1], "unknown", "the right to list events would add the waits"),
+    ],
+)
+def test_why_tells_a_developer_what_their_rights_allow(cluster, laptop, rights, waited, note):
+    pulled = event(40, "Pulled", 'Successfully pulled image "app:v1" in 40s (40s including waiting)')
+    cluster.set(rights=rights, pods=[mirror_pod("n1"), workload("app:v1")], events=[pulled])
+
+    result = laptop.run("why", "api", "-n", "shop")
+
+    assert (result.code, result.stderr) == (0, "")
+    assert f"waited: {waited}\n" in result.stdout
+    assert result.stdout.splitlines()[-1].startswith(f"note: {note}")
+    assert "mirror" not in result.stdout.rpartition("note:")[0]
+
+
+def test_why_names_a_missing_pull_secret_of_a_running_pod(cluster, laptop):
+    missing = event(0, "FailedToRetrieveImagePullSecret", "Unable to retrieve some image pull secrets (a, b)")
+    cluster.set(rights=OWN, pods=[workload("app:v1")], events=[missing])
+
+    result = laptop.run("why", "api", "-n", "shop")
+
+    assert result.code == 0
+    assert "warn  the kubelet did not find the pull secrets a and b\n" in result.stdout
 
 
 def test_with_two_releases_it_asks_which_unless_a_flag_decides(cluster, laptop):

@@ -4,7 +4,7 @@ import pytest
 
 from fakes.kube_objects import EPOCH, at, event, workload
 from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
-from kubectl_spegel_gossip.kubelet import pulls_of
+from kubectl_spegel_gossip.kubelet import missing_pull_secrets, pulls_of
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
 
@@ -46,11 +46,12 @@ def why(events, explained=None, *, mirror_at=-60, registry=HEALTHY_REGISTRY, **p
         found = image_findings(explained, check_registry=lambda _: registry)
         return [{"summary": one.summary, "remedy": one.remedy} for one in found if one.level != "ok"]
 
-    [pull] = pulls_of(workload(IMAGE, **pod), events)
+    found = workload(IMAGE, **pod)
+    [pull] = pulls_of(found, events)
     mirror = MirrorAccount(
         started_at=EPOCH + mirror_at, explained=explained, now=EPOCH + NOW, findings=findings
     )
-    return diagnose(pull, mirror, node="n1")
+    return diagnose(pull, mirror, node="n1", missing_secrets=missing_pull_secrets(found, events))
 
 
 def test_a_quick_pull_has_its_sources_and_no_reason():
@@ -175,6 +176,71 @@ def test_without_events_the_mirrors_record_still_names_the_source():
 
 def test_a_restart_after_the_events_expired_does_not_hide_the_pull():
     assert why([present(7200)], state={"running": {"startedAt": at(7200)}}, restarts=1).state == "unknown"
+
+
+def running(since):
+    return {"running": {"startedAt": at(since)}}
+
+
+def test_a_pod_that_recovered_after_its_events_were_dropped_is_not_pulling():
+    found = why([PULLING, failed(1, "401 Unauthorized", 5)], state=running(90))
+
+    assert (found.state, found.waited_s, found.is_estimate) == ("pulled", 90, True)
+    assert found.reason.startswith("at least 5 failed attempts")
+    assert "registry" not in found.remedy
+
+
+@pytest.mark.parametrize(
+    ("pod", "state"),
+    [
+        ({"state": running(2)}, "pulled"),
+        ({"state": {"terminated": {"startedAt": at(2), "exitCode": 0}}}, "pulled"),
+        ({"state": running(90), "restarts": 3}, "unknown"),
+        ({"state": {"waiting": {"reason": "CrashLoopBackOff"}}}, "unknown"),
+        ({"state": {"waiting": {"reason": "CreateContainerConfigError"}}}, "unknown"),
+    ],
+)
+def test_the_status_shows_that_a_pull_without_its_last_event_is_over(pod, state):
+    found = why([PULLING], **pod)
+
+    assert (found.state, found.level) == (state, "ok")
+
+
+def test_the_events_of_a_restart_do_not_stand_in_for_those_that_were_dropped():
+    pod = workload(IMAGE, state=running(61), restarts=1)
+    pod["status"]["containerStatuses"][0]["lastState"] = {"terminated": {"startedAt": at(30)}}
+
+    for restart in (present(60), pulled(60, "5ms")):
+        [pull] = pulls_of(pod, [PULLING, restart])
+        assert (pull.state, pull.waited(NOW)) == ("pulled", 30)
+
+
+def test_an_evicted_pod_is_not_pulling():
+    pod = workload(IMAGE, state={"terminated": {"reason": "ContainerStatusUnknown", "startedAt": None}})
+    pod["status"]["phase"] = "Failed"
+
+    assert pulls_of(pod, [PULLING])[0].state == "unknown"
+
+
+def test_the_error_in_the_status_outranks_an_older_event():
+    state = {"waiting": {"reason": "ErrImagePull", "message": "401 Unauthorized"}}
+
+    assert why([PULLING, failed(1, "not found")], state=state).error == "401 Unauthorized"
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_named"),
+    [
+        (failed(1, "401 Unauthorized"), True),
+        (failed(1, "503"), False),
+        (failed(90, "401 Unauthorized"), False),
+    ],
+)
+def test_a_missing_pull_secret_is_the_reason_for_a_refusal_until_it_is_created(failure, is_named):
+    message = "Unable to retrieve some image pull secrets (regcred); attempting to pull may not succeed."
+    events = [event(0, "FailedToRetrieveImagePullSecret", message), PULLING, failure]
+
+    assert why(events, state=BACKING_OFF).reason.endswith("the pull secret regcred") == is_named
 
 
 def test_each_image_is_listed_once_in_the_kubelets_order():
