@@ -7,6 +7,7 @@ access to the API server.
 
 from __future__ import annotations
 
+import errno
 import itertools
 import os
 import shutil
@@ -31,6 +32,7 @@ from spegel_gossip.config.values import named, parse_listen_address
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.membership.declarations.saved import end_saved_declarations
+from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.util.backoff import backoff
 
@@ -137,9 +139,10 @@ def cleanup_node(
     try:
         listener = socket.create_server((address.host, address.port), family=family)
     except OSError as exc:
+        cause = explain_taken(address.port) if exc.errno == errno.EADDRINUSE else ""
         raise SpegelGossipError(
             f"--answer: cannot listen on {address} ({os.strerror(exc.errno or 0)}); cleanup is done, but "
-            "`cleanup wait` cannot confirm it: choose a free port on an address of this node"
+            f"`cleanup wait` cannot confirm it: {cause or 'choose a free port on an address of this node'}"
         ) from exc
     with listener:
         print_line(f"cleanup is done; listening on {address}")

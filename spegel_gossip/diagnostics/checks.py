@@ -181,7 +181,11 @@ class NodeChecks:
             )
 
     def _check_files(self) -> list[Finding]:
-        found = [machine.state_dir(self._config.state_dir), *self._key_file()]
+        found = [
+            machine.state_dir(self._config.state_dir),
+            *self._key_file(),
+            *machine.unreserved_ports(self._config),
+        ]
         if self._config.store is Store.CONTAINERD and (
             full := machine.full_disk(self._config.containerd_root)
         ):

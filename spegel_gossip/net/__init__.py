@@ -5,5 +5,5 @@ wire       authenticated datagrams and requests between nodes
 splice     zero-copy transfer of blob bytes
 proxies    proxy selection from the environment
 buffers    budgets for the kernel's socket buffers
-tcp_table  the kernel's table of TCP sockets
+ports      what holds a local port, and which ports outgoing connections may take
 """

@@ -14,6 +14,7 @@ import structlog
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.http.server import BACKLOG
+from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.swim.address import Address
 
 log = structlog.get_logger(__name__)
@@ -42,6 +43,8 @@ def listen(flag: str, address: Address) -> socket.socket:
         )
     except OSError as exc:
         remedy = _REMEDIES.get(exc.errno or 0, "choose another address")
+        if exc.errno == errno.EADDRINUSE:
+            remedy = explain_taken(address.port) or remedy
         why = os.strerror(exc.errno or 0)
         raise ConfigError(f"{flag}: cannot listen on {address} ({why}); {remedy}") from exc
     listener.setblocking(False)

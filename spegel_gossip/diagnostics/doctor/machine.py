@@ -16,10 +16,10 @@ from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.net.tcp_table import TABLES, tcp_sockets
+from spegel_gossip.net.ports import ephemeral_among, explain_taken, how_to_reserve, sockets_at
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, Level
+from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.selinux import permission_remedy
 
 _PROGRAM = "spegel-gossip"
@@ -69,13 +69,25 @@ def full_disk(root: Path, needed: int = MIN_FREE_FOR_IMAGES) -> Finding | None:
     )
 
 
+def unreserved_ports(config: NodeConfig) -> Iterator[Finding]:
+    """Warn if an outgoing connection can take one of the mirror's ports while the mirror is not running."""
+    listeners = config.registry_listen, config.peer_listen, config.status_listen
+    if ports := ephemeral_among(address.port for address in listeners):
+        yield Check.SETTINGS.warn(
+            f"ip_local_port_range includes {format_names([*map(str, ports)])}, so an outgoing connection can "
+            "take a port of the mirror and keep it from starting",
+            how_to_reserve(ports),
+        )
+
+
 def _ports(config: NodeConfig) -> Finding:
-    for flag, address in (
-        ("--registry-listen", config.registry_listen),
-        ("--peer-listen", config.peer_listen),
-        ("--status-listen", config.status_listen),
+    for flag, address, kind in (
+        ("--registry-listen", config.registry_listen, socket.SOCK_STREAM),
+        ("--peer-listen", config.peer_listen, socket.SOCK_STREAM),
+        ("--peer-listen", config.peer_listen, socket.SOCK_DGRAM),
+        ("--status-listen", config.status_listen, socket.SOCK_STREAM),
     ):
-        error = bind_error(address)
+        error = bind_error(address, kind)
         if error is None:
             continue
         summary = f"cannot bind {flag} {address} ({os.strerror(error).lower()})"
@@ -84,6 +96,9 @@ def _ports(config: NodeConfig) -> Finding:
                 remedy = f"set {flag} to an address of this machine"
             case errno.EACCES:
                 remedy = f"run as root, or set {flag} to a port above 1023"
+            case errno.EADDRINUSE if cause := explain_taken(address.port):
+                holder, _, remedy = cause.partition("; ")
+                summary += f": {holder}"
             case _:
                 program = _listening_at(address.port)
                 summary = f"{flag} {address} is taken by {program or 'another program'}"
@@ -94,26 +109,23 @@ def _ports(config: NodeConfig) -> Finding:
     return Check.SETTINGS.ok("the settings are valid, and the ports are free")
 
 
-def bind_error(address: Address) -> int | None:
+def bind_error(address: Address, kind: socket.SocketKind = socket.SOCK_STREAM) -> int | None:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with socket.socket(family, kind) as probe:
+            is_tcp = kind == socket.SOCK_STREAM
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)
             probe.bind((address.host, address.port))
-            probe.listen(1)
+            if is_tcp:
+                probe.listen(1)
     except OSError as exc:
         return exc.errno or errno.EADDRINUSE
     return None
 
 
 def _listening_at(port: int) -> str:
-    """Return the name and PID of the process that listens on a TCP port, or "" if none is found."""
-    sockets = {
-        sock.name
-        for table in TABLES
-        for sock in tcp_sockets(table)
-        if sock.is_listening and sock.local_port == port
-    }
+    """Return the name and PID of the process that listens on a port, or "" if none is found."""
+    sockets = {sock.name for sock in sockets_at(port) if not sock.is_connected}
     for descriptor in Path("/proc").glob("[0-9]*/fd/*") if sockets else ():
         with suppress(OSError):
             if str(descriptor.readlink()) in sockets:
@@ -192,6 +204,7 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
     except ConfigError as exc:
         yield finding_from_error(Check.SETTINGS, str(exc))
     yield _ports(config)
+    yield from unreserved_ports(config)
     if config.state_dir.exists():
         yield state_dir(config.state_dir)
     if config.store is Store.CONTAINERD:

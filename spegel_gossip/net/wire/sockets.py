@@ -8,6 +8,7 @@ import socket
 from dataclasses import dataclass
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.ports import explain_taken
 
 RECEIVE_BUFFER_BYTES = 4 * 1024 * 1024
 """Requested size of the UDP receive buffer, which the kernel caps at net.core.rmem_max.
@@ -56,7 +57,8 @@ def open_peer_sockets(host: str, port: int) -> PeerSockets:
         if exc.errno in _NO_IPV6 and ip == ipaddress.IPv6Address("::"):
             return open_peer_sockets("0.0.0.0", port)  # noqa: S104 # both peer sockets face the cluster
         remedy = {
-            errno.EADDRINUSE: "stop the process that uses the port, or choose another port",
+            errno.EADDRINUSE: explain_taken(port)
+            or "stop the process that uses the port, or choose another port",
             errno.EADDRNOTAVAIL: "use an address of this node, or [::]",
             errno.EACCES: "choose a port above 1023",
         }.get(exc.errno or 0, "choose another address")
