@@ -68,9 +68,8 @@ def main(sources, version, jobs, is_quick, shrinks, logs, is_verbose):
             pulls, exceptions = pulls + verdict.pulls, exceptions + verdict.exceptions
             failures.update(difference.kind for _, difference in verdict.failures)
             print_line(f"{name}: {verdict.pulls} pulls, {len(verdict.failures)} unlisted differences")
-            for failure in verdict.failures:
-                for line in describe(*failure):
-                    print_line(line)
+            for line in describe(verdict.failures):
+                print_line(line)
             if shrinks and verdict.failures:
                 print_line(f"smallest = {_shrink(scenarios[name], version, verdict.failures[0][1].kind)!r}")
     print_line(f"{pulls} pulls on containerd {containerd_build(version).version}")

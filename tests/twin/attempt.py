@@ -4,7 +4,11 @@ import re
 from dataclasses import dataclass
 
 from twin.registry import Request
-from twin.scenario import Move, Pull, Setup, Story
+from twin.scenario import Fault, Move, Phase, Pod, Pull, Setup, Story
+from twin.wording import without_server_text
+
+PATIENCE = 45.0
+"""Seconds after which a pull without a mirror counts as hanging. containerd's timeouts are 30 s."""
 
 HANGS = "the pull hangs"
 
@@ -14,7 +18,7 @@ _CAUSES = {
     "the mirror's port": r"dial tcp 127\.0\.0\.1:29500",
     "hangs": HANGS,
     "no login": r"pull access denied|no basic auth credentials",
-    "web page": r"text/html|invalid character '<'|unexpected commit (digest|size)|short read|failed size",
+    "web page": r"text/html|prettyjws|invalid character|unexpected commit|short read|failed size",
     "proxy": r'": Bad Gateway',
     "certificate": r"x509:",
     "wrong protocol": r"HTTP response to HTTPS client|does not look like a TLS",
@@ -23,7 +27,7 @@ _CAUSES = {
     "timeout": r"timeout|deadline exceeded",
     "closed": r"EOF|connection reset|closed idle connection",
 }
-_STATUS = re.compile(r"\b([45]\d\d) [A-Z]")
+_STATUS = re.compile(r" ([45]\d\d)(?:\s|:|$)")
 
 
 @dataclass(frozen=True)
@@ -41,11 +45,12 @@ class Result:
     @property
     def cause(self):
         """Return the cause that the error names, without the words that depend on the URL or the step."""
-        if named := next((name for name, words in _CAUSES.items() if re.search(words, self.error)), None):
+        error = without_server_text(self.error)
+        if named := next((name for name, words in _CAUSES.items() if re.search(words, error)), None):
             return named
-        if status := _STATUS.search(self.error):
+        if status := _STATUS.search(error):
             return status[1]
-        return "404" if "not found" in self.error else self.error
+        return "404" if "not found" in error else error
 
     @property
     def is_resolved(self):
@@ -59,6 +64,9 @@ class Situation:
     """The ID of the image that the name means at the registry."""
 
     at_peer: str | None = None
+
+    on_node: str | None = None
+    """The ID of the image that both twins have had since the story began."""
 
     confirmed: str | None = None
     """The ID of the image that the name meant when the cluster last pulled it."""
@@ -75,7 +83,15 @@ class Situation:
     began_at: float = 0.0
 
     ended_at: float = 0.0
-    """When the previous attempt ended."""
+    """When the previous attempt ended, or in a queue the previous phase."""
+
+    is_proved: bool = False
+    """Whether an earlier pod has already got an image from the cluster in this outage."""
+
+    ended_outage: tuple[Fault, ...] = ()
+    """The faults of the latest outage that is over."""
+
+    recovered_at: float = 0.0
 
     unseen_moves: tuple[Move, ...] = ()
     """The hosts that have moved in /etc/hosts, of which a pod has only an old copy."""
@@ -88,10 +104,18 @@ class Situation:
 
 
 @dataclass(frozen=True)
-class Attempt:
+class _Case:
     version: str
     setup: Setup
     story: Story
+
+    @property
+    def is_old(self):
+        return self.version.startswith("1.")
+
+
+@dataclass(frozen=True)
+class Attempt(_Case):
     pull: Pull
     situation: Situation
     plain: Result
@@ -101,9 +125,14 @@ class Attempt:
     findings: tuple = ()
     """`doctor`'s warnings and failures afterwards, except those about other stories' registries."""
 
+    pod: Pod | None = None
+
+    phase: Phase | None = None
+    """The phase of a queue to which the pod belongs. Its `Tally` has the counts."""
+
     @property
-    def is_old(self):
-        return self.version.startswith("1.")
+    def is_covered(self):
+        return bool(self.mirrored.image and not self.plain.image and not self.mirrored.is_resolved)
 
     @property
     def lasting_faults(self):
@@ -118,3 +147,26 @@ class Attempt:
         """Whether probes lack the node's CA, or use HTTPS where containerd 1.6 does not."""
         is_plain = self.is_old and (self.story.name, self.story.speaks) == ("localhost", "HTTP")
         return self.story.trust == "node's store" or (is_plain and self.story.hosts_file == "none")
+
+
+@dataclass(frozen=True)
+class Totals:
+    """One twin's side of a phase."""
+
+    requests: tuple[Request, ...]
+    """Everything that the story's hosts have received from the node."""
+
+    failed_pulls: int
+    """The failed pulls in containerd's log, which has test pulls too."""
+
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Tally(_Case):
+    """What one phase of a queue has cost."""
+
+    phase: Phase
+    attempts: tuple[Attempt, ...]
+    plain: Totals
+    mirrored: Totals

@@ -76,7 +76,7 @@ class _Dice:
             platform=self._rng.choice(PLATFORMS),
             is_old_format=self._chance(0.25),
             discards_layers=self._chance(0.2),
-            pulls_locally=self._chance(0.2),
+            downloads=5 if self._chance(0.2) else 3,
             header=self._pick({"none": 14, "X-Team": 2, "Authorization": 3, "User-Agent": 1}),
             proxy=self._pick({"none": 8, "optional": 1, "required": 1}),
         )
@@ -149,7 +149,7 @@ class _Dice:
     def _fault(self, story):
         host = "cache" if story.cache != "none" and self._chance(0.25) else "registry"
         response = self._pick(
-            dict.fromkeys(STATUSES, 2)
+            dict.fromkeys(STATUSES[:6], 2)
             | {503: 5, "web page": 3, "slow": 3, "closed": 2}
             | {"refused": 3, "no such host": 1.5, "no backend": 1}
             | dict.fromkeys(LONG_FAULTS, 0.8)

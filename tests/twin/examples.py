@@ -34,6 +34,20 @@ mistakes = Scenario(
     )
 )
 
+_BAD_LAYERS = Story(
+    tuple(
+        Pull(faults=(fault,))
+        for fault in (Fault(404, "last layer"), Fault(404, "layer"), Fault(403, "blobs", delay=2.0))
+    ),
+    layers=15,
+    latency=0.1,
+    is_held=False,
+)
+one_download, ten_downloads, unlimited_downloads = (
+    Scenario((_BAD_LAYERS,), Setup(downloads=slots)) for slots in (1, 10, 0)
+)
+six_downloads_in_the_transfer_service = Scenario((_BAD_LAYERS,), Setup(transfer_downloads=6))
+
 schemes = Scenario(
     tuple(
         Story(name=name, speaks=speaks, access="Basic")

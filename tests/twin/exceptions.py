@@ -1,7 +1,17 @@
 """The only ways in which a pull may differ with the mirror. The manual prints this list."""
 
-from twin.oracle import ALLOWANCE, OUTAGES
-from twin.scenario import NETWORK_FAULTS
+from twin.attempt import Tally
+from twin.oracle import ALLOWANCE, EVIDENCE
+from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, OUTAGES
+
+WATCH_INTERVAL = 5.0
+"""Seconds between two test pulls that keep the proof of an outage fresh."""
+
+TESTS_IN_A_PROOF = 4
+"""An error must occur twice, and it can take two test pulls to see it."""
+
+PROBES_IN_A_PROOF = 4
+"""A check, and three attempts."""
 
 
 def _outage_cover(attempt, difference):
@@ -17,6 +27,28 @@ def _outage_cover(attempt, difference):
     expected = situation.current if attempt.pull.by_digest else situation.confirmed
     is_covered = is_down and has_met_fault and not plain.is_resolved and attempt.mirrored.image == expected
     return difference.kind == "not refused" and is_covered
+
+
+def recovery_window(attempt):
+    """Return the seconds after an outage in which the cluster may still resolve a name."""
+    responses = {fault.response for fault in attempt.situation.ended_outage}
+    delay = sum(fault.delay for fault in attempt.pull.faults if fault.response == "slow")
+    response_time = 3 * attempt.story.latency + delay  # with the handshakes of TCP and TLS
+    if not responses:
+        return 0.0
+    if attempt.are_probes_blocked:
+        # Only a test pull can see the recovery, and the next one follows the one that is under way.
+        return (8.0 if "silent" in responses else WATCH_INTERVAL) + response_time
+    return 0.0 if responses.isdisjoint(LONG_FAULTS) else max(1.0, response_time)
+
+
+def _just_recovered(attempt, difference):
+    situation = attempt.situation
+    expected = situation.current if attempt.pull.by_digest else situation.confirmed
+    is_within = situation.began_at - situation.recovered_at < recovery_window(attempt)
+    return (
+        difference.kind in {"not refused", "other image"} and is_within and attempt.mirrored.image == expected
+    )
 
 
 def _old_address(attempt, difference):
@@ -51,10 +83,10 @@ def _hidden_cause(attempt, difference):
     story = attempt.story
     has_more_hosts = story.cache != "none" or story.hosts_file in {"Talos", "kubespray", "MicroK8s"}
     # The mirror has waited for a check in vain, now or just before.
-    is_slow = "timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1
-    has_many_failures = "left this download" in attempt.mirrored.error and story.layers > 5
+    is_name = "registry-error" in attempt.mirrored.error
+    is_slow = is_name and ("timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1)
     is_unsafe = story.has_settings or has_more_hosts or attempt.setup.header == "Authorization"
-    has_reason = is_unsafe or is_slow or has_many_failures
+    has_reason = is_unsafe or is_slow
     return difference.kind == "other error" and attempt.mirrored.cause == "hidden" and has_reason
 
 
@@ -67,7 +99,7 @@ def _wait_for_evidence(attempt, difference):
     is_held = attempt.situation.at_peer or attempt.situation.may_be_local
     has_no_quick_host = attempt.story.cache == "dead" and attempt.pull.faults
     is_in_doubt = attempt.lasting_faults or has_no_quick_host or attempt.are_probes_blocked or attempt.retry
-    is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + 12 + ALLOWANCE
+    is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + EVIDENCE + ALLOWANCE
     return difference.kind == "late" and is_held and is_in_doubt and is_bounded
 
 
@@ -89,6 +121,26 @@ def _new_firewall(attempt, difference):
     return is_delay and is_new and is_bounded
 
 
+def _cost_of_proof(tally, difference):
+    """Beside what the pods themselves ask, allow one probe for each pod, one proof and its upkeep."""
+    story, attempts, mirrored = tally.story, tally.attempts, tally.mirrored
+    is_in_doubt = any(
+        one.pull.faults or one.are_probes_blocked or one.situation.ended_outage or one.retry
+        for one in attempts
+    )
+    hosts = 1 + (story.cache != "none") + (story.hosts_file in {"Talos", "kubespray", "MicroK8s"})
+    tests = is_in_doubt * hosts * (TESTS_IN_A_PROOF + int(mirrored.seconds / WATCH_INTERVAL))
+    if difference.kind == "more failed pulls":
+        return mirrored.failed_pulls <= sum(not one.mirrored.image for one in attempts) + tests
+    # Each probe and each test pull begins with a request that has no credentials.
+    first = [one for one in mirrored.requests if one.role not in {"token", "cdn"}]
+    probes = sum(one.is_probe and "authorization" not in one.headers for one in first)
+    tested = {one.reference for one in first if one.is_test and not one.is_probe}
+    own = sum(one.sender == "pull" for one in mirrored.requests)
+    is_bounded = probes <= hosts * (len(attempts) + PROBES_IN_A_PROOF) and len(tested) <= tests
+    return difference.kind == "more requests in all" and is_bounded and own <= 2 * len(tally.plain.requests)
+
+
 EXCEPTIONS = {
     "In an outage, a held image pulls": _outage_cover,
     "A download that would fail can succeed": _other_source,
@@ -99,8 +151,11 @@ EXCEPTIONS = {
     "A pull with one bad layer fails after the other layers": _queue,
     "A new firewall rule can delay a running pull": _new_firewall,
     "A moved registry can be taken for down if its old address still responds": _old_address,
+    "Cover can outlast an outage by a few seconds": _just_recovered,
 }
+QUEUE_EXCEPTIONS = {"The proof of an outage costs a few requests and failed pulls": _cost_of_proof}
 
 
-def exception_for(attempt, difference):
-    return next((title for title, covers in EXCEPTIONS.items() if covers(attempt, difference)), None)
+def exception_for(case, difference):
+    exceptions = QUEUE_EXCEPTIONS if isinstance(case, Tally) else EXCEPTIONS
+    return next((title for title, covers in exceptions.items() if covers(case, difference)), None)

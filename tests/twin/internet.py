@@ -10,6 +10,7 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import dns.message
@@ -17,6 +18,7 @@ import dns.rrset
 
 from twin.places import PROXY_ADDRESS, PROXY_PORT
 from twin.registry import CLOSED, Request, Response
+from twin.wording import status_line
 
 PROXY_TIMEOUT = 5.0
 _TLS_HANDSHAKE = b"\x16"
@@ -29,14 +31,14 @@ class Internet:
         self.tls = {}
         """The TLS context of each role."""
 
-        self.broken = {}
-        """The network fault of each role that has one."""
+        self.broken = {node: {} for node in namespaces}
+        """For each node, the network fault of each role that has one."""
 
         self._namespaces = namespaces
         for node, namespace in namespaces.items():
             resolver = stack.enter_context(_closing(namespace.datagram_socket()))
             resolver.bind(("127.0.0.1", 53))
-            _spawn(self._resolve, resolver)
+            _spawn(self._resolve, node, resolver)
             stack.enter_context(_serving(namespace, PROXY_ADDRESS, PROXY_PORT, partial(self._proxy, node)))
 
     @contextmanager
@@ -52,12 +54,12 @@ class Internet:
         hosts = self.registry.hosts.values() if self.registry else ()
         return next((host for host in hosts if host.name == name), None)
 
-    def _resolve(self, server):
+    def _resolve(self, node, server):
         while (received := server.recvfrom(512))[0]:
             query = dns.message.from_wire(received[0])
             question, response = query.question[0], dns.message.make_response(query)
             host = self._host(question.name.to_text(omit_final_dot=True))
-            fault = self.broken.get(host.role) if host else "no such host"
+            fault = self.broken[node].get(host.role) if host else "no such host"
             response.flags |= dns.flags.RA
             if fault == "no such host":
                 response.set_rcode(dns.rcode.NXDOMAIN)
@@ -73,7 +75,7 @@ class Internet:
         is_tunnel = line[0] == "CONNECT"
         target = urlsplit(f"//{line[1]}" if is_tunnel else line[1])
         host = self._host(target.hostname)
-        fault = self.broken.get(host.role) if host else "no such host"
+        fault = self.broken[node].get(host.role) if host else "no such host"
         if is_tunnel or fault:
             connection.recv(4096)
         if fault:
@@ -87,7 +89,7 @@ class Internet:
     def _connection(self, node, host, connection):
         registry, role = self.registry, host.role
         is_at_old_address = registry.hosts[role] != host
-        if (registry.old_addresses if is_at_old_address else self.broken).get(role) == "no backend":
+        if (registry.old_addresses if is_at_old_address else self.broken[node]).get(role) == "no backend":
             return
         speaks = registry.story.speaks if role == "registry" else "TLS"
         is_tls = connection.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE
@@ -107,7 +109,7 @@ class Internet:
             time.sleep(2 * registry.story.latency)  # the handshakes of TCP and TLS
             connection = self.tls[role].wrap_socket(connection, server_side=True)
         with connection:
-            _Handler(connection, ("", 0), respond)
+            _Handler(connection, ("", 0), SimpleNamespace(respond=respond, style=registry.story.status_line))
 
 
 def server_context(files):
@@ -123,11 +125,11 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         headers = {name.lower(): value for name, value in self.headers.items()}
-        response = self.server(self.command, self.path, headers, body)
+        response = self.server.respond(self.command, self.path, headers, body)
         if response is CLOSED:
             self.close_connection = True
             return
-        self.send_response_only(response.status)
+        self.wfile.write(f"HTTP/1.1 {status_line(self.server.style, response.status)}\r\n".encode())
         framing = {"Content-Length": len(response.body)} if response.has_length else {"Connection": "close"}
         for name, value in (response.headers | framing).items():
             self.send_header(name, value)

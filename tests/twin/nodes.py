@@ -2,9 +2,10 @@
 
 import base64
 import os
+import re
 import shutil
 import tempfile
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 from twin.places import NETWORK, NETWORK_6, PROXY_ADDRESS, PROXY_PORT, hosts_of
 from twin.registry import LOGINS, NODE_TOKEN
+from twin.scenario import Setup
 
 _HEADERS = {"X-Team": "payments", "Authorization": NODE_TOKEN, "User-Agent": "fleet/1.0"}
 
@@ -70,6 +72,9 @@ class TwinNode(ShippedNode):
         with closing(self._service()) as service:
             return {one.name for one in service.images()} | {one.ref for one in service.ingests()}
 
+    def failed_pulls(self):
+        return len(re.findall(r'level=error msg="PullImage \S+ failed"', self.containerd.log.read_text()))
+
     def clear(self):
         """Remove all images, and what failed pulls have left."""
         with closing(self._service()) as service:
@@ -106,8 +111,8 @@ class Twins:
     def _platform(self, scenario, *, is_old):
         setup, platform = scenario.setup, PLATFORMS[scenario.setup.platform]
         settings = {platform.settings, DISCARDS * setup.discards_layers}
-        if setup.pulls_locally:
-            settings.add("max_concurrent_downloads = 5")
+        if setup.downloads != Setup.downloads:
+            settings.add(f"max_concurrent_downloads = {setup.downloads}")
         is_version_2 = is_old or setup.is_old_format
         if is_version_2 and DISCARDS in settings:
             settings ^= {DISCARDS, f"containerd.{DISCARDS}"}
@@ -125,6 +130,9 @@ class Twins:
                 host, (user, password) = hosts_of(story, number)["registry"].authority, LOGINS["right"]
                 lines.append(f'[plugins."{plugin}".registry.configs."{host}".auth]')
                 lines.append(f'username = "{user}"\npassword = "{password}"')
+        if setup.transfer_downloads != Setup.transfer_downloads and not is_old:
+            lines.append('[plugins."io.containerd.transfer.v1.local"]')
+            lines.append(f"max_concurrent_downloads = {setup.transfer_downloads}")
         # An operator who has files in certs.d has made containerd read them.
         has_files = any(one.hosts_file != "none" or one.trust == "ca.crt" for one in scenario.stories)
         files = {
@@ -147,6 +155,14 @@ class Twins:
 
     def start_mirror(self, node):
         node.start(seeds=[one.address for one in (self.mirrored, self.peer) if one is not node])
+
+    @contextmanager
+    def slow_peer(self, bytes_a_second):
+        self.peer.namespace.trickle(PEER_PORT, bytes_a_second)
+        try:
+            yield
+        finally:
+            self.peer.namespace.lift_bandwidth_limit()
 
     def wait_for_cluster(self):
         for node in (self.mirrored, self.peer):

@@ -1,9 +1,10 @@
-"""Compares the twins. Each rule yields the ways in which one attempt differs with the mirror."""
+"""Compares the twins. Each rule yields the ways in which an attempt or a phase differs with the mirror."""
 
 from collections import Counter
 from dataclasses import dataclass
 
-from twin.scenario import DNS_FAULTS, FIREWALL_FAULTS, NETWORK_FAULTS
+from twin.attempt import Tally
+from twin.scenario import DNS_FAULTS, FIREWALL_FAULTS, LONG_FAULTS, OUTAGES
 
 ALLOWANCE = 3.0
 """Seconds that a pull may take beyond twice its time with no mirror."""
@@ -13,13 +14,14 @@ CHECK_INTERVAL = 12.0
 
 LAST_RETRY = 2
 
-SLOTS = 5
-"""The most downloads that any drawn containerd runs at once."""
+EVIDENCE = 12.0
+"""Seconds for which a pull may wait for the proof of an outage."""
+
+SHARE_OF_NODE = 0.5
+"""Seconds by which each pod may delay those that pull at the same time."""
 
 MAX_PROBE_REQUESTS = 12
 """A check, and three attempts of a probe with a token each. A survey can add one more."""
-
-OUTAGES = (500, 502, 503, "web page", "closed", "silent", *NETWORK_FAULTS)
 
 _NODE_CHECKS = {"containerd", "hosts-read", "hosts-written", "layers-kept", "pause", "outage", "wrong-blobs"}
 
@@ -30,10 +32,19 @@ class Difference:
     detail: str
 
 
-def differences(attempt, *, judges_time):
-    rules = [_result, _credentials, _requests, _leftovers, _source, _cover, _findings]
-    for rule in [*rules, _time, _prompt_cover] if judges_time else rules:
-        yield from rule(attempt)
+def differences(case, *, judges_time):
+    """Judge an `Attempt` or a `Tally`."""
+    if isinstance(case, Tally):
+        rules, timed = [_all_requests, _failed_pulls], [_queue_time]
+    elif case.phase is None:
+        rules = [_result, _credentials, _requests, _leftovers, _source, _cover, _findings]
+        timed = [_time, _prompt_cover]
+    elif case.phase.at_once or case.phase.has_large_image:
+        rules, timed = [_result, _credentials, _cover], [_prompt_cover]
+    else:
+        rules, timed = [_result, _credentials, _source, _cover], [_time, _prompt_cover]
+    for rule in rules + timed * judges_time:
+        yield from rule(case)
 
 
 def _result(attempt):
@@ -76,7 +87,9 @@ def _is_for(kind, request):
     """Whether a credential is meant for a host that the plain twin may not have reached."""
     if kind == "hosts.toml header":
         return request.role == "registry"
-    return request.role in {"registry", "token"} and not request.is_probe
+    # containerd sends `registry.headers` to a cache with each download, even if it resolves no name there.
+    is_for_cache = kind == "registry.headers" and request.role == "cache"
+    return (request.role in {"registry", "token"} or is_for_cache) and not request.is_probe
 
 
 def _requests(attempt):
@@ -87,10 +100,9 @@ def _requests(attempt):
     plain, mirrored = failing(attempt.plain), failing(attempt.mirrored)
     if plain["blobs"]:  # The first failure cancels the other downloads, whose requests may not arrive.
         per_blob = Counter(one.path for one in attempt.plain.requests if one.has_failed)
-        plain["blobs"] = max(plain["blobs"], max(per_blob.values()) * min(SLOTS, attempt.story.layers + 1))
+        plain["blobs"] = max(plain["blobs"], max(per_blob.values()) * _downloads_at_once(attempt))
     has_tests = any(one.is_test for one in attempt.mirrored.requests)
-    # A cancelled test pull's request for a token cannot be told from the pull's.
-    counts = [sum(one.values()) - has_tests * one["token"] for one in (plain, mirrored)]
+    counts = [sum(one.values()) for one in (plain, mirrored)]
     # A pull that succeeds, as beside a cache that misses, pays for nothing twice.
     factor = 1 if attempt.plain.image and not attempt.pull.faults else 2
     if counts[1] > factor * counts[0] and attempt.plain.cause != "hangs":
@@ -110,6 +122,12 @@ def _requests(attempt):
     probes = Counter(one.role for one in attempt.mirrored.requests if one.is_probe)
     if max(probes.values(), default=0) > MAX_PROBE_REQUESTS:
         yield Difference("more requests", f"probes: {dict(probes)}")
+
+
+def _downloads_at_once(attempt):
+    """Return a bound. A slot that a failure frees can start one more download before the pull ends."""
+    blobs, setup = attempt.story.layers + 1, attempt.setup
+    return min(blobs, max(setup.downloads or blobs, setup.transfer_downloads or blobs) + 2)
 
 
 def _leftovers(attempt):
@@ -138,7 +156,8 @@ def cover_promised_by(attempt):
     story, situation, faults = attempt.story, attempt.situation, attempt.lasting_faults
     wanted = situation.current if attempt.pull.by_digest else situation.confirmed
     is_visible = not (attempt.are_probes_blocked or attempt.are_probes_inconclusive)
-    if situation.mirror != "up" or not wanted or wanted != situation.at_peer or not is_visible:
+    is_held = wanted and wanted in {situation.at_peer, situation.on_node}
+    if situation.mirror != "up" or not is_held or not is_visible:
         return None
     if len(attempt.pull.faults) != 1 or not faults or attempt.plain.is_resolved:
         return None
@@ -152,14 +171,16 @@ def cover_promised_by(attempt):
     is_public = story.access in {"open", "public"} and not story.needs_header and story.cache == "none"
     if fault.response not in OUTAGES and not (fault.response == 429 and is_public):
         return None
-    if fault.response == "silent" and attempt.is_old:
+    if fault.response == "notice" or (fault.response == "silent" and attempt.is_old):
         return None
     is_slow = fault.delay > 1 or story.latency or story.cache == "slow to miss"
     if _is_hidden_by_settings(attempt, fault, is_slow=is_slow):
         return None
     if is_slow or fault.response in {"silent", "DNS timeout"}:
         return LAST_RETRY
-    is_plain = fault.step == "all" and fault.response != 429 and story.cache == "none"
+    is_plain = (
+        fault.step == "all" and not fault.repository and fault.response != 429 and story.cache == "none"
+    )
     return 0 if is_plain and situation.began_at - situation.ended_at > CHECK_INTERVAL else 1
 
 
@@ -185,7 +206,10 @@ _NAMED = ("name", "IPv6 name", "Docker Hub")
 
 
 def _cover(attempt):
-    if attempt.retry == LAST_RETRY and cover_promised_by(attempt) is not None and not attempt.mirrored.image:
+    # A rate limit is no outage of the registry, so each name has to fail once.
+    is_proved = attempt.situation.is_proved and all(fault.is_outage for fault in attempt.pull.faults)
+    is_due = attempt.retry >= LAST_RETRY or is_proved
+    if is_due and cover_promised_by(attempt) is not None and not attempt.mirrored.image:
         yield Difference("no outage cover", attempt.mirrored.error)
 
 
@@ -221,5 +245,40 @@ def _is_true(attempt, check, summary):
 
 def _time(attempt):
     plain, mirrored = attempt.plain, attempt.mirrored
-    if mirrored.seconds > 2 * plain.seconds + ALLOWANCE and not (_is_dialling(attempt) and mirrored.error):
-        yield Difference("late", f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")
+    if mirrored.seconds > _time_limit(attempt):
+        kind = "waits for proof again" if attempt.situation.is_proved and attempt.is_covered else "late"
+        yield Difference(kind, f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")
+
+
+def _time_limit(attempt):
+    """Only the first pod waits for the proof of an outage, however long a pull with no mirror waits."""
+    has_timeouts = any(fault.response in LONG_FAULTS for fault in attempt.lasting_faults)
+    if attempt.situation.is_proved and attempt.is_covered and has_timeouts:
+        return ALLOWANCE
+    if _is_dialling(attempt) and attempt.mirrored.error:
+        return max(attempt.mirrored.seconds, ALLOWANCE)
+    return 2 * attempt.plain.seconds + ALLOWANCE
+
+
+def _all_requests(tally):
+    plain, mirrored = tally.plain.requests, tally.mirrored.requests
+    if len(mirrored) > 2 * len(plain):
+        senders = dict(Counter(one.sender for one in mirrored))
+        yield Difference("more requests in all", f"{len(mirrored)} {senders}, with no mirror {len(plain)}")
+
+
+def _failed_pulls(tally):
+    plain, mirrored = tally.plain.failed_pulls, tally.mirrored.failed_pulls
+    if mirrored > plain:
+        yield Difference("more failed pulls", f"{mirrored} in containerd's log, with no mirror {plain}")
+
+
+def _queue_time(tally):
+    """A queue waits for evidence once. The time of a large image depends on its peer."""
+    if tally.phase.has_large_image or not tally.attempts:
+        return
+    total = max if tally.phase.at_once else sum
+    limit = total(map(_time_limit, tally.attempts)) + EVIDENCE
+    limit += SHARE_OF_NODE * len(tally.attempts) * tally.phase.at_once
+    if (seconds := total(one.mirrored.seconds for one in tally.attempts)) > limit:
+        yield Difference("slow queue", f"{seconds:.1f} s, and {limit:.1f} s are allowed")

@@ -2,14 +2,16 @@
 
 import base64
 import json
+import re
 import threading
 import time
 from dataclasses import dataclass, field, replace
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 from lab import images
 from twin.hosts_files import SECRET_HEADER
 from twin.scenario import NETWORK_FAULTS
+from twin.wording import error_body
 
 LOGINS = {"right": ("lab", "password-of-the-pod"), "wrong": ("lab", "mistyped-password"), "none": None}
 NODE_TOKEN = "Bearer token-of-the-node"  # noqa: S105 - a test value
@@ -17,6 +19,7 @@ NODE_TOKEN = "Bearer token-of-the-node"  # noqa: S105 - a test value
 
 REPOSITORY, TAG = "team/app", "v1"
 SLOW_MISS = 2.0
+LARGE_LAYERS = [images.MIB] * 4
 
 _MEMBER, _GUEST = "token-of-a-member", "token-of-a-guest"
 _BASIC = {
@@ -42,11 +45,13 @@ class Response:
 
 CLOSED = Response(0)
 _WEB_PAGE = Response(200, b"<html><body>We will be back soon.</body></html>", {"Content-Type": "text/html"})
-_ERROR_BODIES = {
-    "JSON": ("application/json", b'{"errors": [{"code": "UNKNOWN", "message": "this did not work"}]}'),
-    "text": ("text/plain; charset=utf-8", b"This did not work."),
-    "HTML": ("text/html", b"<html><body>This did not work.</body></html>"),
+_PAGES = {
+    "web page": _WEB_PAGE,
+    "notice": Response(200, b"Access is suspended for maintenance.", {"Content-Type": "text/plain"}),
 }
+
+_TEST_SERVICE = "lab-for-a-test-pull"
+"""The `service` in a test pull's challenge, by which its request for a token is recognised."""
 
 
 @dataclass
@@ -60,6 +65,7 @@ class Request:
     body: str = ""
     is_at_old_address: bool = False
 
+    at: float = field(default_factory=time.monotonic)
     status: int = 0
     has_failed: bool = False
     met_fault: bool = False
@@ -76,8 +82,18 @@ class Request:
         return self.path.rpartition("/")[2]
 
     @property
+    def repository(self):
+        """Return the repository in the path or in a token's scope, or "" for a check."""
+        found = re.search(r"team/[\w-]+", unquote(f"{self.target} {self.body}"))
+        return found[0] if found else ""
+
+    @property
     def is_probe(self):
         return self.headers.get("user-agent", "").startswith("spegel-gossip/")
+
+    @property
+    def sender(self):
+        return "probe" if self.is_probe else "test" if self.is_test else "pull"
 
     @property
     def step(self):
@@ -102,49 +118,72 @@ class Request:
         return {kind for kind, values in _SECRETS.items() if any(value in text for value in values)}
 
 
+@dataclass(frozen=True)
+class _Trouble:
+    """The faults that one node meets."""
+
+    faults: tuple = ()
+    spent: set = field(default_factory=set)
+    healed: threading.Event = field(default_factory=threading.Event)
+
+
 class Registry:
     def __init__(self, story, hosts, seed):
         self.story, self.hosts = story, hosts
         self.requests = []
-        self.image = None
-        self.faults = ()
+        self.images = {}
+        """The image with the tag, by repository."""
+
         self.old_addresses = {}
         """How the address that a host has left responds, by the host's role."""
 
         self._seed = seed
         self._blobs = {}
-        self._spent = set()
-        self._healed = threading.Event()
+        self._troubles = {}
         self.push()
+        for pod in story.pods:
+            if pod.repository not in self.images:
+                self.push(pod.repository, is_large=pod.at == "slow peer")
 
-    def push(self):
+    @property
+    def image(self):
+        return self.images[REPOSITORY]
+
+    def push(self, repository=REPOSITORY, *, is_large=False):
         """Point the tag to a new image."""
         seed = f"{self._seed} {len(self._blobs)}"
-        self.image = (
+        image = self.images[repository] = (
             images.index(seed, layers=self.story.layers)
-            if self.story.has_index
-            else images.image(seed, [0] * self.story.layers)
+            if self.story.has_index and not is_large
+            else images.image(seed, LARGE_LAYERS if is_large else [0] * self.story.layers)
         )
-        self._blobs |= {blob.digest: blob for blob in (*self.image.manifests, *self.image.blobs)}
+        self._blobs |= {blob.digest: blob for blob in (*image.manifests, *image.blobs)}
 
-    def set_faults(self, faults):
-        self._healed.set()
-        self.faults, self._spent, self._healed = faults, set(), threading.Event()
+    def faults_of(self, node):
+        return self._troubles.get(node, _Trouble()).faults
+
+    def set_faults(self, faults, node):
+        earlier, self._troubles[node] = self._troubles.get(node, _Trouble()), _Trouble(faults)
+        earlier.healed.set()
+
+    def requests_of(self, node, began_at, ended_at):
+        """Return copies of the requests that a node has sent in a period."""
+        own = (one for one in self.requests if one.node == node and began_at <= one.at < ended_at)
+        return tuple(map(replace, own))
 
     def record(self, request):
         is_known = request.reference == TAG or request.reference in self._blobs
         request.is_test = request.step in {"name", "manifest"} and not is_known
-        if request.step == "token" and not request.is_probe:
-            earlier = (one for one in self.requests[::-1] if one.node == request.node and not one.is_probe)
-            request.is_test = next((one.is_test for one in earlier), False)
+        if request.step == "token":
+            request.is_test = _TEST_SERVICE in request.target + request.body and not request.is_probe
         self.requests.append(request)
 
     def respond(self, request):
         self.record(request)
         time.sleep(self.story.latency)
         response = self._fault(request) or self._healthy(request)
-        if response.status >= 400 and self.story.error_body in _ERROR_BODIES:
-            media_type, body = _ERROR_BODIES[self.story.error_body]
+        if response.status >= 400 and self.story.error_body != "none":
+            media_type, body = error_body(self.story.error_body, response.status)
             response = replace(response, body=body, headers=response.headers | {"Content-Type": media_type})
         request.status = response.status
         is_challenge = response.status == 401 and "authorization" not in request.headers
@@ -159,15 +198,22 @@ class Registry:
         if request.is_at_old_address:
             return self._fail(request, self.old_addresses[request.role])
         host = {"cache": "cache", "web site": None}.get(request.role, "registry")
-        is_first_layer = request.reference == self.image.blobs[1].digest
-        steps = {"all", request.step, "layer" if is_first_layer else ""}
-        for fault in self.faults:
+        layers = {"layer": self.image.blobs[1], "last layer": self.image.blobs[self.story.layers]}
+        steps = {
+            "all",
+            request.step,
+            *(step for step, one in layers.items() if one.digest == request.reference),
+        }
+        trouble = self._troubles.get(request.node, _Trouble())
+        for fault in trouble.faults:
             if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:
                 continue
+            if not fault.hits(request.repository):
+                continue
             if fault.is_once:
-                if request.is_probe or (key := (fault, request.node, request.is_test)) in self._spent:
+                if request.is_probe or (key := (fault, request.is_test)) in trouble.spent:
                     continue
-                self._spent.add(key)
+                trouble.spent.add(key)
             if fault.response == "slow":
                 time.sleep(fault.delay)
                 continue
@@ -176,13 +222,15 @@ class Registry:
 
     def _fail(self, request, response, delay=0.0):
         request.met_fault = request.has_failed = True
+        healed = self._troubles[request.node].healed
         time.sleep(delay)
         if response == "silent":
-            self._healed.wait()
+            healed.wait()
         if isinstance(response, int):
             return Response(response)
-        page = replace(_WEB_PAGE, has_length=not self.story.streams_pages)
-        return page if response == "web page" else CLOSED
+        if response in _PAGES:
+            return replace(_PAGES[response], has_length=not self.story.streams_pages)
+        return CLOSED
 
     def _healthy(self, request):
         match request.role:
@@ -212,8 +260,9 @@ class Registry:
             return "" if given == _BASIC["right"] else 'Basic realm="lab"'
         if given == f"Bearer {_MEMBER}" or (given == f"Bearer {_GUEST}" and access == "public"):
             return ""
-        challenge = f'Bearer realm="https://{self.hosts["token"].name}/token",service="lab"'
-        challenge += f',scope="repository:{REPOSITORY}:pull"'
+        service = _TEST_SERVICE if request.is_test else "lab"
+        challenge = f'Bearer realm="https://{self.hosts["token"].name}/token",service="{service}"'
+        challenge += f',scope="repository:{request.repository or REPOSITORY}:pull"'
         return challenge + (',error="insufficient_scope"' if given == f"Bearer {_GUEST}" else "")
 
     def _token(self, request):
@@ -241,9 +290,10 @@ class Registry:
     def _content(self, request):
         if request.step == "check":
             return Response(200, b"{}", {"Content-Type": "application/json"})
-        blob = self.image.root if request.reference == TAG else self._blobs.get(request.reference)
+        image = self.images.get(request.repository)
+        blob = image.root if image and request.reference == TAG else self._blobs.get(request.reference)
         is_manifest = blob is not None and blob.media_type in {images.MANIFEST, images.INDEX}
         if blob is None or is_manifest != ("/manifests/" in request.path):
             return Response(404)
         digest = {} if self.story.quirk == "no digest" else {"Docker-Content-Digest": blob.digest}
-        return Response(200, blob.head, {"Content-Type": blob.media_type} | digest)
+        return Response(200, b"".join(blob.chunks()), {"Content-Type": blob.media_type} | digest)

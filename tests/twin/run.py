@@ -9,26 +9,24 @@ from dataclasses import replace
 import grpc
 
 from lab.kubelet import back_off, outcome_of, pulling
-from twin.attempt import HANGS, Attempt, Result
+from twin.attempt import HANGS, PATIENCE, Attempt, Result
 from twin.changes import CHANGES, move_host
 from twin.internet import Internet
 from twin.nodes import Twins
 from twin.oracle import LAST_RETRY, cover_promised_by
+from twin.pods import play_queue
 from twin.registry import LOGINS, REPOSITORY, TAG
-from twin.scenario import Change, Move
+from twin.scenario import Change, Move, Queue
 from twin.stage import Stage
 
-PATIENCE = 45.0
-"""Seconds after which a pull without a mirror counts as hanging. containerd's timeouts are 30 s."""
-
 GRACE = 40.0
-"""Seconds beyond twice that pull's time after which the pull with the mirror counts as hanging."""
+"""Seconds beyond twice the plain twin's time after which the pull with the mirror counts as hanging."""
 
 _ANY_REGISTRY = re.compile(r"registry-\d\.lab|10\.88\.\d|fd00:88|localhost|127\.0\.0\.1:50|docker\.io")
 
 
 def play(scenario, version, *, save_logs=None):
-    """Yield the attempts. `save_logs` is a directory that gets the nodes' logs at the end."""
+    """Yield the attempts and the tallies. `save_logs` is a directory that gets the nodes' logs at the end."""
     with ExitStack() as stack:
         twins = Twins(scenario, version, stack)
         internet = Internet({node.name: node.namespace for node in twins.all}, stack)
@@ -46,6 +44,8 @@ def play(scenario, version, *, save_logs=None):
                         CHANGES[step.what](stage)
                     elif isinstance(step, Move):
                         move_host(stage, step)
+                    elif isinstance(step, Queue):
+                        yield from play_queue(stage, step)
                     else:
                         yield from _pull(stage, step)
 
@@ -93,11 +93,9 @@ def _attempt(stage, step, retry):
         )
         for node, result in ends.items()
     ]
-    plain = (one for one in requests if one.node == "plain")
-    stage.update(secrets=frozenset((kind, one.role, one.scheme) for one in plain for kind in one.secrets))
-    version = twins.plain.containerd.build.version
+    stage.note_secrets()
     return Attempt(
-        version, stage.setup, stage.story, step, stage.situation, *results, retry, _findings(stage)
+        stage.version, stage.setup, stage.story, step, stage.situation, *results, retry, _findings(stage)
     )
 
 

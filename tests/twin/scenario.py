@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass, fields
 
-STATUSES = (403, 404, 429, 500, 502, 503)
+SERVER_ERRORS = (500, 502, 503, 504, 522)
+STATUSES = (403, 404, 429, *SERVER_ERRORS)
 FIREWALL_FAULTS = ("refused", "dropped")
 DNS_FAULTS = ("no such host", "DNS timeout")
 NETWORK_FAULTS = (*FIREWALL_FAULTS, *DNS_FAULTS, "no backend")
@@ -10,6 +11,8 @@ NETWORK_FAULTS = (*FIREWALL_FAULTS, *DNS_FAULTS, "no backend")
 
 LONG_FAULTS = ("silent", "dropped", "DNS timeout")
 """containerd waits for a timeout."""
+
+OUTAGES = (*SERVER_ERRORS, "web page", "notice", "closed", "silent", *NETWORK_FAULTS)
 
 
 class _Terse:
@@ -22,10 +25,11 @@ class _Terse:
 @dataclass(frozen=True, repr=False)
 class Fault(_Terse):
     response: int | str = 503
-    """A status, "web page", "slow", "silent", "closed", or one of `NETWORK_FAULTS`."""
+    """A status, "web page", a "notice" in plain text, "slow", "silent", "closed", or a network fault."""
 
     step: str = "all"
-    """"all", "check" (`/v2/`), "token", "name" (its resolution), "manifest", "blobs" or one "layer"."""
+    """"all", "check" (`/v2/`), "token", "name" (its resolution), "manifest", "blobs", or one blob:
+    the first "layer" or the "last layer"."""
 
     host: str = "registry"
     """"registry", which includes its token service and its CDN, or "cache"."""
@@ -33,6 +37,16 @@ class Fault(_Terse):
     delay: float = 0.0
     is_once: bool = False
     """Whether only the pull's first such request is hit, and the first of any test pulls."""
+
+    repository: str = ""
+    """The only repository that is hit, if any."""
+
+    def hits(self, repository):
+        return self.repository in {"", repository}
+
+    @property
+    def is_outage(self):
+        return self.host == "registry" and self.response in OUTAGES and not self.is_once
 
 
 @dataclass(frozen=True, repr=False)
@@ -48,6 +62,48 @@ class Pull(_Terse):
 
     keeps_image: bool = False
     """Whether the image stays on the twins for the next pull."""
+
+
+@dataclass(frozen=True, repr=False)
+class Pod(_Terse):
+    image: int = 0
+
+    at: str = "peer"
+    """Where the image is when the story begins: at the "peer", on the "node" itself, or "nowhere".
+
+    A "slow peer" has a large image, whose layers fill containerd's download slots for a while.
+    """
+
+    login: str = "right"
+    by_digest: bool = False
+
+    after: float = 0.0
+    """Seconds after the previous pod's pull has ended, or after it has begun if they pull at once."""
+
+    @property
+    def repository(self):
+        return f"team/{self.at.replace(' ', '-')}-{self.image}"
+
+
+@dataclass(frozen=True, repr=False)
+class Phase(_Terse):
+    pods: tuple[Pod, ...] = (Pod(),)
+    faults: tuple[Fault, ...] = ()
+    at_once: bool = False
+
+    lasts_on: float = 0.0
+    """Seconds for which the phase goes on after its last pull, so that later requests are counted."""
+
+    @property
+    def has_large_image(self):
+        return any(pod.at == "slow peer" for pod in self.pods)
+
+
+@dataclass(frozen=True, repr=False)
+class Queue(_Terse):
+    """Many pods on one node. Each phase begins as soon as the previous one has ended."""
+
+    phases: tuple[Phase, ...]
 
 
 @dataclass(frozen=True, repr=False)
@@ -71,7 +127,7 @@ class Move(_Terse):
 class Story(_Terse):
     """One registry, the node's files for it, and what happens."""
 
-    steps: tuple[Pull | Change | Move, ...] = (Pull(),)
+    steps: tuple[Pull | Queue | Change | Move, ...] = (Pull(),)
 
     name: str = "name"
     """A key of `places.NAMES`."""
@@ -108,7 +164,10 @@ class Story(_Terse):
     """Whether its web pages lack a `Content-Length`."""
 
     error_body: str = "none"
-    """The body of an error response: "none", "JSON", "text" or "HTML"."""
+    """One of `wording.ERROR_BODIES`."""
+
+    status_line: str = "standard"
+    """"standard", "no phrase", "no space", "own phrase" or "misleading"."""
 
     has_cdn: bool = False
     in_etc_hosts: bool = False
@@ -116,6 +175,11 @@ class Story(_Terse):
     layers: int = 2
     has_index: bool = False
     is_held: bool = True
+
+    @property
+    def pods(self):
+        phases = (phase for step in self.steps if isinstance(step, Queue) for phase in step.phases)
+        return [pod for phase in phases for pod in phase.pods]
 
     @property
     def has_settings(self):
@@ -136,7 +200,12 @@ class Setup(_Terse):
     """Whether containerd 2.x has a configuration file of version 2."""
 
     discards_layers: bool = False
-    pulls_locally: bool = False
+
+    downloads: int = 3
+    """CRI's `max_concurrent_downloads`, or 0 for no limit. Only the default uses the transfer service."""
+
+    transfer_downloads: int = 3
+    """The transfer service's own `max_concurrent_downloads`."""
 
     header: str = "none"
     """The name of a header in `registry.headers`, or "none"."""

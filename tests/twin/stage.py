@@ -35,7 +35,10 @@ class Stage:
         self.lasting_blocks = {}
         """The firewall's rules that outlast a pull's faults."""
 
-        self._blocks = {}
+        self.at_peer = set()
+        """The repositories whose images the peer has."""
+
+        self._blocks = {twins.plain: {}, twins.mirrored: {}}
         self.write_files()
         if story.in_etc_hosts:
             lines = "".join(f"{host.address} {host.name}\n" for host in self.hosts.values() if host.has_name)
@@ -52,8 +55,7 @@ class Stage:
             self.internet.tls[role] = server_context(files)
             self.serve(host)
         self.set_faults(())
-        if self.story.is_held:
-            self._hold()
+        self._hold()
         return self
 
     def __exit__(self, *error):
@@ -62,6 +64,10 @@ class Stage:
         for node in self.twins.all:
             node.clear()
         self.cleanup.__exit__(*error)
+
+    @property
+    def version(self):
+        return self.twins.plain.containerd.build.version
 
     def serve(self, host):
         self.cleanup.enter_context(self.internet.serving(host))
@@ -74,36 +80,59 @@ class Stage:
     def update(self, **changes):
         self.situation = replace(self.situation, **changes)
 
-    def set_faults(self, faults):
-        self.registry.set_faults(faults)
+    def note_secrets(self):
+        plain = (one for one in self.registry.requests if one.node == "plain")
+        self.update(secrets=frozenset((kind, one.role, one.scheme) for one in plain for kind in one.secrets))
+
+    def set_faults(self, faults, nodes=None):
         broken = {"cache": "refused"} if self.story.cache == "dead" else {}
         for fault in faults:
             is_bypassed = fault.response in DNS_FAULTS and self.story.in_etc_hosts
             if fault.response in NETWORK_FAULTS and not is_bypassed:
                 roles = ["cache"] if fault.host == "cache" else ["registry", "token", "cdn"]
                 broken |= dict.fromkeys(roles, fault.response)
-        self.internet.broken = broken
         blocks = self.lasting_blocks | {
             (self.hosts[role].address, port): fault
             for role, fault in broken.items()
             for port in self.hosts[role].ports
             if fault in FIREWALL_FAULTS
         }
-        if blocks != self._blocks:
-            self._blocks = blocks
-            for node in (self.twins.plain, self.twins.mirrored):
+        for node in nodes or self.twins.all:
+            outage = tuple(one for one in self.registry.faults_of(node.name) if one.is_outage)
+            self.registry.set_faults(faults, node.name)
+            self.internet.broken[node.name] = broken
+            if self._blocks.get(node, blocks) != blocks:
+                self._blocks[node] = blocks
                 node.block(blocks)
+            if outage and node is self.twins.mirrored:
+                self.update(ended_outage=outage, recovered_at=time.monotonic())
 
     def _hold(self):
+        """Bring the images to the nodes that have them when the story begins."""
+        twins, places = self.twins, {pod.repository: pod.at for pod in self.story.pods}
+        places |= {REPOSITORY: "peer"} if self.story.is_held else {}
+        pulled = set()
+        for repository, place in places.items():
+            name = f"{self.name}/{repository}:{TAG}"
+            nodes = {"node": (twins.plain, twins.mirrored), "nowhere": ()}.get(place, (twins.peer,))
+            if [node for node in nodes if pull(node, name, LOGINS["right"]).image_id]:
+                pulled.add(repository)
+        self.at_peer = {repository for repository in pulled if places[repository] != "node"}
+        for repository in self.at_peer:
+            twins.mirrored.wait_holders(f"{self.name}/{repository}:{TAG}", twins.peer.name)
+        if REPOSITORY in pulled:
+            self.update(at_peer=self.situation.current, confirmed=self.situation.current)
+        if pulled:
+            self._wait_for_probes()
+        if pulled - self.at_peer:
+            self.update(ended_at=time.monotonic())
+
+    def _wait_for_probes(self):
+        """The probe that follows a pull is the cluster's evidence that probes work. No fault may hit it."""
+
         def has_probed():
             return any(map(self._ends_probe, self.registry.requests))
 
-        peer, name = self.twins.peer, f"{self.name}/{REPOSITORY}:{TAG}"
-        if (image := pull(peer, name, LOGINS["right"]).image_id) is None:
-            return
-        self.twins.mirrored.wait_holders(name, peer.name)
-        self.update(at_peer=image, confirmed=image)
-        # The probe that follows a pull is the cluster's evidence that probes work. No fault may hit it.
         with suppress(TimeoutError):
             wait_until(has_probed, what="a probe", timeout=3 if self.setup.proxy == "required" else 15)
         count = -1

@@ -19,6 +19,12 @@ LONG_EXAMPLES = (
     "transient_error_after_a_move",
     "unused_token_service",
 )
+SLOT_EXAMPLES = (
+    "one_download",
+    "six_downloads_in_the_transfer_service",
+    "ten_downloads",
+    "unlimited_downloads",
+)
 
 
 def matrix(*values):
@@ -33,9 +39,7 @@ def assert_alike(scenario, version):
     except ContainerdMissingError as error:
         not_run(str(error))
     assert verdict.pulls
-    assert not verdict.failures, "\n".join(
-        line for failure in verdict.failures for line in describe(*failure)
-    )
+    assert not verdict.failures, "\n".join(describe(verdict.failures))
 
 
 @pytest.mark.parametrize(
@@ -52,6 +56,7 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
         (NEWEST, "authorization_header"),
         (NEWEST, "own_user_agent"),
         (OLDEST, "mistakes"),
+        *(matrix(NEWEST, name) for name in SLOT_EXAMPLES),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
         *(matrix(version, name) for version in (NEWEST, OLDEST) for name in LONG_EXAMPLES),
     ],
