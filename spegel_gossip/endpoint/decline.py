@@ -16,11 +16,14 @@ Where a redirect is not safe, the mirror sends the error that hides least:
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 from weakref import WeakKeyDictionary
+
+import trio
 
 from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.resolve.probe import query_for
@@ -38,6 +41,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.util.bounded import BoundedTable
 
 MESSAGE_SCHEME: Final = "registry-error"
@@ -49,12 +53,13 @@ MAX_NAME_REDIRECTS: Final = 2
 containerd asks a third time only after a status such as 401 or 429, which outranks the mirror's error.
 """
 
-MAX_MISSING_DOWNLOADS: Final = 5
-"""Redirected downloads in a row, none of which has begun to arrive, after which a pull gets no more.
+MAX_SLOTS: Final = 128
+"""More download slots than this count as no limit, because no image has more layers."""
 
-containerd has three slots by default, so two have then failed. It would send every other download to the
-failing host before it repeated those two and gave up.
-"""
+STORE_LAG: Final = 0.5
+"""Seconds that a finished download may take to show in the store. containerd frees its slot earlier."""
+
+STORE_POLL_INTERVAL: Final = 0.01
 
 MAX_REPOSITORIES: Final = 1_024
 
@@ -74,6 +79,37 @@ class _RedirectedName:
     redirects: int = 1
 
 
+@dataclass(slots=True)
+class _RedirectedDownloads:
+    """The latest redirected downloads of a pull, which show when to stop redirecting.
+
+    A failed download queues behind all others, so containerd would send each of them to a failing host before
+    it gave up. It reports the first error of the download that fails for good, which is the mirror's unless
+    that download was redirected. So redirects end once enough have failed to fill all slots again.
+    """
+
+    latest: deque[Digest]
+    gives_up_at: float = math.inf
+
+    @classmethod
+    def for_slots(cls, slots: int) -> Self:
+        # The request at hand has one slot, so all but `slots - 1` of these are over.
+        return cls(deque(maxlen=2 * min(slots or MAX_SLOTS, MAX_SLOTS) - 1))
+
+    async def admit(self, digest: Digest, is_arriving: Callable[[Digest], bool]) -> bool:
+        """Count a redirected download, unless those before it have brought nothing."""
+        if digest in self.latest:  # containerd repeats a request after a challenge
+            return True
+        while len(self.latest) == self.latest.maxlen and not any(map(is_arriving, self.latest)):
+            self.gives_up_at = min(self.gives_up_at, trio.current_time() + STORE_LAG)
+            if trio.current_time() >= self.gives_up_at:
+                return False
+            await trio.sleep(STORE_POLL_INTERVAL)
+        self.latest.append(digest)
+        self.gives_up_at = math.inf
+        return True
+
+
 class Decliner:
     def __init__(
         self,
@@ -81,15 +117,17 @@ class Decliner:
         is_slow_to_fail: Callable[[str], bool],
         store: ContentStore,
         *,
+        download_slots: Callable[[], int] = lambda: DEFAULT_SLOTS,
         on_download: Callable[..., None] = lambda **_: None,
     ) -> None:
         """`on_download` learns whether each declined download `is_redirected`, and so keeps its slot."""
         self._next_host = next_host
         self._is_slow_to_fail = is_slow_to_fail
         self._store = store
+        self._download_slots = download_slots
         self._on_download = on_download
-        self._downloads: BoundedTable[str, deque[Digest]] = BoundedTable(MAX_REPOSITORIES)
-        """The latest redirected downloads of each repository's latest pull."""
+        self._downloads: BoundedTable[str, _RedirectedDownloads] = BoundedTable(MAX_REPOSITORIES)
+        """Those of each repository's latest pull."""
 
         self._names: WeakKeyDictionary[Connection, _RedirectedName] = WeakKeyDictionary()
         """containerd resolves each name on a connection of its own."""
@@ -109,7 +147,8 @@ class Decliner:
         earlier = self._names.get(exchange.connection)
         if earlier is None or earlier.name != request.name:
             if is_head:
-                self._downloads[repository_of(request.name)] = deque(maxlen=MAX_MISSING_DOWNLOADS)
+                downloads = _RedirectedDownloads.for_slots(self._download_slots())
+                self._downloads[repository_of(request.name)] = downloads
             elif wanted in {None, "bytes=0-"}:
                 self._is_split[repository_of(request.name)] = wanted is not None
             return None
@@ -131,7 +170,8 @@ class Decliner:
             # All ranges of a split download would pass the mirror, and they cannot fall back if it stops.
             may_split = "range" in exchange.request.headers and self._is_split.get(repository_of(name), True)
             url = None if may_split else await self._next_url(name, exchange.request)
-            if url is not None and containerd.requeues_downloads and not self._admit(name, name.digest):
+            pull = self._downloads.get(repository_of(name)) if containerd.requeues_downloads else None
+            if url is not None and pull and not await pull.admit(name.digest, self._is_arriving):
                 url = None
             self._on_download(is_redirected=url is not None)
             return _bad_gateway(miss) if url is None else _redirect(miss, url)
@@ -143,15 +183,6 @@ class Decliner:
             return _failed_request(miss, name)
         redirected = self._names[exchange.connection] = _RedirectedName(name, _redirect(miss, url))
         return redirected.response
-
-    def _admit(self, name: Reference, digest: Digest) -> bool:
-        """Count a redirected download, unless those before it seem to have failed."""
-        latest = self._downloads.get(repository_of(name), deque())
-        if digest not in latest:  # containerd repeats a request after a challenge
-            if sum(not self._is_arriving(one) for one in latest) == MAX_MISSING_DOWNLOADS:
-                return False
-            latest.append(digest)
-        return True
 
     def _is_arriving(self, digest: Digest) -> bool:
         partial = self._store.partials().get(digest)

@@ -206,6 +206,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
             pull_path.next_host,
             resolver.upstreams.is_slow_to_fail,
             store,
+            download_slots=pull_path.download_slots,
             on_download=swarm.engine.slots.declined,
         ),
         preparation=preparation,

@@ -21,6 +21,7 @@ from spegel_gossip.pullpath.containerd_config.config_toml import environment_of,
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts
 from spegel_gossip.pullpath.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
 from spegel_gossip.stores.containerd.service import diagnose_socket
+from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate
@@ -67,6 +68,11 @@ class PullPath:
         """Return the host to which the mirror may redirect a request, if there is one."""
         hosts = await run_in_thread(self.hosts, registry, abandon_on_cancel=True)
         return hosts.redirect_target(by_tag=by_tag)
+
+    def download_slots(self) -> int:
+        """Return how many downloads containerd runs at once, or 0 if it has no limit. This does not block."""
+        settings = cri.known if (cri := self._cri()) else None
+        return DEFAULT_SLOTS if settings is None else settings.download_slots
 
     async def probe(
         self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False

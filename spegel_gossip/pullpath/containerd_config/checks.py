@@ -137,11 +137,12 @@ def read_configuration(
     reported = config_toml.from_status(status or {})
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
     if reported is None and exported is not None:
-        # Only the files show whether containerd accepts a list as config_path, and its mirrors.
+        # Only the files show whether containerd accepts a list as config_path, its slots and its mirrors.
         running = config_toml.from_files(release, files, discards=exported.discards_layers)
         reported = replace(
             exported,
             accepts_path_list=running.accepts_path_list,
+            download_slots=running.download_slots,
             mirrors=written.mirrors if written and not exported.config_path else {},
         )
         if written is None and reported.config_path and not config_toml.with_link(reported).directories:

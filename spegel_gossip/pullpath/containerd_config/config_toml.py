@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate, node_root
 from spegel_gossip.util.textfiles import decode_text, parse_toml
 
@@ -31,6 +32,7 @@ MAX_FILE_BYTES: Final = 1024 * 1024
 
 OLD_PLUGIN: Final = "io.containerd.grpc.v1.cri"
 NEW_PLUGIN: Final = "io.containerd.cri.v1.images"
+TRANSFER_PLUGIN: Final = "io.containerd.transfer.v1.local"
 OLDEST_PLUGIN: Final = "cri"
 """The CRI plugin's name in configuration files of format version 1."""
 
@@ -45,7 +47,6 @@ The transfer service reads `config_path` as one directory, even if the value is 
 _WITH_DEFAULT_PATH: Final = (2, 2)
 _WITH_FORMAT_4: Final = (2, 3)
 _DEFAULT_PATH: Final = ":".join(map(str, DEFAULT_DIRECTORIES))
-_DEFAULT_DOWNLOADS: Final = 3
 
 _MIGRATED: Final = ("registry", "max_concurrent_downloads", "image_pull_with_sync_fs")
 _MIGRATED_WITH_RUNTIMES: Final = ("snapshotter", "disable_snapshot_annotations", "discard_unpacked_layers")
@@ -87,6 +88,9 @@ class RegistrySettings:
     """
 
     discards_layers: bool = False
+
+    download_slots: int = DEFAULT_SLOTS
+    """The `max_concurrent_downloads` that applies to CRI's pulls, or 0 if there is no limit."""
 
     snapshotter: str = ""
     """The CRI plugin's snapshotter, or an empty string if it is unknown or the default."""
@@ -321,18 +325,28 @@ def from_files(release: Release, files: ConfigFiles, *, discards: bool | None = 
     registry = _table(settings, "registry")
     switches = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
     default_path = "" if release < _WITH_DEFAULT_PATH or registry.get("mirrors") else _DEFAULT_PATH
+    pulls_locally = (
+        release < WITH_TRANSFER
+        or any(registry.get(key) for key in ("mirrors", "configs", "auths"))
+        or _download_slots(settings) != DEFAULT_SLOTS
+        or settings.get("disable_snapshot_annotations") is False
+        or any(settings.get(switch) is True for switch in switches)
+    )
+    transfer = _merged(*(_table(document, "plugins", TRANSFER_PLUGIN) for _, document in files))
     return RegistrySettings(
         config_path=str(registry.get("config_path", "")) or default_path,
         conflicts=_conflicts(registry, release),
         mirrors=_mirrors(registry),
-        accepts_path_list=release < WITH_TRANSFER
-        or any(registry.get(key) for key in ("mirrors", "configs", "auths"))
-        or settings.get("max_concurrent_downloads", _DEFAULT_DOWNLOADS) != _DEFAULT_DOWNLOADS
-        or settings.get("disable_snapshot_annotations") is False
-        or any(settings.get(switch) is True for switch in switches),
+        accepts_path_list=pulls_locally,
+        download_slots=_download_slots(settings if pulls_locally else transfer),
         discards_layers=settings.get("discard_unpacked_layers") is True,
         snapshotter=str(settings.get("snapshotter", "")),
     )
+
+
+def _download_slots(table: Mapping[str, Any]) -> int:
+    slots = table.get("max_concurrent_downloads")
+    return max(0, slots) if isinstance(slots, int) else DEFAULT_SLOTS
 
 
 def table_to_edit(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable:

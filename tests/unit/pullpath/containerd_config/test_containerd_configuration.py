@@ -80,6 +80,22 @@ def test_some_settings_disable_the_transfer_service(line: str) -> None:
     assert not from_files((2, 2), files("version = 3")).accepts_path_list
 
 
+@pytest.mark.parametrize(
+    ("line", "slots"),
+    [
+        ("", 8),
+        ("use_local_image_pull = true", 3),
+        ("max_concurrent_downloads = 10", 10),
+        ("max_concurrent_downloads = -1", 0),
+        ('max_concurrent_downloads = "many"', 8),
+    ],
+)
+def test_the_download_slots_are_those_of_the_service_that_pulls(line: str, slots: int) -> None:
+    transfer = 'version = 3\n[plugins."io.containerd.transfer.v1.local"]\nmax_concurrent_downloads = 8'
+
+    assert from_files((2, 2), files(f"version = 3\n[{NEW}]\n{line}", transfer)).download_slots == slots
+
+
 def test_the_default_config_path_depends_on_the_release() -> None:
     assert from_files((2, 1), []).config_path == ""
     assert from_files((2, 2), []).config_path == "/etc/containerd/certs.d:/etc/docker/certs.d"
