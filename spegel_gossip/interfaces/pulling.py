@@ -55,11 +55,17 @@ class PullProblem(IntEnum):
 
 
 class PullFailedError(SpegelGossipError):
-    """The content store failed to pull an image. `problem` classifies the failure."""
+    """The content store failed to pull an image. `problem` classifies the failure.
 
-    def __init__(self, problem: PullProblem, detail: str) -> None:
+    `status` is that of the response at which the pull failed, or 0. `own_words` is the store's whole message
+    without the text that the registry has added, which can say anything.
+    """
+
+    def __init__(self, problem: PullProblem, detail: str, *, status: int = 0, own_words: str = "") -> None:
         self.problem = problem
         self.detail = detail
+        self.status = status
+        self.own_words = own_words or detail
         super().__init__(detail)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import grpc
@@ -29,14 +30,19 @@ NAMESPACE: Final = "k8s.io"
 MAX_PULL_THREADS: Final = 4
 """The maximum number of threads that wait for pulls. A cancelled pull frees its thread immediately."""
 
-# Errors also quote image names, URLs and sizes, so `app:401` or "got 401 bytes" must not count as a status.
-_NAME = re.compile(r"/|\w[.:-]\w")
-_STATUS = r"(?::|status|code) (?:{})\b(?! !=)"
-_UNAUTHORISED = re.compile(
-    _STATUS.format("401|403") + "|unauthori[sz]ed|insufficient_scope|authorization failed|access denied",
-    re.IGNORECASE,
+_STATUS = re.compile(
+    r"(?:unexpected status(?: from \w+ request to \S+| code \S+)?|with status code \[[^\]]*\]): (\d{3})\b"
 )
-_UNKNOWN = re.compile(_STATUS.format("404") + r"|\bnot found\b|manifest unknown|name unknown", re.IGNORECASE)
+"""How each release from 1.6 reports a response. The registry has written whatever follows the number."""
+
+_BY_STATUS = {401: PullProblem.UNAUTHORISED, 403: PullProblem.UNAUTHORISED, 404: PullProblem.UNKNOWN_IMAGE}
+
+# Errors also quote image names and URLs, so `app:unauthorized` must not count as a cause.
+_NAME = re.compile(r"/|\w[.:-]\w")
+_UNAUTHORISED = re.compile(
+    r"unauthori[sz]ed|insufficient_scope|authorization failed|access denied", re.IGNORECASE
+)
+_UNKNOWN = re.compile(r"\bnot found\b|manifest unknown|name unknown", re.IGNORECASE)
 
 
 class ContainerdPuller:
@@ -66,16 +72,25 @@ class ContainerdPuller:
         finally:
             call.cancel()
 
+    async def is_downloading(self, digest: Digest) -> bool:
+        """Return whether containerd has begun to store a blob, which it does before it requests the blob."""
+        with suppress(ContentStoreUnavailableError):
+            return bool(await self._link.call(partial(_ingests_of, digest)))
+        return False
+
     async def discard(self, digest: Digest) -> None:
         """Remove what a cancelled pull has begun to download of a blob."""
 
         def abort(service: ContainerdService) -> None:
-            for ingest in service.ingests():
-                if ingest.ref.endswith(str(digest)):
-                    service.abort(ingest.ref)
+            for ref in _ingests_of(digest, service):
+                service.abort(ref)
 
         with suppress(ContentStoreUnavailableError):
             await self._link.call(abort)
+
+
+def _ingests_of(digest: Digest, service: ContainerdService) -> list[str]:
+    return [ingest.ref for ingest in service.ingests() if ingest.ref.endswith(str(digest))]
 
 
 def _start_pull(service: ContainerdService, image: str) -> Any:  # noqa: ANN401  # grpc's future
@@ -118,10 +133,17 @@ def _translate_error(exc: Exception) -> PullFailedError:
         return PullFailedError(
             PullProblem.UNAVAILABLE, f"lost the connection to containerd: {details[-MAX_DETAIL:]}"
         )
+    if found := _STATUS.search(details):
+        status, own_words = int(found[1]), details[: found.end()]
+        # A long error body must not push the status out of the detail.
+        detail = details[: found.end() + MAX_DETAIL // 2][-MAX_DETAIL:]
+        return PullFailedError(
+            _BY_STATUS.get(status, PullProblem.FAILED), detail, status=status, own_words=own_words
+        )
     cause = " ".join("NAME:" if _NAME.search(word) else word for word in details.split())
     problem = PullProblem.FAILED
     if _UNAUTHORISED.search(cause):
         problem = PullProblem.UNAUTHORISED
     elif code is grpc.StatusCode.NOT_FOUND or _UNKNOWN.search(cause):
         problem = PullProblem.UNKNOWN_IMAGE
-    return PullFailedError(problem, details[-MAX_DETAIL:])
+    return PullFailedError(problem, details[-MAX_DETAIL:], own_words=details)
