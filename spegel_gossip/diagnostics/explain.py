@@ -183,7 +183,7 @@ class Explainer:
                 decision["remedy"] = _ALLOW_TAG
             elif known is None and report.digest is None:
                 decision = self._not_found(NoHolderError(name), report)
-                registry = self._parts.resolver.upstreams.last_assessment(name.registry)
+                registry = self._parts.resolver.upstreams.last_assessment(reference)
                 if registry.state is RegistryState.DOWN:
                     decision["why"] += f", and the registry is down ({registry.detail})"
             return decision, known

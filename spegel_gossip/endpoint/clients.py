@@ -83,6 +83,11 @@ class ContainerdRelease(NamedTuple):
         return self >= (2, 3)
 
     @property
+    def checks_resolving_get(self) -> bool:
+        """Whether it looks at the status of a `GET` with which it resolves a name."""
+        return self >= (2, 3)
+
+    @property
     def requeues_downloads(self) -> bool:
         """Whether a download that fails at one host waits behind all others before it tries the next."""
         return self >= (2, 1)

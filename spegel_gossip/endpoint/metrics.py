@@ -60,6 +60,13 @@ PROBES = Counter(
     ["outcome"],
 )
 
+TEST_PULLS = Counter(
+    "spegel_gossip_registry_test_pulls",
+    "Pulls of a random digest with which containerd confirms an outage, by result. containerd counts each as "
+    "a failed pull. After `unknown_status` or `unclear`, the registry counts as up.",
+    ["result"],
+)
+
 STORE_FAILURES = Counter(
     "spegel_gossip_registry_store_failures",
     "Requests for which reading the local content store failed.",

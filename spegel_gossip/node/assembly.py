@@ -164,7 +164,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         registry_config,
         store,
         lookup,
-        declarations.has_outage,
+        lambda name: declarations.has_outage(name.registry),
         path=pull_path,
         second_opinion=opinion,
         pull_sources=None if containerd is None else containerd.pull_sources,

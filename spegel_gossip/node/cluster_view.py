@@ -52,12 +52,12 @@ class Reporter:
     async def status(self) -> bytes:
         parts, now = self._parts, trio.current_time()
         live = {member.name for member in parts.gossip.members() if member.is_live}
-        probe_age = parts.resolver.upstreams.last_probe_age()
+        probe_age = parts.resolver.report.last_probe_age()
         report = StatusReport(
             findings=tuple(map(_reported, parts.diagnosis.findings())),
             registry_bytes=self.traffic.own.upstream,
             peer_bytes=self.traffic.own.peers,
-            registries_down=tuple(parts.resolver.upstreams.considered_down()),
+            registries_down=tuple(parts.resolver.report.considered_down()),
             pulls=warm_progress(self.inventory.spares(), parts.machine.wall_clock()) + self._pulls(),
             traffic=self.traffic.copies(),
             timed_pulls=self._times.report(now),

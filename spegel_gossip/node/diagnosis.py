@@ -52,15 +52,15 @@ def make_early_pulls(parts: Parts) -> EarlyPulls | None:
 
 def add_registry_checks(parts: Parts) -> None:
     """Have `doctor` test the registries that are in doubt, unless the mirror is paused."""
-    upstreams = parts.resolver.upstreams
+    report = parts.resolver.report
 
     async def refresh(test: Callable[[], Awaitable[None]]) -> None:
         if not parts.declarations.is_paused():
             await test()
 
-    parts.diagnosis.add(parts.resolver.findings, refresh=partial(refresh, upstreams.recheck))
+    parts.diagnosis.add(report.findings, refresh=partial(refresh, report.recheck))
     if (store := parts.containerd) is not None:
-        check = CertificateCheck(parts.pull_path, store.puller, parts.ledger, upstreams.has_unknown_issuer)
+        check = CertificateCheck(parts.pull_path, store.puller, parts.ledger, report.has_unknown_issuer)
         parts.diagnosis.add(check.findings, refresh=partial(refresh, check.refresh))
 
 

@@ -18,6 +18,7 @@ from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
@@ -37,7 +38,7 @@ def make_resolver(
     registry: RegistryConfig,
     store: ContentStore,
     lookup: Lookup,
-    is_declared_down: Callable[[str], bool],
+    is_declared_down: Callable[[Reference], bool],
     *,
     path: PullPath,
     second_opinion: ContainerdOpinion | None,
@@ -49,7 +50,7 @@ def make_resolver(
         router=lookup,
         facts=lookup.facts,
         probe=contain(path.probe),
-        second_opinion=second_opinion,
+        second_opinion=None if second_opinion is None else second_opinion.ask,
         endpoints_of=path.prober.endpoints_of,
         is_declared_down=is_declared_down,
         pull_sources=pull_sources,
@@ -75,7 +76,7 @@ def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | No
 def make_second_opinion(config: NodeConfig, path: PullPath, store: ContainerdStore) -> ContainerdOpinion:
     # A puller of its own, so that test pulls do not wait behind prefetches.
     puller = ContainerdPuller(config.containerd, store.link, max_threads=MAX_TEST_PULLS)
-    return ContainerdOpinion(path, PullTester(puller, puller.discard, path.mirror.port))
+    return ContainerdOpinion(path, PullTester(puller, path.mirror.port))
 
 
 def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from spegel_gossip.endpoint.resolve.dial import RuntimeView
-from spegel_gossip.endpoint.resolve.probe import Depth, Doubt, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Depth, OnProgress, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
@@ -75,15 +75,20 @@ class PullPath:
         return DEFAULT_SLOTS if settings is None else settings.download_slots
 
     async def probe(
-        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False
+        self,
+        name: Reference,
+        depth: Depth = Depth.RESOLVE,
+        *,
+        skips_caches: bool = False,
+        on_progress: OnProgress | None = None,
     ) -> ProbeResult:
-        """Probe a registry, and set the result's `doubt` if containerd may try other hosts."""
-        result = await self.prober.probe(name, depth, skips_caches=skips_caches)
+        """Probe a registry, and mark the result if containerd may try other hosts."""
+        result = await self.prober.probe(name, depth, skips_caches=skips_caches, on_progress=on_progress)
         # The first two never decide about an outage.
         if skips_caches or depth is Depth.BLOB or result.outcome <= ProbeOutcome.INCONCLUSIVE:
             return result
         knows_hosts = await run_in_thread(self.knows_hosts, name.registry, abandon_on_cancel=True)
-        return result if knows_hosts else replace(result, doubt=Doubt.HOSTS)
+        return result if knows_hosts else replace(result, has_unknown_hosts=True)
 
     def view(self, registry: str) -> RuntimeView:
         environment = environment_of(self.containerd_address)

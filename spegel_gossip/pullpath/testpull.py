@@ -6,22 +6,21 @@ which chooses their route.
 
 from __future__ import annotations
 
-import math
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import Final
+from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 import structlog
 import trio
 
+from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, loses_headers, url_at
-from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import ProbeResult
+from spegel_gossip.endpoint.resolve.probe import ProbeResult, Progress
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
@@ -39,15 +38,16 @@ MAX_TEST_PULLS: Final = 32
 MAX_REMEMBERED: Final = 256
 DISCARD_TIMEOUT: Final = 2.0
 
+DOWNLOAD_POLL_INTERVAL: Final = 0.25
+
 _OWN_ERROR: Final = f"{MESSAGE_SCHEME}:test"
-_STATUS: Final = re.compile(r"(?:: |status |code )([45])\d\d [A-Z]")
 _HANDSHAKE: Final = re.compile(r"x509: |tls: |HTTP response to HTTPS client")
 _FAILED_REQUEST: Final = re.compile(r"failed to do request|failed to authorize")
 
 _NO_CONNECTION: Final = re.compile(
-    r'": (?:dial tcp|proxyconnect|Bad Gateway|Service Unavailable|Gateway Time)'
+    r'": (?:dial tcp|proxyconnect|Bad Gateway|Service Unavailable|Gateway Time|unknown status code)'
 )
-"""The last three are a proxy's responses to CONNECT."""
+"""The last four are a proxy's responses to CONNECT."""
 
 _DIAL_TIMEOUT: Final = re.compile(r"dial tcp(?:: lookup)? \S+: i/o timeout")
 """containerd's own timeout outlasts a test pull, so this is the `dial_timeout` of the mirror's entry."""
@@ -70,7 +70,9 @@ class Route(Enum):
 
 class Result(Enum):
     FAILED = auto()
-    """No connection, no response or a server error, from the host or from its token service."""
+    """No connection or no response, from the host or from its token service."""
+
+    SERVER_ERROR = auto()
 
     WEB_PAGE = auto()
 
@@ -101,6 +103,13 @@ class Result(Enum):
     """containerd has no CRI."""
 
 
+class DownloadingPuller(ImagePuller, Protocol):
+    async def is_downloading(self, digest: Digest) -> bool: ...
+
+    async def discard(self, digest: Digest) -> None:
+        """Remove containerd's unfinished download of a digest."""
+
+
 @dataclass(frozen=True, slots=True)
 class FailedHost:
     endpoint: RegistryEndpoint
@@ -112,7 +121,7 @@ class FailedHost:
 
 @dataclass(slots=True)
 class _Pull:
-    host: FailedHost | None
+    host: FailedHost
     route: Route
     scope: trio.CancelScope
     done: trio.Event = field(default_factory=trio.Event)
@@ -125,9 +134,17 @@ class _Pull:
             self.result = result
             self.scope.cancel()
 
+    def begin_download(self) -> None:
+        """Containerd has taken some response for the image. The pull ends before it stores that."""
+        self.end(Result.UNKNOWN_STATUS if self.route is Route.ALONE else Result.WEB_PAGE)
+
     def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
-        if self.host is None or self.route is Route.USUAL or isinstance(request, BlobRequest):
+        if self.route is Route.USUAL or isinstance(request, BlobRequest):
             return _decline(request, head)
+        containerd = ContainerdRelease.of(user_agent_of(head))
+        hides_status = containerd is not None and not containerd.checks_resolving_get
+        if hides_status and self.host.failure.status >= 500 and not self.host.others:
+            self.route = Route.FIRST  # With one host, that is as exact, and saves a second pull.
         self._observe(self.host.endpoint, self.host.failure, head)
         if self.scope.cancel_called:
             return _decline(request, head)
@@ -150,8 +167,7 @@ class _Pull:
             self.end(Result.GOT_FURTHER)
 
     def result_of_error(self, error: PullFailedError, mirror_port: int) -> Result:
-        text = error.detail
-        status = found[1] if (found := _STATUS.search(text)) else ""
+        text = error.own_words
         if error.problem is PullProblem.UNSUPPORTED:
             return Result.UNSUPPORTED
         is_about_mirror = re.search(rf'"https?://[^/]+:{mirror_port}/', text)
@@ -159,17 +175,22 @@ class _Pull:
             return Result.UNCLEAR
         if _OWN_ERROR in text:
             return Result.HIDDEN
-        if status == "4" or error.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}:
+        if 400 <= error.status < 500 or error.problem in {
+            PullProblem.UNKNOWN_IMAGE,
+            PullProblem.UNAUTHORISED,
+        }:
             return Result.ANSWERED
         if _HANDSHAKE.search(text):
             return Result.BAD_HANDSHAKE
         is_unconnected = _NO_CONNECTION.search(text) and "failed to authorize" not in text
         if _DIAL_TIMEOUT.search(text) or (self.loses_headers and not is_unconnected):
             return Result.NOT_REDIRECTED
-        return Result.FAILED if status or _FAILED_REQUEST.search(text) else Result.UNKNOWN_STATUS
+        if error.status >= 500:
+            return Result.SERVER_ERROR
+        return Result.FAILED if _FAILED_REQUEST.search(text) else Result.UNKNOWN_STATUS
 
     def _is_about_another_host(self, error: str) -> bool:
-        if self.host is None or self.route is Route.ALONE:
+        if self.route is Route.ALONE:
             return False
         others = (urlsplit(one.url) for one in self.host.others)
         # For a status, containerd 1.6 names the host but not the URL.
@@ -179,48 +200,49 @@ class _Pull:
 class PullTester:
     """Runs test pulls, and is the `Interceptor` of their requests."""
 
-    def __init__(
-        self, puller: ImagePuller, discard: Callable[[Digest], Awaitable[None]], mirror_port: int
-    ) -> None:
-        """`discard` removes containerd's unfinished download of a digest."""
+    def __init__(self, puller: DownloadingPuller, mirror_port: int) -> None:
         self._puller = puller
-        self._discard = discard
         self._mirror_port = mirror_port
         self._pulls: BoundedTable[Digest | None, _Pull] = BoundedTable(MAX_REMEMBERED)
         """The latest test pulls. A request may still arrive after its pull has been cancelled."""
 
-    async def pull(
-        self,
-        name: Reference,
-        host: FailedHost | None = None,
-        route: Route = Route.USUAL,
-        *,
-        deadline: float = math.inf,
-    ) -> Result:
+    async def pull(self, name: Reference, host: FailedHost, route: Route, *, deadline: float) -> Result:
         digest, detail = Digest("sha256", secrets.token_hex(32)), ""
         pull = self._pulls[digest] = _Pull(host, route, trio.move_on_at(deadline))
         try:
             with pull.scope:
-                await self._puller.pull(pinned(name, digest))
-        except PullFailedError as exc:
-            pull.end(pull.result_of_error(exc, self._mirror_port))
-            detail = exc.detail
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._notice_download, pull, digest)
+                    try:
+                        await self._puller.pull(pinned(name, digest))
+                    except PullFailedError as exc:
+                        detail = exc.detail
+                        pull.end(pull.result_of_error(exc, self._mirror_port))
+                    pull.end(Result.UNCLEAR)
         finally:
             pull.scope.cancel()
             pull.done.set()
             with trio.CancelScope(relative_deadline=DISCARD_TIMEOUT, shield=True):
-                await self._discard(digest)
+                await self._puller.discard(digest)
         if route is not Route.USUAL and not pull.redirects and pull.result is not Result.UNSUPPORTED:
             pull.result = Result.NOT_REDIRECTED
+        metrics.TEST_PULLS.labels(pull.result.name.lower()).inc()
         log.info(
             "tested a registry through containerd",
             registry=name.registry,
-            host=host and urlsplit(host.endpoint.url).hostname,
-            route=route.name.lower(),
+            host=urlsplit(host.endpoint.url).hostname,
+            route=pull.route.name.lower(),
             result=pull.result.name.lower(),
             error=detail,
         )
         return pull.result
+
+    async def _notice_download(self, pull: _Pull, digest: Digest) -> None:
+        """From containerd 2.1, the download's request waits for a slot, which other pulls may hold."""
+        while True:
+            await trio.sleep(DOWNLOAD_POLL_INTERVAL)
+            if await self._puller.is_downloading(digest):
+                pull.begin_download()
 
     async def intercept(
         self, request: ManifestRequest | BlobRequest, head: Request
@@ -229,8 +251,7 @@ class PullTester:
             return None
         # A download accepts one media type. Other GETs fetch the text of a 403, or a missing length.
         if head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
-            # containerd has taken some response for the image. The pull ends before it stores that.
-            pull.end(Result.UNKNOWN_STATUS if pull.route is Route.ALONE else Result.WEB_PAGE)
+            pull.begin_download()
             await pull.done.wait()
         return pull.respond(request, head)
 

@@ -20,7 +20,7 @@ CORE = [
     "util/health.py",
     "util/findings.py",
 ]
-CORE += ["endpoint/resolve/breaker.py", "endpoint/resolve/decision.py"]
+CORE += ["endpoint/resolve/outage.py", "endpoint/resolve/probe.py", "endpoint/resolve/decision.py"]
 PORTS = ["interfaces"]
 PURE_PACKAGES = {"spegel_gossip", "msgpack", "msgspec"}
 IMPURE = {

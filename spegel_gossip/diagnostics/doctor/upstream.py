@@ -16,8 +16,7 @@ import trio
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer, is_trusted_by_containerd
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
-from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import Reference

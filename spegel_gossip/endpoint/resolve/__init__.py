@@ -5,8 +5,11 @@ content. While the registry is down, the cluster resolves the names of the image
 
 - `decision`: decides whether the registry or the cluster resolves a name.
 - `resolver`: collects the inputs of that decision for a request, and applies the result.
-- `breaker`, `upstreams`: determine whether the registry is up.
-- `probe`, `prober`, `dial`, `node_dns`: define and send the requests that this takes.
+- `outage`: decides whether a registry is down, without I/O.
+- `upstreams`, `proof`: gather its evidence for a pull, from a probe and from test pulls.
+- `probe`, `probe_runner`, `prober`, `dial`, `node_dns`: define, share and send probes.
+- `survey`: learns what an outage requires while the registry is up.
+- `report`: tells `doctor` about registries.
 - `access`: remembers what the responses prove about a repository.
 - `reachability`: remembers how far the cluster's probes of a registry have got.
 - `catalog`: finds the image, and determines whether it was pulled or imported.

@@ -34,7 +34,7 @@ class Access:
         """Publish the registry's response above all earlier ones, even if those came from a wrong clock."""
         if result.endpoint is not None and result.proves_public:
             key = _key(FactKind.PUBLIC, repository_of(name), result.endpoint)
-        elif result.outcome is ProbeOutcome.DENIED:
+        elif result.outcome is ProbeOutcome.DENIED and not result.is_block_page:
             key = FactKey(FactKind.PRIVATE, repository_of(name))
         else:
             return

@@ -8,7 +8,6 @@ from enum import Enum, IntEnum, auto
 from typing import Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
@@ -18,6 +17,15 @@ PROBE_PATIENCE: Final = 30.0
 
 CHECK_PATIENCE: Final = 1.0
 """The same for a check. A check that takes longer is inconclusive."""
+
+PROBE_WAIT: Final = 4.5
+"""Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
+
+SLOW_FAILURE: Final = 2.0
+"""Seconds above which a failure counts as slow."""
+
+TEST_TIMEOUT: Final = 8.0
+"""Seconds after which a test that has no result counts as silence."""
 
 
 class Depth(Enum):
@@ -66,18 +74,20 @@ class ProbeOutcome(IntEnum):
         return self >= ProbeOutcome.FAILED
 
 
-class Doubt(Enum):
-    """Why a probe's error need not be containerd's. The values are a summary and a remedy for `doctor`."""
+class Progress(IntEnum):
+    """How far a probe got. The values are shared between nodes and saved."""
 
-    HOSTS = (
-        "the mirror cannot see which hosts containerd tries for {}",
-        "let the mirror read containerd's configuration and hosts.toml files",
-    )
-    NETWORK = (
-        "containerd reaches {} but the mirror's probes do not",
-        "restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise allow its "
-        "outbound connections, or give it containerd's HTTPS_PROXY",
-    )
+    NO_SERVER = -1
+    """hosts.toml lists only this mirror."""
+
+    NONE = 0
+    CONNECTED = 1
+
+    RESPONDED = 2
+    """The server responded as a registry does."""
+
+    COMPLETED = 3
+    """The registry, and its token service if any, answered a manifest request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +104,11 @@ class ProbeResult:
     server: ProbeResult | None = None
     """The result for the registry itself, or None if the probe ended at a cache."""
 
-    failures: tuple[ProbeResult, ...] = ()
-    """The result for each host that has failed, in the order in which containerd tries them."""
+    hosts: tuple[ProbeResult, ...] = ()
+    """The result for each host that was tried, in containerd's order."""
 
-    doubt: Doubt | None = None
+    has_unknown_hosts: bool = False
+    """Whether containerd may try other hosts, so that the probe's error need not be containerd's."""
 
     has_cache: bool = False
     """Whether hosts.toml lists a cache, which may be the only host that probes can reach."""
@@ -117,6 +128,12 @@ class ProbeResult:
     is_silent: bool = False
     """Whether the server accepted the connection, but did not respond in time."""
 
+    is_pending: bool = False
+    """Whether the probe is still running. This is then its result if no more responses arrive."""
+
+    is_block_page: bool = False
+    """Whether a 403 was a web page. A firewall or a CDN has then refused this node, whatever the image."""
+
     round_trip: float = 0.0
     lookup_seconds: float = 0.0
 
@@ -125,6 +142,15 @@ class ProbeResult:
 
     seconds: float = 0.0
     """The duration of all requests to the host."""
+
+    @property
+    def failures(self) -> tuple[ProbeResult, ...]:
+        return tuple(host for host in self.hosts if host.outcome.is_failure)
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the host was slow to give no response, or took longer than a pull waits."""
+        return self.has_timed_out or self.seconds > (PROBE_WAIT if self.status else SLOW_FAILURE)
 
     @property
     def has_timed_out(self) -> bool:
@@ -146,29 +172,46 @@ class ProbeResult:
         )
 
 
+OnProgress = Callable[[ProbeResult], None]
+"""Receives a pending result whenever a running probe gets further."""
+
+
 class Probe(Protocol):
     async def __call__(
-        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False
+        self,
+        name: Reference,
+        depth: Depth = Depth.RESOLVE,
+        *,
+        skips_caches: bool = False,
+        on_progress: OnProgress | None = None,
     ) -> ProbeResult: ...
 
 
 class Opinion(Enum):
-    """What containerd's own attempt says about a probe's failure."""
+    """What a test says about the hosts at which a probe has failed."""
 
-    AGREES = auto()
+    NO_RESPONSE = auto()
+    """containerd gets no connection, no response or a web page."""
 
-    DISAGREES = auto()
-    """containerd got further than the probe, so they take different routes."""
+    SERVER_ERROR = auto()
+
+    GOT_FURTHER = auto()
+    """containerd gets further than the probe, so they take different routes or the registry is back."""
 
     UNSURE = auto()
 
+    @property
+    def is_failure(self) -> bool:
+        return self in {Opinion.NO_RESPONSE, Opinion.SERVER_ERROR}
 
-class SecondOpinion(Protocol):
-    async def ask(self, name: Reference, failure: ProbeResult) -> Opinion: ...
+    @classmethod
+    def like(cls, failure: ProbeResult) -> Opinion:
+        """Return the opinion of a test that fails as this probe did."""
+        return cls.SERVER_ERROR if failure.status >= 500 else cls.NO_RESPONSE
 
-    async def gets_any_result(self, name: Reference) -> bool:
-        """Return True once a test pull has ended, which may be never, or False if none is sent."""
 
+SecondOpinion = Callable[[Reference, ProbeResult], Awaitable[Opinion | None]]
+"""Has containerd test the hosts at which a probe has failed. Returns None if it cannot, or need not."""
 
 EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]
 """Returns the hosts that containerd tries for a registry after this mirror."""

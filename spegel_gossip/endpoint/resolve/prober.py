@@ -25,14 +25,15 @@ from urllib.request import parse_http_list
 import httpcore
 import trio
 
-from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.dial import Dialer, RuntimeView, SlowLookupError
 from spegel_gossip.endpoint.resolve.probe import (
     CHECK_PATIENCE,
     PROBE_PATIENCE,
     Depth,
+    OnProgress,
     ProbeOutcome,
     ProbeResult,
+    Progress,
     query_for,
 )
 from spegel_gossip.oci.digest import Digest
@@ -63,6 +64,7 @@ _HEADERS: Final = {
     "user-agent": f"spegel-gossip/{__version__} (probe)",
     "accept": ", ".join([*sorted(MANIFESTS), "*/*"]),
 }
+_REGISTRY_HEADERS: Final = ("docker-distribution-api-version", "www-authenticate")
 _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 
 _UNKNOWN_ISSUER: Final = frozenset({2, 18, 19, 20, 21})
@@ -98,7 +100,12 @@ class RegistryProber:
         return await run_in_thread(self._view_of, registry, abandon_on_cancel=True)
 
     async def probe(
-        self, name: Reference, depth: Depth = Depth.RESOLVE, *, skips_caches: bool = False
+        self,
+        name: Reference,
+        depth: Depth = Depth.RESOLVE,
+        *,
+        skips_caches: bool = False,
+        on_progress: OnProgress | None = None,
     ) -> ProbeResult:
         """Probe the registry of an image, and the caches that hosts.toml lists before it.
 
@@ -118,7 +125,7 @@ class RegistryProber:
             stalled = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_detect_stall, stalled)
-                result = await _probe_all(view, endpoints, name, depth)
+                result = await _probe_all(view, endpoints, name, depth, on_progress)
                 nursery.cancel_scope.cancel()
             if not (result.outcome.is_failure and stalled.is_set()):
                 return result
@@ -126,41 +133,68 @@ class RegistryProber:
 
 
 async def _probe_all(
-    view: RuntimeView, endpoints: list[RegistryEndpoint], name: Reference, depth: Depth
+    view: RuntimeView,
+    endpoints: list[RegistryEndpoint],
+    name: Reference,
+    depth: Depth,
+    on_progress: OnProgress | None,
 ) -> ProbeResult:
     started_at = trio.current_time()
-    results: dict[RegistryEndpoint, ProbeResult] = {}
+    results = {endpoint: _pending(endpoint, Progress.NONE) for endpoint in endpoints}
     plain_hosts = {_host_of(one.url) for one in endpoints if one.url.startswith("http:")}
 
+    def report() -> None:
+        if on_progress is not None:
+            on_progress(_combine([*results.values()], endpoints))
+
     async def run(endpoint: RegistryEndpoint, done: trio.Event) -> None:
-        result = await _probe_endpoint(view, endpoint, name, depth)
+        def advance(progress: Progress) -> None:
+            results[endpoint] = _pending(endpoint, progress)
+            report()
+
+        result = results[endpoint] = await _probe_endpoint(view, endpoint, name, depth, advance)
         # k3s and Talos list a plain HTTP registry twice, and containerd fails at the HTTPS URL too.
         is_duplicate = endpoint.url.startswith("https:") and _host_of(endpoint.url) in plain_hosts
-        if not (is_duplicate and result.detail.endswith(_NOT_TLS)):
-            results[endpoint] = result
+        if is_duplicate and result.detail.endswith(_NOT_TLS):
+            del results[endpoint]
+        elif result.outcome <= ProbeOutcome.INCONCLUSIVE:
             # With its credentials and CA, containerd would probably get no further than this endpoint.
-            if result.outcome <= ProbeOutcome.INCONCLUSIVE:
-                nursery.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()
+        report()
         done.set()
 
+    report()
     async with trio.open_nursery() as nursery:
-        for endpoint in endpoints:
+        for endpoint in [*results]:
             nursery.start_soon(run, endpoint, done := trio.Event())
             with trio.move_on_at(started_at + NEXT_ENDPOINT_AFTER):
                 await done.wait()
-    ranked = sorted(results, key=lambda endpoint: results[endpoint].outcome)
+    return _combine([result for result in results.values() if not result.is_pending], endpoints)
+
+
+def _pending(endpoint: RegistryEndpoint, progress: Progress) -> ProbeResult:
+    detail = f"{_host_of(endpoint.url)}: timeout"
+    return ProbeResult(ProbeOutcome.FAILED, detail, progress, endpoint, is_silent=True, is_pending=True)
+
+
+def _combine(hosts: list[ProbeResult], endpoints: list[RegistryEndpoint]) -> ProbeResult:
+    """Return the best host's result, with those of all hosts."""
+    ranked = sorted(hosts, key=lambda host: host.outcome)
     return replace(
-        results[ranked[0]],
-        server=next((results[endpoint] for endpoint in ranked if not endpoint.is_cache), None),
-        failures=tuple(
-            results[one] for one in endpoints if one in results and results[one].outcome.is_failure
-        ),
+        ranked[0],
+        server=next((host for host in ranked if host.endpoint and not host.endpoint.is_cache), None),
+        hosts=tuple(hosts),
         has_cache=any(endpoint.is_cache for endpoint in endpoints),
+        is_pending=any(host.is_pending for host in hosts),
     )
 
 
 async def _probe_endpoint(
-    view: RuntimeView, endpoint: RegistryEndpoint, name: Reference, depth: Depth
+    view: RuntimeView,
+    endpoint: RegistryEndpoint,
+    name: Reference,
+    depth: Depth,
+    on_progress: Callable[[Progress], None],
 ) -> ProbeResult:
     """Probe one endpoint, with the schemes that containerd would try, in its order."""
     repository = name.repository if depth.is_check else endpoint.repository_for(name.repository)
@@ -168,11 +202,10 @@ async def _probe_endpoint(
         detail = f"{_host_of(endpoint.url)}: cannot tell how containerd rewrites {name.repository}"
         return ProbeResult(ProbeOutcome.INCONCLUSIVE, detail, endpoint=endpoint)
     first_choice = endpoint.with_tls() if endpoint.tries_tls_first else endpoint
-    result = await _probe_url(
-        partial(_Exchange, view, first_choice, name, repository, depth), first_choice, depth
-    )
+    exchange = partial(_Exchange, view, name, repository, depth, on_progress)
+    result = await _probe_url(partial(exchange, first_choice), first_choice, depth)
     if result.detail.endswith(_NOT_TLS) and endpoint.tries_tls_first:
-        result = await _Exchange(view, endpoint, name, repository, depth, verify=True).run()
+        result = await exchange(endpoint, verify=True).run()
     return replace(result, endpoint=endpoint)
 
 
@@ -208,12 +241,17 @@ class _Response:
 
     @property
     def is_html(self) -> bool:
-        is_html = self.headers.get("content-type", "").lower().startswith("text/html")
-        return self.status == 200 and is_html and "docker-content-digest" not in self.headers
+        return self.headers.get("content-type", "").lower().startswith("text/html")
+
+    @property
+    def digest(self) -> Digest | None:
+        """The digest of the content, if this is a registry's successful response."""
+        header = self.headers.get("docker-content-digest", "")
+        return Digest.parse_or_none(header) if self.status == 200 else None
 
 
 class _WebPageError(Exception):
-    """A server sent HTML in place of a registry's response."""
+    """A server sent HTML or a notice in place of a registry's response."""
 
 
 class _Exchange:
@@ -222,10 +260,11 @@ class _Exchange:
     def __init__(
         self,
         view: RuntimeView,
-        endpoint: RegistryEndpoint,
         name: Reference,
         repository: str,
         depth: Depth,
+        on_progress: Callable[[Progress], None],
+        endpoint: RegistryEndpoint,
         *,
         verify: bool,
     ) -> None:
@@ -234,6 +273,7 @@ class _Exchange:
         self._name = name
         self._repository = repository
         self._depth = depth
+        self._on_progress = on_progress
         self._verify = verify
         self._patience = CHECK_PATIENCE if depth.is_check else PROBE_PATIENCE
         self._dialer = Dialer(view.root, self._patience, self._connected)
@@ -244,6 +284,7 @@ class _Exchange:
         self._progress = Progress.NONE
         self._response_seconds = 0.0
         self._status = 0
+        self._is_block_page = False
         self._digest: Digest | None = None
         self.certificate_error: ssl.SSLCertVerificationError | None = None
 
@@ -268,6 +309,7 @@ class _Exchange:
             digest=self._digest,
             status=self._status,
             is_silent=self._deadline.cancelled_caught,
+            is_block_page=self._is_block_page,
             round_trip=self._dialer.round_trip,
             lookup_seconds=self._dialer.lookup_seconds,
             response_seconds=self._response_seconds,
@@ -317,7 +359,8 @@ class _Exchange:
             await (await self._dialer.connect_tcp(target.hostname or "", port)).aclose()
             return ProbeOutcome.INCONCLUSIVE, "connected"
         if self._depth.is_check:
-            status = (await self._call("GET", self._api_url(""))).status
+            if (status := (await self._call("GET", self._api_url(""))).status) == 200:
+                self._advance(Progress.RESPONDED)
         elif self._depth is Depth.BLOB:
             response = await self._authorized("GET", f"blobs/{self._name.digest}")
             status = response.status
@@ -328,6 +371,8 @@ class _Exchange:
             # A firewall's block page is a 403 too.
             if status in {200, 401, 404} or (status == 403 and self._progress is Progress.RESPONDED):
                 self._progress = Progress.COMPLETED
+        if self._is_block_page:
+            return ProbeOutcome.DENIED, f"{_status_text(403)} with a web page"
         outcome = ProbeOutcome.FAILED if status >= 500 else _BY_STATUS.get(status, ProbeOutcome.INCONCLUSIVE)
         return outcome, _status_text(status)
 
@@ -335,10 +380,14 @@ class _Exchange:
         method = "GET" if self._depth is Depth.DOWNLOAD else "HEAD"
         root = f"manifests/{self._name.digest or self._name.tag}"
         response = await self._authorized(method, root)
-        if response.status == 405 and method == "HEAD":  # containerd does the same
-            response = replace(await self._authorized("GET", root), body=b"")
-        if response.status == 200:
-            self._digest = Digest.parse_or_none(response.headers.get("docker-content-digest", ""))
+        # containerd does the same.
+        if method == "HEAD" and (response.status == 405 or (response.status == 200 and not response.digest)):
+            response = await self._authorized("GET", root)
+        if response.status == 200 and not (response.digest or _is_manifest(response.body)):
+            raise _WebPageError
+        self._digest = response.digest
+        if method == "HEAD":
+            return response.status
         for _ in range(MAX_DOWNLOADS - 1):
             if response.status != 200 or (path := _next_download(response.body)) is None:
                 break
@@ -363,8 +412,8 @@ class _Exchange:
 
     async def _call(self, method: str, url: str) -> _Response:
         response = await self._follow(method, url, self._token)
-        if response.status == 200 or (response.status == 401 and "www-authenticate" in response.headers):
-            self._progress = max(self._progress, Progress.RESPONDED)
+        if response.digest or (response.status == 401 and "www-authenticate" in response.headers):
+            self._advance(Progress.RESPONDED)
         return response
 
     async def _follow(self, method: str, url: str, token: str) -> _Response:
@@ -375,8 +424,11 @@ class _Exchange:
             target = urljoin(response.url, response.headers["location"])
             response = await self._request(method, target, token if _is_same_origin(target, url) else "")
         # Some healthy registries label an empty or a JSON body as HTML.
-        if response.is_html and (method == "HEAD" or response.body.lstrip()[:1] not in b"{"):
+        is_page = response.is_html and (method == "HEAD" or response.body.lstrip()[:1] not in b"{")
+        if is_page and response.status == 200 and not response.digest:
             raise _WebPageError
+        is_registry = not response.headers.keys().isdisjoint(_REGISTRY_HEADERS)
+        self._is_block_page = is_page and response.status == 403 and not is_registry
         return response
 
     def _headers(self, url: str, token: str) -> list[tuple[bytes, bytes]]:
@@ -415,8 +467,14 @@ class _Exchange:
             self._deadline.deadline = math.inf  # the dialer has timeouts of its own
 
     def _connected(self) -> None:
-        self._progress = max(self._progress, Progress.CONNECTED)
+        self._advance(Progress.CONNECTED)
         self._deadline.deadline = trio.current_time() + self._patience
+
+    def _advance(self, progress: Progress) -> None:
+        self._progress = max(self._progress, progress)
+        # A proxy may yet report that it cannot connect.
+        if progress > Progress.CONNECTED or self._view.proxy_of(self._url) is None:
+            self._on_progress(self._progress)
 
     async def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
         scheme, proxy = key = urlsplit(url).scheme, self._view.proxy_of(url)
@@ -476,6 +534,15 @@ def _token_url(challenges: str, repository: str) -> str | None:
     query = {"scope": f"repository:{repository}:pull"}
     query |= {key: parameters[key] for key in ("service", "scope") if parameters.get(key)}
     return f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
+
+
+def _is_manifest(content: bytes) -> bool:
+    """Return whether this is a manifest or an index of any schema."""
+    try:
+        document = json.loads(content)
+    except ValueError:
+        return False
+    return isinstance(document, dict) and "schemaVersion" in document
 
 
 def _next_download(content: bytes) -> str | None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from spegel_gossip.endpoint.resolve.breaker import Progress, Trust, trust
-from spegel_gossip.endpoint.resolve.probe import ProbeResult
+from spegel_gossip.endpoint.resolve.probe import ProbeResult, Progress
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 
@@ -31,19 +30,14 @@ class Reachability:
             return Progress.NONE  # Only a cache responded, and it has been removed.
         return Progress.NONE if fact is None else Progress(min(fact.version, Progress.COMPLETED))
 
-    def trust(self, registry: str, latest: ProbeResult, *, blocked_at_ms: int) -> Trust:
-        if not blocked_at_ms:
-            return Trust.FULL
-        if not self.progress(registry, latest) and latest.progress is Progress.NONE:
-            return Trust.NONE
-        reached = self.facts.own(FactKey(FactKind.REACHED, registry))
-        reached_at = 0 if reached is None else reached.version / 1000
-        return trust(reached_at=reached_at, blocked_at=blocked_at_ms / 1000, now=self.unix_ms() / 1000)
-
     async def blocked_at_ms(self, registry: str) -> int:
-        """Return when a pull last succeeded on a node whose probe could not connect, or 0."""
-        blocked = await self.facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
-        return 0 if blocked is None else blocked.version
+        """Return when a pull last succeeded on a node whose probe could not connect.
+
+        Return 0 if that has never happened, or if a probe of this node has got a response since.
+        """
+        blocked = await self.facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry)) or Fact(0)
+        reached = self.facts.own(FactKey(FactKind.REACHED, registry)) or Fact(0)
+        return blocked.version if blocked.version > reached.version else 0
 
     async def has_reached_server(self, registry: str) -> bool:
         """Return whether the registry itself, and not only a cache, has ever responded to a node."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -25,6 +25,8 @@ from spegel_gossip.endpoint.resolve.decision import (
 )
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
 from spegel_gossip.endpoint.resolve.probe import Depth, EndpointsOf, Probe, ProbeOutcome, SecondOpinion
+from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
+from spegel_gossip.endpoint.resolve.report import RegistryReporter
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
 from spegel_gossip.endpoint.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.endpoint.responses import (
@@ -48,7 +50,6 @@ from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -85,7 +86,7 @@ class Resolver:
         facts: Facts,
         probe: Probe,
         endpoints_of: EndpointsOf,
-        is_declared_down: Callable[[str], bool],
+        is_declared_down: Callable[[Reference], bool],
         pull_sources: PullSources | None,
         platform: Platform,
         filters: ContentFilter,
@@ -112,10 +113,10 @@ class Resolver:
             saved_times=saved_times,
             pull_sources=pull_sources,
         )
-        self.upstreams = Upstreams(
-            probe, endpoints_of, facts, self.catalog.cluster_ms, is_declared_down, second_opinion
-        )
         self._pulls = Resolutions()
+        self._probes = ProbeRunner(probe, endpoints_of, facts, self.catalog.cluster_ms)
+        self.upstreams = Upstreams(self._probes, is_declared_down, second_opinion)
+        self.report = RegistryReporter(self._probes, self.upstreams, self._pulls, self._unix_ms)
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
         self._local = LocalImages(self.catalog, self.upstreams, self._pulls, filters=filters, config=config)
@@ -254,7 +255,7 @@ class Resolver:
             return manifest, "the registry confirmed this public image"
         if policy is ResolvePolicy.FALLBACK and known:
             candidate = known[0]
-            is_public = await self.upstreams.access.is_public(name)
+            is_public = await self._probes.access.is_public(name)
             action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
             if action in _REASONS:
                 manifest = await load_in_scope(candidate.digest)
@@ -295,7 +296,7 @@ class Resolver:
         if policy is ResolvePolicy.CLUSTER:
             chosen, why = await self._choose_by_policy(name, known)
             return chosen or candidate, chosen is not None, why
-        action = decide(self.upstreams.last_assessment(name.registry).state, _origin_of(candidate))
+        action = decide(self.upstreams.last_assessment(name).state, _origin_of(candidate))
         return candidate, action in _REASONS, _REASONS.get(action, _REGISTRY_DECIDES)
 
     async def _begin_cluster_pull(
@@ -387,20 +388,6 @@ class Resolver:
         name = self._requested_as.get(digest)
         return [] if name is None else self._pulls.cluster_pulls(name, digest, self._unix_ms())
 
-    def findings(self) -> Iterator[Finding]:
-        yield from self.upstreams.findings()
-        failing = list(self._pulls.failing(self._unix_ms()))
-        for registry in dict.fromkeys(name.registry for name in failing):
-            names = [name for name in failing if name.registry == registry]
-            age = (self._unix_ms() - max(map(self._pulls.last_attempt_at_ms, names))) / 1000
-            yield Check.REGISTRY.warn(
-                f"pulls of {format_names([*map(str, names)])} keep failing at {registry}, although the "
-                f"cluster holds the images (last tried {age:.0f} s ago)",
-                "check the pods' imagePullSecrets and that the tags exist; if the registry is at fault, run "
-                f"`spegel-gossip outage start {registry} --for 1h`",
-                cause=f"pulls of images that the cluster holds keep failing at {registry}",
-            )
-
     async def _assess(
         self, name: Reference, candidate: Candidate | None, *, is_in_scope: bool, may_hang: bool
     ) -> Assessment:
@@ -444,7 +431,7 @@ class Resolver:
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.upstreams.run)
+            nursery.start_soon(self._probes.run)
             await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:

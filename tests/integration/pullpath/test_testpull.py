@@ -1,14 +1,18 @@
 """What the twin test cannot draw: other releases' errors, a `dial_timeout`, and CRI without the mirror."""
 
+import math
+from dataclasses import replace
+
 import pytest
+import trio
 
 from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
-from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.request import parse_request_untrusted
 from spegel_gossip.pullpath.testpull import FailedHost, PullTester, Result, Route
+from spegel_gossip.stores.containerd.puller import _translate_error
 
 REGISTRY, CACHE = RegistryEndpoint("https://registry.test/v2"), RegistryEndpoint("https://cache.test/v2")
 HOST = FailedHost(REGISTRY, ProbeResult(ProbeOutcome.FAILED, "connection refused"), others=[CACHE])
@@ -27,14 +31,22 @@ class Containerd:
     def __init__(self, error, methods=("HEAD", "GET"), **headers):
         self.error, self.methods = error, methods
         self.headers = {"user-agent": "containerd/v2.1.5", "accept": "a/b, c/d, */*"} | headers
-        self.tester = PullTester(self, self.discard, 29500)
+        self.tester = PullTester(self, 29500)
         self.responses, self.discarded, self.image = [], [], None
 
     async def pull(self, image):
         self.image = image
         for method in self.methods:
             self.responses.append(await self.send(method))
-        raise PullFailedError(PullProblem.FAILED, f'failed to pull "{image}": {self.error}')
+        if self.error is None:
+            await trio.sleep_forever()  # for a download slot
+        raise _translate_error(Exception(f'failed to pull "{image}": {self.error}'))
+
+    async def test(self, route, host=HOST):
+        return await self.tester.pull(NAME, host, route, deadline=math.inf)
+
+    async def is_downloading(self, _digest):
+        return self.error is None
 
     async def send(self, method):
         path = f"/v2/app/manifests/{self.image.digest}"
@@ -59,7 +71,7 @@ class Containerd:
         (Route.ALONE, GET + "dial tcp: lookup registry.test: i/o timeout", Result.NOT_REDIRECTED),
         (Route.ALONE, GET + "remote error: tls: certificate required", Result.BAD_HANDSHAKE),
         (Route.ALONE, 'failed to do request: Get "http://127.0.0.1:29500/v2/app": EOF', Result.UNCLEAR),
-        (Route.USUAL, STATUS.format("registry.test"), Result.FAILED),
+        (Route.USUAL, STATUS.format("registry.test"), Result.SERVER_ERROR),
         (Route.USUAL, STATUS.format("cache.test"), Result.UNCLEAR),
         (
             Route.USUAL,
@@ -70,7 +82,7 @@ class Containerd:
     ],
 )
 async def test_only_the_hosts_own_error_counts_as_its_failure(route, error, result):
-    assert await Containerd(error).tester.pull(NAME, HOST, route) is result
+    assert await Containerd(error).test(route) is result
 
 
 @pytest.mark.parametrize(
@@ -82,18 +94,58 @@ async def test_only_the_hosts_own_error_counts_as_its_failure(route, error, resu
     ],
 )
 async def test_a_redirect_that_loses_the_login_proves_only_a_failed_connection(error, result):
-    assert await Containerd(error, authorization="Basic abc").tester.pull(NAME, HOST, Route.ALONE) is result
+    assert await Containerd(error, authorization="Basic abc").test(Route.ALONE) is result
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "unexpected status from HEAD request to https://registry.test/v2/app/manifests/a: {}",
+        "pulling from host registry.test failed with status code [manifests a]: {}",
+        "failed to authorize: failed to fetch anonymous token: unexpected status: {}",
+    ],
+)
+@pytest.mark.parametrize(
+    ("text", "result"),
+    [
+        ("503", Result.SERVER_ERROR),
+        ("520 <none>", Result.SERVER_ERROR),
+        ("502 x509: unauthorized at https://cache.test/v2/: 404 Not Found", Result.SERVER_ERROR),
+        (f"500 Internal Server Error\n{'not found ' * 200}", Result.SERVER_ERROR),
+        ("403 Forbidden: unexpected status: 503 Service Unavailable", Result.ANSWERED),
+    ],
+    ids=lambda value: str(value)[:12],
+)
+async def test_only_the_number_of_a_status_counts(form, text, result):
+    assert await Containerd(form.format(text)).test(Route.USUAL) is result
+
+
+@pytest.mark.parametrize(
+    ("route", "result"), [(Route.ALONE, Result.UNKNOWN_STATUS), (Route.FIRST, Result.WEB_PAGE)]
+)
+async def test_a_test_pull_needs_no_download_slot(route, result, autojump_clock):
+    assert await Containerd(None).test(route) is result
+
+
+@pytest.mark.parametrize(("release", "status"), [("2.1.5", 307), ("2.4.3", 200)])
+async def test_an_older_containerd_reports_the_only_hosts_status_in_one_pull(release, status):
+    host = FailedHost(REGISTRY, replace(HOST.failure, status=503), others=[])
+    containerd = Containerd(STATUS.format("registry.test"), **{"user-agent": f"containerd/v{release}"})
+
+    await containerd.test(Route.ALONE, host)
+
+    assert containerd.responses[0].status == status
 
 
 async def test_an_error_that_has_bypassed_the_mirror_may_be_from_any_host():
     containerd = Containerd(GET + REFUSED, methods=())
 
-    assert await containerd.tester.pull(NAME, HOST, Route.ALONE) is Result.NOT_REDIRECTED
+    assert await containerd.test(Route.ALONE) is Result.NOT_REDIRECTED
 
 
 async def test_a_finished_pull_leaves_no_download_and_sends_no_late_request_on():
     containerd = Containerd(GET + REFUSED)
-    await containerd.tester.pull(NAME, HOST, Route.ALONE)
+    await containerd.test(Route.ALONE)
     head, get = containerd.responses
 
     assert (head.status, head.has_length) == (200, False)

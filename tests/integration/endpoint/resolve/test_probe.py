@@ -10,9 +10,8 @@ import trio.testing
 
 from integration.net.wire.certificates import Authority
 from lab.ports import free_port
-from spegel_gossip.endpoint.resolve.breaker import Progress
 from spegel_gossip.endpoint.resolve.dial import OWN_ROOT, RuntimeView
-from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, Progress
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
@@ -20,7 +19,11 @@ from spegel_gossip.oci.reference import Reference
 NAME = Reference.parse("registry.test/team/app:v1")
 
 
-def response(status, header="X-Test: 1", body=""):
+DIGEST = f"Docker-Content-Digest: sha256:{'0' * 64}"
+TEXT, HTML = "Content-Type: text/plain", "Content-Type: text/html"
+
+
+def response(status, header=DIGEST, body=""):
     return (
         f"HTTP/1.1 {status} X\r\n{header}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}"
     )
@@ -68,6 +71,10 @@ _, _, CONNECTED, RESPONDED, COMPLETED = Progress
     [
         ([response(200)], ProbeOutcome.FOUND, COMPLETED),
         ([response(401, BASIC)], ProbeOutcome.DENIED, COMPLETED),
+        ([response(200, TEXT), response(200, TEXT, "Back soon")], ProbeOutcome.FAILED, CONNECTED),
+        ([response(200, TEXT), response(200, TEXT, '{"up": false}')], ProbeOutcome.FAILED, CONNECTED),
+        ([response(200, TEXT), response(200, TEXT, '{"schemaVersion": 2}')], ProbeOutcome.FOUND, COMPLETED),
+        (["HTTP/1.1 503\r\n\r\n"], ProbeOutcome.FAILED, CONNECTED),
         ([response(403)], ProbeOutcome.DENIED, CONNECTED),
         ([response(404)], ProbeOutcome.NOT_FOUND, COMPLETED),
         ([response(400)], ProbeOutcome.INCONCLUSIVE, CONNECTED),
@@ -98,6 +105,38 @@ async def test_responses_are_classified(serve, responses, outcome, progress, moc
     result = await probe(url)
     assert (result.outcome, result.progress) == (outcome, progress)
     assert len(requests) == len(responses)
+
+
+@pytest.mark.parametrize(
+    ("responses", "is_block_page"),
+    [
+        ([response(403, HTML)], True),
+        ([CHALLENGE, response(403, HTML, "<p>Blocked")], True),
+        ([CHALLENGE, TOKEN, response(403, HTML)], True),
+        ([CHALLENGE, response(403, HTML, '{"errors": []}')], False),
+        ([response(403, f"{HTML}\r\nDocker-Distribution-Api-Version: registry/2.0")], False),
+        ([response(403, "Content-Type: application/json")], False),
+    ],
+)
+async def test_a_block_page_is_told_from_a_registrys_denial(serve, responses, is_block_page, mock_clock):
+    result = await probe((await serve(*responses))[0])
+
+    assert (result.outcome, result.is_block_page) == (ProbeOutcome.DENIED, is_block_page)
+
+
+async def test_a_running_probe_reports_how_far_each_host_has_got(serve, mock_clock):
+    cache, _ = await serve(response(404))
+    registry, _ = await serve(CHALLENGE, TOKEN, response(200))
+    view, reports = RuntimeView([RegistryEndpoint(f"{url}/v2") for url in (cache, registry)], {}), []
+
+    await RegistryProber(lambda _: view).probe(NAME, on_progress=reports.append)
+
+    steps = [tuple(host.progress if host.is_pending else "done" for host in one.hosts) for one in reports]
+    assert [*dict.fromkeys(steps)] == [
+        (Progress.NONE, Progress.NONE),
+        (CONNECTED, Progress.NONE),
+        *(("done", step) for step in (Progress.NONE, CONNECTED, RESPONDED, "done")),
+    ]
 
 
 async def test_a_check_requests_neither_a_manifest_nor_a_token(serve, mock_clock):

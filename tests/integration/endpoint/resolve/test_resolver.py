@@ -17,8 +17,7 @@ from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.resolve import upstreams
-from spegel_gossip.endpoint.resolve.breaker import Progress
-from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
@@ -48,7 +47,6 @@ ARM = images.image(3, architecture="arm64")
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch):
-    monkeypatch.setattr(upstreams, "ATTEMPT_INTERVAL", 0)
     monkeypatch.setattr(upstreams, "RATE_WINDOW", 0)
 
 
@@ -64,6 +62,7 @@ class Mirror:
         self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
         self.outcome, self.server_outcome, self.probes = ProbeOutcome.DENIED, None, 0
         self.is_declared, self.clock_offset, self.signatures = False, 0, set()
+        self.is_banned = False
         self.sources, self.correction, self.may_redirect = {}, 0, True
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
@@ -91,15 +90,15 @@ class Mirror:
             **shared,
         )
 
-    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_caches=False):
+    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_caches=False, **_):
         self.probes += 1
-        server = result_of(self.server_outcome or self.outcome, depth)
+        server = replace(result_of(self.server_outcome or self.outcome, depth), is_block_page=self.is_banned)
         if skips_caches:
             return replace(server, server=server)
         if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
             return result_of(ProbeOutcome.NOT_FOUND, depth)
         if self.server_outcome is None:
-            return replace(server, server=server)
+            return replace(server, server=server, hosts=(server,))
         server = None if self.outcome is ProbeOutcome.FOUND else server
         return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
 
@@ -215,6 +214,19 @@ async def test_only_the_registry_shows_that_a_repository_is_public(start, server
 
     mirror.outcome, mirror.server_outcome = ProbeOutcome.THROTTLED, None
     assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
+
+
+async def test_a_ban_of_one_node_does_not_make_a_repository_private(start):
+    first, banned = await start("a"), await start("b")
+    first.outcome, banned.is_banned = ProbeOutcome.FOUND, True
+    await first.pull(OLD)
+    await banned.eventually_resolves(404)
+    for _ in range(3):
+        await banned.retry()
+    await wait_all_tasks_blocked()
+
+    first.outcome = banned.outcome = ProbeOutcome.THROTTLED
+    await banned.eventually_resolves(OLD.root.digest)
 
 
 async def test_a_repository_that_release_0_5_saved_as_public_is_not_public(start, tmp_path):
@@ -517,7 +529,7 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
     await mirror.pull(OLD)
 
     def is_suggested():
-        return any(f"outage start {NAME.registry}" in one.remedy for one in mirror.resolver.findings())
+        return any(f"outage start {NAME.registry}" in one.remedy for one in mirror.resolver.report.findings())
 
     for expected in (False, False, True):
         await mirror.resolve()
@@ -535,7 +547,7 @@ async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(star
 
     assert [await mirror.resolve() for _ in range(3)] == [503] * 3
     await mirror.request("HEAD", "manifests/v1", registry="other.test")
-    assert any("no outage cover" in one.summary for one in mirror.resolver.findings())
+    assert any("no outage cover" in one.summary for one in mirror.resolver.report.findings())
 
 
 async def test_a_maintenance_page_is_not_confirmed_as_the_tags_image(start):

@@ -1,0 +1,164 @@
+"""Tells `doctor` and the cluster view about registries. Nothing here changes what a pull does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from spegel_gossip.endpoint.resolve.decision import RegistryState
+from spegel_gossip.endpoint.resolve.outage import OutageState
+from spegel_gossip.endpoint.resolve.probe import Depth, Progress
+from spegel_gossip.endpoint.resolve.probe_runner import MAX_REGISTRIES, KnownRegistry, ProbeRun, ProbeRunner
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
+from spegel_gossip.ledger.resolutions import Resolutions
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, format_names
+
+_FIX_PROBES: Final = (
+    "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
+    "certificates as containerd"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Recheck:
+    run: ProbeRun
+    """The probe that was repeated."""
+
+    ended_at: float
+    has_recovered: bool
+
+
+class RegistryReporter:
+    def __init__(
+        self, probes: ProbeRunner, upstreams: Upstreams, pulls: Resolutions, unix_ms: Callable[[], int]
+    ) -> None:
+        self._probes = probes
+        self._upstreams = upstreams
+        self._pulls = pulls
+        self._unix_ms = unix_ms
+        self._rechecks: BoundedTable[str, _Recheck] = BoundedTable(MAX_REGISTRIES)
+
+    def considered_down(self) -> list[str]:
+        return [
+            run.name.registry
+            for _, run in self._unrecovered()
+            if self._upstreams.last_assessment(run.name).state is RegistryState.DOWN
+        ]
+
+    def has_unknown_issuer(self, registry: str) -> bool:
+        return self._probes.latest_result(registry).has_unknown_issuer
+
+    def last_probe_age(self) -> float | None:
+        """Return the seconds since a probe of any registry ended, or None if none has."""
+        ends = [known.latest.ended_at for known in self._probes.registries.values() if known.latest]
+        return trio.current_time() - max(ends) if ends else None
+
+    async def recheck(self) -> None:
+        """Repeat the probes on which warnings rest."""
+
+        async def repeat(run: ProbeRun) -> None:
+            depth = Depth.PING if run.depth.is_check else run.depth
+            result = await self._probes.send(run.name, depth)
+            has_recovered = result.progress >= Progress.RESPONDED and not (
+                result.outcome.is_failure or result.has_unknown_hosts
+            )
+            self._rechecks[run.name.registry] = _Recheck(run, trio.current_time(), has_recovered)
+            if has_recovered:
+                self._probes.publish(run.name, depth, result)
+
+        with trio.move_on_after(RECHECK_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for known, run in self._unrecovered():
+                    if self._age(run) >= RECHECK_INTERVAL and self._problem(known, run):
+                        nursery.start_soon(repeat, run)
+
+    def findings(self) -> Iterator[Finding]:
+        air_gapped = []
+        for known, run in self._unrecovered():
+            if problem := self._problem(known, run):
+                summary, remedy = problem
+                dated = f"{summary} (probed {self._age(run):.0f} s ago)"
+                yield Check.REGISTRY.warn(dated, remedy, cause=summary.partition(" (")[0])
+            elif self._lacks_cover(run) and not self._upstreams.is_declared_down(run.name):
+                air_gapped.append(run.name.registry)
+        yield Check.REGISTRY.ok(
+            f"these registries have never responded, as expected in an air-gapped cluster: "
+            f"{format_names(air_gapped)}"
+            if air_gapped
+            else "no upstream registry outage detected"
+        )
+        yield from self._failing_pulls()
+
+    def _failing_pulls(self) -> Iterator[Finding]:
+        failing = list(self._pulls.failing(self._unix_ms()))
+        for registry in dict.fromkeys(name.registry for name in failing):
+            names = [name for name in failing if name.registry == registry]
+            age = (self._unix_ms() - max(map(self._pulls.last_attempt_at_ms, names))) / 1000
+            yield Check.REGISTRY.warn(
+                f"pulls of {format_names([*map(str, names)])} keep failing at {registry}, although the "
+                f"cluster holds the images (last tried {age:.0f} s ago)",
+                "check the pods' imagePullSecrets and that the tags exist; if the registry is at fault, run "
+                f"`spegel-gossip outage start {registry} --for 1h`",
+                cause=f"pulls of images that the cluster holds keep failing at {registry}",
+            )
+
+    def _problem(self, known: KnownRegistry, run: ProbeRun) -> tuple[str, str] | None:
+        """Return the summary and the remedy of a warning about a registry, if one is due."""
+        name, result = run.name.registry, run.result
+        if self._upstreams.is_declared_down(run.name):
+            return None
+        declare = f"run `spegel-gossip outage start {name} --for 1h`"
+        if (last := self._upstreams.last_assessment(run.name)).state is RegistryState.DOWN:
+            return (
+                f"{name} is considered down ({last.detail}); the cluster serves the images that it holds",
+                f"check the registry; if it is up, {_FIX_PROBES}",
+            )
+        if result.has_unknown_hosts and run.is_awaited:
+            return (
+                f"the mirror cannot see which hosts containerd tries for {name}, so outages go undetected",
+                "let the mirror read containerd's configuration and hosts.toml files",
+            )
+        is_failing = result.outcome.is_failure or result.is_silent or result.progress is Progress.NONE
+        if known.detector.state(trio.current_time()) is OutageState.BLOCKED and is_failing:
+            return (
+                f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
+                "restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise "
+                f"{_FIX_PROBES}",
+            )
+        if known.detector.is_unconfirmed:
+            return (
+                f"probes of {name} fail ({last.detail}), but a test pull could not confirm an outage, so the "
+                "cluster does not serve its images",
+                f"if the registry is down, {declare}",
+            )
+        if self._lacks_cover(run) and known.has_pulled_images:
+            return (
+                f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
+                "have no outage cover",
+                f"{_FIX_PROBES}; in an outage, {declare}",
+            )
+        return None
+
+    def _lacks_cover(self, run: ProbeRun) -> bool:
+        best = self._probes.best_progress(run.name.registry)
+        if run.result.outcome.is_failure:
+            return run.result.progress >= best
+        # A check that has given up says nothing about the more patient probe that follows a pull.
+        return not run.depth.is_check and best < Progress.RESPONDED
+
+    def _unrecovered(self) -> Iterator[tuple[KnownRegistry, ProbeRun]]:
+        """Yield each registry with its latest probe, unless a repetition of that probe has succeeded."""
+        for known in [*self._probes.registries.values()]:
+            if (run := known.latest) and not ((recheck := self._recheck_of(run)) and recheck.has_recovered):
+                yield known, run
+
+    def _recheck_of(self, run: ProbeRun) -> _Recheck | None:
+        recheck = self._rechecks.get(run.name.registry)
+        return recheck if recheck is not None and recheck.run is run else None
+
+    def _age(self, run: ProbeRun) -> float:
+        return trio.current_time() - (self._recheck_of(run) or run).ended_at
