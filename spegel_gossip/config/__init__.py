@@ -364,9 +364,10 @@ class NodeConfig:
         ResolvePolicies.parse,
         "REGEX=POLICY",
         "Choose whether the registry or the cluster resolves image names that match REGEX. With POLICY "
-        "`fallback`, the cluster resolves them only during a registry outage and for imported images. With "
-        "`registry`, the cluster never resolves them. With `cluster`, the cluster resolves the images that "
-        "it holds, without checking credentials. The first matching rule applies.",
+        "`fallback`, the cluster resolves them only during a registry outage, under a rate limit on a public "
+        "repository, and for imported or retagged images. With `registry`, the cluster never resolves them. "
+        "With `cluster`, the cluster resolves the images that it holds, without checking credentials. The "
+        "first matching rule applies.",
         default=ResolvePolicies(),
         is_many=True,
         default_text="every image uses the `fallback` policy",
