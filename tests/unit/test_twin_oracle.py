@@ -1,15 +1,13 @@
 """The twin test's judge notices each kind of difference, and excuses only what the manual lists."""
 
-import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from twin.attempt import Attempt, Result, Situation
 from twin.changes import CHANGES
 from twin.draw import draw
-from twin.exceptions import EXCEPTIONS, QUEUE_EXCEPTIONS, exception_for
+from twin.exceptions import exception_for
 from twin.oracle import differences
 from twin.registry import LOGINS, Request
 from twin.scenario import Change, Fault, Pull, Scenario, Setup, Story
@@ -73,13 +71,6 @@ def test_a_difference_is_noticed(kind, one):
 def test_equal_pulls_and_a_covered_outage_pass():
     assert unlisted(attempt()) == []
     assert unlisted(attempt(DOWN, FROM_CLUSTER, situation=HELD, pull=OUTAGE)) == []
-
-
-def test_the_manual_prints_the_exceptions():
-    page = (Path(__file__).parents[2] / "docs/reference/differences.md").read_text()
-    section = page.partition("## The exceptions")[2].partition("\n## ")[0]
-
-    assert re.findall(r"^\d+\. \*\*(.+?)\.\*\*", section, re.MULTILINE) == [*EXCEPTIONS, *QUEUE_EXCEPTIONS]
 
 
 def test_a_seed_replays_its_draw_and_the_seeds_draw_every_change():

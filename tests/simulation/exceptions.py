@@ -1,0 +1,18 @@
+"""The causes for which the oracle excuses a pull, under their headings in docs/reference/differences.md."""
+
+HEADINGS = {
+    "corrupt copy": "A corrupt copy fails one attempt",
+    "the registry is faster than ever measured": "The registry is faster than the cluster has measured",
+    "no cheap trial": "The registry is faster than the cluster has measured",
+    "the cluster resolved the name": "The pull must stay with its peers",
+    "the registry failed a trial": "The pull must stay with its peers",
+    "--no-bypass-slow-peers": "The pull must stay with its peers",
+    "own mirror frozen": "The node's own mirror is starved or frozen",
+    "own mirror starved": "The node's own mirror is starved or frozen",
+    "containerd's queue": "A download waits in containerd's queue",
+    "two faults at once": "Two faults occur at once",
+    "a fault that it escapes without mirrors": "A short delay exposes a pull to something else",
+    "a pull that it escapes without mirrors": "A short delay exposes a pull to something else",
+    "finding out the registry's rate": "The registry is unmeasured",
+    "zones share one uplink": "Zones cost extra copies",
+}
