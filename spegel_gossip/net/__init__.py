@@ -6,4 +6,5 @@ splice     zero-copy transfer of blob bytes
 proxies    proxy selection from the environment
 buffers    budgets for the kernel's socket buffers
 ports      what holds a local port, and which ports outgoing connections may take
+round_trip a connection's round-trip time, as the kernel has measured it
 """

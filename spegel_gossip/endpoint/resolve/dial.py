@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import ssl
-import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ import httpcore
 import trio
 
 from spegel_gossip.net.proxies import Proxies, is_loopback
+from spegel_gossip.net.round_trip import round_trip_of
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.util.node_files import OWN_ROOT
 from spegel_gossip.util.resources import run_in_thread
@@ -39,8 +39,6 @@ _CA_BUNDLES: Final = (
     "etc/ssl/cert.pem",
 )
 """The files in which Go programs look for the system's CAs."""
-
-_TCP_INFO_RTT: Final = struct.Struct("68xI")
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +110,7 @@ class Dialer(httpcore.AsyncNetworkBackend):
             raise SlowLookupError
         with trio.move_on_after(CONNECT_TIMEOUT):
             stream = await _connect(addresses[:MAX_ADDRESSES], port)
-            self.round_trip = _round_trip(stream)
+            self.round_trip = round_trip_of(stream.get_extra_info("socket"))
             self._on_connected()
             return stream
         raise httpcore.ConnectTimeout
@@ -143,16 +141,6 @@ async def _connect(addresses: Sequence[str], port: int) -> httpcore.AsyncNetwork
         with trio.CancelScope(shield=True):
             for stream in streams:
                 await stream.aclose()
-
-
-def _round_trip(stream: httpcore.AsyncNetworkStream) -> float:
-    """Return the kernel's measurement in seconds, which CPU load does not distort, or 0 if it has none."""
-    with suppress(AttributeError, OSError, struct.error):
-        info = stream.get_extra_info("socket").getsockopt(
-            socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size
-        )
-        return float(_TCP_INFO_RTT.unpack(info)[0]) / 1e6
-    return 0.0
 
 
 async def _look_up(host: str, root: Path) -> list[str]:

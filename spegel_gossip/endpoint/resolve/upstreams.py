@@ -204,6 +204,10 @@ class Upstreams:
         if is_local and not self._probes.best_progress(name.registry):
             self._surveyor.survey_registry(name)
 
+    def distance(self, registry: str) -> float:
+        """Return the round-trip time of the latest probe's connection in seconds, or 0 if it had none."""
+        return self._probes.latest_result(registry).round_trip
+
     async def _check(self, name: Reference, *, may_hang: bool) -> ProbeResult | None:
         """Return the result of a check, or None if the name needs a probe."""
         registry = self._probes.registry(name.registry)

@@ -23,6 +23,7 @@ from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.buffers import ReceiveBuffers
 from spegel_gossip.net.http.connection import disable_nagle, send_all
 from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, render_request
+from spegel_gossip.net.round_trip import round_trip_of
 from spegel_gossip.net.wire import metrics, signing
 from spegel_gossip.net.wire.credentials import Credentials, Mismatch
 from spegel_gossip.net.wire.response import (
@@ -258,6 +259,18 @@ class PeerClient:
         )
         with self._reporting_failures(to):
             return await self._exchange(request)
+
+    async def time_connection(self, to: Peer, path: str) -> float:
+        """Request `path` on a new connection, and return the kernel's round-trip time for it, in seconds.
+
+        The caller applies a timeout. The errors are those of `call`, but do not mark the peer as unreachable.
+        """
+        request = OutgoingRequest(to, "GET", path, NO_HEADERS, b"", is_sealed=False, bypass_pool=True)
+        response = await self._exchange(request)
+        try:
+            return round_trip_of(self._tcp_socket(response.socket))
+        finally:
+            response.close(drained=False)
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
         """Record how far a peer's clock is ahead of ours, for the timestamps of signed requests."""

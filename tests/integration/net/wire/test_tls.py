@@ -107,6 +107,13 @@ async def test_a_blob_is_transferred_over_a_reused_connection(bench: Bench, auth
     assert [await fetch(client, peer) == BLOB for _ in range(3)] == [True] * 3
 
 
+async def test_the_kernel_times_the_connection_beneath_tls(bench: Bench, authority: Authority) -> None:
+    peer = await bench.serve(authority.issue("server"))
+    client = await bench.client(authority.issue("client"))
+
+    assert await client.time_connection(peer, "/missing") > 0
+
+
 async def test_a_request_that_arrives_with_the_end_of_the_handshake_is_read(
     bench: Bench, authority: Authority
 ) -> None:
