@@ -26,12 +26,12 @@ from benchmarks.harness import Bench, run
 from benchmarks.programs import checkouts, children
 from e2e.herds import Herd
 from integration.net.wire.certificates import Authority
-from lab import images, process
+from lab import images
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.node import MIRROR_PORT, Node
 from lab.registry import HOST
-from lab.sites import LARGEST_MTU, remote_site
+from lab.sites import LARGEST_MTU, remote_site, set_mtu
 from spegel_gossip.transfer.config import TransferConfig
 
 MIB = 1 << 20
@@ -122,8 +122,7 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
 def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:
     holder, node, _ = lab.nodes
     for end in (holder, node):
-        for inside, device in ((end.namespace.name, "eth0"), (lab.network.bridge_namespace, f"p-{end.name}")):
-            process.run("ip", "-n", inside, "link", "set", device, "mtu", str(LARGEST_MTU))
+        set_mtu(lab, end.namespace, end.name, LARGEST_MTU)
 
     def megabits() -> float:
         started_at = time.monotonic()

@@ -1,4 +1,4 @@
-"""A second site behind a slow, high-latency link. A thread delays the frames: not all kernels have netem."""
+"""Sites joined by slow, high-latency links. A thread delays the frames: not all kernels have netem."""
 
 import fcntl
 import os
@@ -42,33 +42,55 @@ class SiteLink:
 @contextmanager
 def remote_site(lab, nodes, *, megabits, round_trip):
     """Move nodes to a bridge of their own. The registry stays with the other nodes."""
-    switch = Namespace(lab.network, "sw", "")
-    link = ("ip", "-n", switch.name, "link")
-    with ExitStack() as stack:
-        run(*link, "add", "br1", "up", "type", "bridge")
-        stack.callback(run, *link, "del", "br1")
-        taps = [stack.enter_context(_tap(switch, bridge, megabits)) for bridge in ("br0", "br1")]
-        for node in nodes:
-            run(*link, "set", f"p-{node.name}", "master", "br1")
-            stack.callback(run, *link, "set", f"p-{node.name}", "master", "br0")
-        site_link = SiteLink(*taps, round_trip / 2)
-        thread = threading.Thread(target=site_link.run)
-        thread.start()
-        try:
-            yield site_link
-        finally:
-            site_link.is_stopped = True
-            thread.join()
+    with (
+        own_bridge(lab, "br1", [node.name for node in nodes]),
+        site_link(lab, "br0", "br1", megabits=megabits, round_trip=round_trip) as link,
+    ):
+        yield link
 
 
 @contextmanager
-def _tap(switch, bridge, megabits):
-    name = f"tap-{bridge}"
+def own_bridge(lab, bridge, names):
+    """Move the namespaces with these short names from `br0` to a new bridge."""
+    link = ("ip", "-n", lab.network.bridge_namespace, "link")
+    with ExitStack() as stack:
+        run(*link, "add", bridge, "up", "type", "bridge")
+        stack.callback(run, *link, "del", bridge)
+        for name in names:
+            run(*link, "set", f"p-{name}", "master", bridge)
+            stack.callback(run, *link, "set", f"p-{name}", "master", "br0")
+        yield
+
+
+@contextmanager
+def site_link(lab, one, other, *, megabits, round_trip):
+    """Join two bridges. No frame passes from one link to another, so links may form a triangle."""
+    switch = Namespace(lab.network, "sw", "")
+    with _tap(switch, one, other, megabits) as near, _tap(switch, other, one, megabits) as far:
+        link = SiteLink(near, far, round_trip / 2)
+        thread = threading.Thread(target=link.run)
+        thread.start()
+        try:
+            yield link
+        finally:
+            link.is_stopped = True
+            thread.join()
+
+
+def set_mtu(lab, namespace, short_name, mtu):
+    for inside, device in ((namespace.name, "eth0"), (lab.network.bridge_namespace, f"p-{short_name}")):
+        run("ip", "-n", inside, "link", "set", device, "mtu", str(mtu))
+
+
+@contextmanager
+def _tap(switch, bridge, towards, megabits):
+    name = f"tap-{bridge}-{towards}"
     with switch.entered():
         tap = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_WITHOUT_HEADER))
         run("ip", "-n", switch.name, "link", "set", name, "master", bridge, "mtu", str(LARGEST_MTU), "up")
+        run("ip", "-n", switch.name, "link", "set", name, "type", "bridge_slave", "isolated", "on")
         rate = ("rate", f"{megabits}mbit", "burst", "256kb", "latency", "50ms")
         run("tc", "-n", switch.name, "qdisc", "add", "dev", name, "root", "tbf", *rate)
         yield tap
