@@ -7,7 +7,7 @@ content. While the registry is down, the cluster resolves the names of the image
 - `resolver`: collects the inputs of that decision for a request, and applies the result.
 - `outage`: decides whether a registry is down, without I/O.
 - `upstreams`, `proof`: gather its evidence for a pull, from a probe and from test pulls.
-- `probe`, `probe_runner`, `prober`, `dial`, `node_dns`: define, share and send probes.
+- `probe`, `probe_runner`, `prober`, `host_probe`, `dial`, `node_dns`: define, share and send probes.
 - `survey`: learns what an outage requires while the registry is up.
 - `report`: tells `doctor` about registries.
 - `access`: remembers what the responses prove about a repository.

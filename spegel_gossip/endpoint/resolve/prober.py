@@ -1,50 +1,25 @@
-"""Sends the first requests of a pull to the hosts that containerd uses, as for a pod without a pull secret.
-
-A request that cannot be sent as containerd would send it is inconclusive. Errors use containerd's words and
-HTTP's standard phrases, because they appear in pod events, which tools match.
-"""
+"""Probes all hosts that containerd uses for a registry, and combines their results."""
 
 from __future__ import annotations
 
-import errno
-import json
-import math
-import os
-import platform
-import re
-import socket
-import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
-from http.client import responses
+from dataclasses import replace
 from typing import Final
-from urllib.parse import unquote, urlencode, urljoin, urlsplit
-from urllib.request import parse_http_list
 
-import httpcore
 import trio
 
-from spegel_gossip.endpoint.resolve.dial import Dialer, RuntimeView, SlowLookupError
+from spegel_gossip.endpoint.resolve.dial import RuntimeView
+from spegel_gossip.endpoint.resolve.host_probe import NOT_TLS, host_of, probe_host
 from spegel_gossip.endpoint.resolve.probe import (
-    CHECK_PATIENCE,
-    PROBE_PATIENCE,
     Depth,
     OnProgress,
     ProbeOutcome,
     ProbeResult,
     Progress,
-    query_for,
 )
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.errors import InvalidManifestError
-from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
-from spegel_gossip.oci.media_type import MANIFESTS
-from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.resources import run_in_thread
-from spegel_gossip.version import __version__
 
 NEXT_ENDPOINT_AFTER: Final = 0.5
 """Seconds after which a probe stops trying registry endpoints in turn, and tries the rest in parallel."""
@@ -54,35 +29,6 @@ MAX_LOOP_LAG: Final = 1.0
 
 LAG_SAMPLE_INTERVAL: Final = 0.1
 ATTEMPTS_WHEN_STALLED: Final = 2
-
-MAX_REDIRECTS: Final = 5
-
-MAX_DOWNLOADS: Final = 3
-"""An index, a manifest and a config."""
-
-_HEADERS: Final = {
-    "user-agent": f"spegel-gossip/{__version__} (probe)",
-    "accept": ", ".join([*sorted(MANIFESTS), "*/*"]),
-}
-_REGISTRY_HEADERS: Final = ("docker-distribution-api-version", "www-authenticate")
-_LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
-
-_UNKNOWN_ISSUER: Final = frozenset({2, 18, 19, 20, 21})
-"""OpenSSL's verification errors that a missing CA explains."""
-
-_NOT_TLS: Final = "server gave HTTP response to HTTPS client"
-
-_SCHEME: Final = re.compile(r"([\w-]+)(?:\s+(?![\s=])|$)")
-
-
-_BY_STATUS: Final = {
-    200: ProbeOutcome.FOUND,
-    206: ProbeOutcome.FOUND,
-    401: ProbeOutcome.DENIED,
-    403: ProbeOutcome.DENIED,
-    404: ProbeOutcome.NOT_FOUND,
-    429: ProbeOutcome.THROTTLED,
-}
 
 
 class RegistryProber:
@@ -141,7 +87,7 @@ async def _probe_all(
 ) -> ProbeResult:
     started_at = trio.current_time()
     results = {endpoint: _pending(endpoint, Progress.NONE) for endpoint in endpoints}
-    plain_hosts = {_host_of(one.url) for one in endpoints if one.url.startswith("http:")}
+    plain_hosts = {host_of(one.url) for one in endpoints if one.url.startswith("http:")}
 
     def report() -> None:
         if on_progress is not None:
@@ -152,10 +98,10 @@ async def _probe_all(
             results[endpoint] = _pending(endpoint, progress)
             report()
 
-        result = results[endpoint] = await _probe_endpoint(view, endpoint, name, depth, advance)
+        result = results[endpoint] = await probe_host(view, endpoint, name, depth, advance)
         # k3s and Talos list a plain HTTP registry twice, and containerd fails at the HTTPS URL too.
-        is_duplicate = endpoint.url.startswith("https:") and _host_of(endpoint.url) in plain_hosts
-        if is_duplicate and result.detail.endswith(_NOT_TLS):
+        is_duplicate = endpoint.url.startswith("https:") and host_of(endpoint.url) in plain_hosts
+        if is_duplicate and result.detail.endswith(NOT_TLS):
             del results[endpoint]
         elif result.outcome <= ProbeOutcome.INCONCLUSIVE:
             # With its credentials and CA, containerd would probably get no further than this endpoint.
@@ -173,7 +119,7 @@ async def _probe_all(
 
 
 def _pending(endpoint: RegistryEndpoint, progress: Progress) -> ProbeResult:
-    detail = f"{_host_of(endpoint.url)}: timeout"
+    detail = f"{host_of(endpoint.url)}: timeout"
     return ProbeResult(ProbeOutcome.FAILED, detail, progress, endpoint, is_silent=True, is_pending=True)
 
 
@@ -189,400 +135,9 @@ def _combine(hosts: list[ProbeResult], endpoints: list[RegistryEndpoint]) -> Pro
     )
 
 
-async def _probe_endpoint(
-    view: RuntimeView,
-    endpoint: RegistryEndpoint,
-    name: Reference,
-    depth: Depth,
-    on_progress: Callable[[Progress], None],
-) -> ProbeResult:
-    """Probe one endpoint, with the schemes that containerd would try, in its order."""
-    repository = name.repository if depth.is_check else endpoint.repository_for(name.repository)
-    if repository is None:
-        detail = f"{_host_of(endpoint.url)}: cannot tell how containerd rewrites {name.repository}"
-        return ProbeResult(ProbeOutcome.INCONCLUSIVE, detail, endpoint=endpoint)
-    first_choice = endpoint.with_tls() if endpoint.tries_tls_first else endpoint
-    exchange = partial(_Exchange, view, name, repository, depth, on_progress)
-    result = await _probe_url(partial(exchange, first_choice), first_choice, depth)
-    if result.detail.endswith(_NOT_TLS) and endpoint.tries_tls_first:
-        result = await exchange(endpoint, verify=True).run()
-    return replace(result, endpoint=endpoint)
-
-
-async def _probe_url(exchange: partial[_Exchange], endpoint: RegistryEndpoint, depth: Depth) -> ProbeResult:
-    """Run an exchange. After a certificate error, ask again without verification.
-
-    containerd may trust a CA that the mirror cannot see. An error from the unverified server means that
-    containerd fails either way. Its success is not believed, and it gets no headers, which may be secret.
-    """
-    verified = exchange(verify=True)
-    result = await verified.run()
-    if (error := verified.certificate_error) is None or endpoint.headers:
-        return result
-    unverified = await exchange(verify=False).run()
-    if unverified.outcome.is_failure:
-        return unverified
-    is_found = unverified.outcome is ProbeOutcome.FOUND and not depth.is_check
-    is_unknown = error.verify_code in _UNKNOWN_ISSUER
-    return replace(
-        result,
-        progress=unverified.progress,
-        has_bad_certificate=is_found or not is_unknown,
-        has_unknown_issuer=is_unknown,
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class _Response:
-    status: int
-    headers: dict[str, str]
-    body: bytes
-    url: str
-
-    @property
-    def is_html(self) -> bool:
-        return self.headers.get("content-type", "").lower().startswith("text/html")
-
-    @property
-    def digest(self) -> Digest | None:
-        """The digest of the content, if this is a registry's successful response."""
-        header = self.headers.get("docker-content-digest", "")
-        return Digest.parse_or_none(header) if self.status == 200 else None
-
-
-class _WebPageError(Exception):
-    """A server sent HTML or a notice in place of a registry's response."""
-
-
-class _Exchange:
-    """The requests of one probe to one endpoint."""
-
-    def __init__(
-        self,
-        view: RuntimeView,
-        name: Reference,
-        repository: str,
-        depth: Depth,
-        on_progress: Callable[[Progress], None],
-        endpoint: RegistryEndpoint,
-        *,
-        verify: bool,
-    ) -> None:
-        self._view = view
-        self._endpoint = endpoint
-        self._name = name
-        self._repository = repository
-        self._depth = depth
-        self._on_progress = on_progress
-        self._verify = verify
-        self._patience = CHECK_PATIENCE if depth.is_check else PROBE_PATIENCE
-        self._dialer = Dialer(view.root, self._patience, self._connected)
-        self._deadline = trio.CancelScope()
-        self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
-        self._url = endpoint.url
-        self._token = self._token_url = ""
-        self._progress = Progress.NONE
-        self._response_seconds = 0.0
-        self._status = 0
-        self._is_block_page = False
-        self._digest: Digest | None = None
-        self.certificate_error: ssl.SSLCertVerificationError | None = None
-
-    async def run(self) -> ProbeResult:
-        began_at = trio.current_time()
-        try:
-            outcome, detail = await self._classify()
-        finally:
-            with trio.move_on_after(0.05) as closing:
-                closing.shield = True
-                for pool in self._pools.values():
-                    await pool.aclose()
-        proxy = self._view.proxy_of(self._url)
-        through = "" if proxy is None else f" through the proxy {_host_of(proxy)}"
-        return ProbeResult(
-            outcome
-            if outcome <= ProbeOutcome.DENIED or self._is_like_containerd()
-            else ProbeOutcome.INCONCLUSIVE,
-            f"{_host_of(self._url)}{through}: {detail}",
-            self._progress,
-            endpoint=self._endpoint,
-            digest=self._digest,
-            status=self._status,
-            is_silent=self._deadline.cancelled_caught,
-            is_block_page=self._is_block_page,
-            round_trip=self._dialer.round_trip,
-            lookup_seconds=self._dialer.lookup_seconds,
-            response_seconds=self._response_seconds,
-            seconds=trio.current_time() - began_at,
-        )
-
-    def _is_like_containerd(self) -> bool:
-        """Return whether containerd would have met the error of the last request too."""
-        endpoint = self._endpoint
-        if self._depth.is_check and self._status and endpoint.is_cache:
-            # containerd never requests the API's root, and a cache need not have one below a path.
-            return self._status >= 500 and urlsplit(endpoint.url).path == "/v2"
-        return not endpoint.headers or _is_same_origin(self._url, endpoint.url)
-
-    async def _classify(self) -> tuple[ProbeOutcome, str]:
-        try:
-            with self._deadline:
-                return await self._exchange()
-        except SlowLookupError:
-            outcome = ProbeOutcome.INCONCLUSIVE if self._depth.is_check else ProbeOutcome.FAILED
-            return outcome, f"DNS lookup: i/o timeout after {self._patience:g} s"
-        except httpcore.ConnectTimeout:
-            return ProbeOutcome.UNREACHABLE, "connect: i/o timeout"
-        except _WebPageError:
-            return ProbeOutcome.FAILED, "a web page instead of a registry's response"
-        except _UnusableSettingsError as exc:
-            return ProbeOutcome.INCONCLUSIVE, f"cannot load the client certificate ({exc})"
-        except (httpcore.NetworkError, httpcore.RemoteProtocolError, OSError) as exc:
-            if isinstance(cause := _root_cause(exc), ssl.SSLCertVerificationError):
-                self.certificate_error = cause
-            return _classify_error(cause)
-        except httpcore.ProxyError as exc:
-            if self._progress is Progress.CONNECTED:
-                self._progress = Progress.NONE  # only the proxy was reached
-            return ProbeOutcome.FAILED if str(exc).startswith(
-                "5"
-            ) else ProbeOutcome.INCONCLUSIVE, f"proxy error {exc}"
-        except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
-            return ProbeOutcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
-        outcome = ProbeOutcome.INCONCLUSIVE if self._depth.is_check else ProbeOutcome.FAILED
-        return outcome, f"timeout awaiting response headers after {self._patience:g} s"
-
-    async def _exchange(self) -> tuple[ProbeOutcome, str]:
-        if self._depth is Depth.CONNECT:
-            target = urlsplit(self._view.proxy_of(self._url) or self._url)
-            port = target.port or (443 if target.scheme == "https" else 80)
-            await (await self._dialer.connect_tcp(target.hostname or "", port)).aclose()
-            return ProbeOutcome.INCONCLUSIVE, "connected"
-        if self._depth.is_check:
-            if (status := (await self._call("GET", self._api_url(""))).status) == 200:
-                self._advance(Progress.RESPONDED)
-        elif self._depth is Depth.BLOB:
-            response = await self._authorized("GET", f"blobs/{self._name.digest}")
-            status = response.status
-            if status >= 400 and _host_of(response.url) != _host_of(self._endpoint.url):
-                return ProbeOutcome.FAILED, _status_text(status)  # credentials would not be sent there
-        else:
-            status = await self._pull()
-            # A firewall's block page is a 403 too.
-            if status in {200, 401, 404} or (status == 403 and self._progress is Progress.RESPONDED):
-                self._progress = Progress.COMPLETED
-        if self._is_block_page:
-            return ProbeOutcome.DENIED, f"{_status_text(403)} with a web page"
-        outcome = ProbeOutcome.FAILED if status >= 500 else _BY_STATUS.get(status, ProbeOutcome.INCONCLUSIVE)
-        return outcome, _status_text(status)
-
-    async def _pull(self) -> int:
-        method = "GET" if self._depth is Depth.DOWNLOAD else "HEAD"
-        root = f"manifests/{self._name.digest or self._name.tag}"
-        response = await self._authorized(method, root)
-        # containerd does the same.
-        if method == "HEAD" and (response.status == 405 or (response.status == 200 and not response.digest)):
-            response = await self._authorized("GET", root)
-        if response.status == 200 and not (response.digest or _is_manifest(response.body)):
-            raise _WebPageError
-        self._digest = response.digest
-        if method == "HEAD":
-            return response.status
-        for _ in range(MAX_DOWNLOADS - 1):
-            if response.status != 200 or (path := _next_download(response.body)) is None:
-                break
-            response = await self._authorized(method, path)
-        return response.status
-
-    async def _authorized(self, method: str, path: str) -> _Response:
-        response = await self._call(method, self._api_url(f"{self._repository}/{path}"))
-        token_url = _token_url(response.headers.get("www-authenticate", ""), self._repository)
-        if response.status != 401 or token_url is None:
-            return response
-        self._token_url = token_url
-        granted = await self._follow("GET", token_url, "")
-        if granted.status != 200:
-            return granted if granted.status == 429 or granted.status >= 500 else response
-        document = json.loads(granted.body)
-        self._token = document.get("token") or document["access_token"]
-        return await self._call(method, response.url)
-
-    def _api_url(self, path: str) -> str:
-        return f"{self._endpoint.url}/{path}{query_for(self._endpoint, self._name.registry)}"
-
-    async def _call(self, method: str, url: str) -> _Response:
-        response = await self._follow(method, url, self._token)
-        if response.digest or (response.status == 401 and "www-authenticate" in response.headers):
-            self._advance(Progress.RESPONDED)
-        return response
-
-    async def _follow(self, method: str, url: str, token: str) -> _Response:
-        response = await self._request(method, url, token)
-        for _ in range(MAX_REDIRECTS):
-            if response.status // 100 != 3 or "location" not in response.headers:
-                break
-            target = urljoin(response.url, response.headers["location"])
-            response = await self._request(method, target, token if _is_same_origin(target, url) else "")
-        # Some healthy registries label an empty or a JSON body as HTML.
-        is_page = response.is_html and (method == "HEAD" or response.body.lstrip()[:1] not in b"{")
-        if is_page and response.status == 200 and not response.digest:
-            raise _WebPageError
-        is_registry = not response.headers.keys().isdisjoint(_REGISTRY_HEADERS)
-        self._is_block_page = is_page and response.status == 403 and not is_registry
-        return response
-
-    def _headers(self, url: str, token: str) -> list[tuple[bytes, bytes]]:
-        fixed = {"host": _host_of(url)}
-        if token:
-            fixed["authorization"] = f"Bearer {token}"
-        if self._depth is Depth.BLOB and url != self._token_url:
-            fixed["range"] = "bytes=0-0"
-        configured = self._endpoint.headers if _is_same_origin(url, self._endpoint.url) else ()
-        defaults = [header for header in _HEADERS.items() if header[0] not in dict(configured)]
-        headers = [*fixed.items(), *defaults, *(header for header in configured if header[0] not in fixed)]
-        return [(name.title().encode(), value.encode()) for name, value in headers]
-
-    async def _request(self, method: str, url: str, token: str) -> _Response:
-        pool, body = await self._pool(url), bytearray()
-        self._url, began_at = url, trio.current_time()
-        self._deadline.deadline = began_at + self._patience
-        async with pool.stream(
-            method, url, headers=self._headers(url, token), extensions={"trace": self._trace}
-        ) as response:
-            async for chunk in response.aiter_stream():
-                body += chunk
-                if len(body) > MAX_MANIFEST_BYTES:
-                    break
-        self._deadline.deadline = math.inf
-        self._response_seconds = max(self._response_seconds, trio.current_time() - began_at)
-        self._status = response.status
-        fields: dict[str, str] = {}
-        for key, value in response.headers:
-            field, text = key.decode().lower(), value.decode("latin-1")
-            fields[field] = f"{fields[field]}, {text}" if field in fields else text
-        return _Response(response.status, fields, bytes(body), url)
-
-    async def _trace(self, event: str, _info: object) -> None:
-        if event.endswith("connect_tcp.started"):
-            self._deadline.deadline = math.inf  # the dialer has timeouts of its own
-
-    def _connected(self) -> None:
-        self._advance(Progress.CONNECTED)
-        self._deadline.deadline = trio.current_time() + self._patience
-
-    def _advance(self, progress: Progress) -> None:
-        self._progress = max(self._progress, progress)
-        # A proxy may yet report that it cannot connect.
-        if progress > Progress.CONNECTED or self._view.proxy_of(self._url) is None:
-            self._on_progress(self._progress)
-
-    async def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
-        scheme, proxy = key = urlsplit(url).scheme, self._view.proxy_of(url)
-        if key not in self._pools:
-            load = partial(self._view.tls_context, self._endpoint, verify=self._verify)
-            try:
-                tls = await run_in_thread(load) if scheme == "https" else None
-            except OSError as exc:
-                raise _UnusableSettingsError(exc) from exc
-            self._pools[key] = httpcore.AsyncConnectionPool(
-                ssl_context=tls, proxy=None if proxy is None else _proxy(proxy), network_backend=self._dialer
-            )
-        return self._pools[key]
-
-
-class _UnusableSettingsError(Exception):
-    """The mirror cannot load a file that hosts.toml names."""
-
-
 async def _detect_stall(stalled: trio.Event) -> None:
     while not stalled.is_set():
         due_at = trio.current_time() + LAG_SAMPLE_INTERVAL
         await trio.sleep_until(due_at)
         if trio.current_time() - due_at > MAX_LOOP_LAG:
             stalled.set()
-
-
-def _host_of(url: str) -> str:
-    return urlsplit(url).netloc.rpartition("@")[2]
-
-
-def _is_same_origin(url: str, other: str) -> bool:
-    return urlsplit(url)[:2] == urlsplit(other)[:2]
-
-
-def _status_text(status: int) -> str:
-    return f"HTTP {status} {responses.get(status, '')}".rstrip()
-
-
-def _proxy(url: str) -> httpcore.Proxy:
-    parts = urlsplit(url)
-    auth = (unquote(parts.username), unquote(parts.password or "")) if parts.username else None
-    return httpcore.Proxy(url, auth=auth)
-
-
-def _token_url(challenges: str, repository: str) -> str | None:
-    """Return the token URL of the `Bearer` challenge in a `WWW-Authenticate` header, if it has one."""
-    scheme, parameters = "", dict[str, str]()
-    for item in parse_http_list(challenges):
-        if (start := _SCHEME.match(item)) is not None:
-            scheme, item = start[1].lower(), item[start.end() :]
-        if scheme == "bearer":
-            key, _, value = item.partition("=")
-            parameters.setdefault(key.strip().lower(), value.strip(' "'))
-    if not (realm := parameters.get("realm")):
-        return None
-    query = {"scope": f"repository:{repository}:pull"}
-    query |= {key: parameters[key] for key in ("service", "scope") if parameters.get(key)}
-    return f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
-
-
-def _is_manifest(content: bytes) -> bool:
-    """Return whether this is a manifest or an index of any schema."""
-    try:
-        document = json.loads(content)
-    except ValueError:
-        return False
-    return isinstance(document, dict) and "schemaVersion" in document
-
-
-def _next_download(content: bytes) -> str | None:
-    """Return the path of this platform's manifest after an index, or of the config after a manifest."""
-    try:
-        manifest = parse_manifest_untrusted(content)
-    except InvalidManifestError:
-        return None
-    if (entry := choose(manifest.manifests, platform_of_machine(platform.machine()))) is not None:
-        return f"manifests/{entry.descriptor.digest}"
-    return None if manifest.config is None else f"blobs/{manifest.config.digest}"
-
-
-def _classify_error(error: BaseException) -> tuple[ProbeOutcome, str]:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return ProbeOutcome.INCONCLUSIVE, f"certificate error ({error.verify_message})"
-    if isinstance(error, ssl.SSLError):
-        # A load balancer without backends closes the connection during the handshake.
-        if isinstance(error, ssl.SSLEOFError | ssl.SSLSyscallError) or "EOF" in (error.reason or ""):
-            return ProbeOutcome.FAILED, "connection closed"
-        if error.reason in {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}:
-            return ProbeOutcome.INCONCLUSIVE, _NOT_TLS
-        return ProbeOutcome.INCONCLUSIVE, f"TLS error ({error.reason})"
-    if isinstance(error, socket.gaierror):
-        cause = "timeout or server failure" if error.errno == socket.EAI_AGAIN else "no such host"
-        return ProbeOutcome.FAILED, f"DNS lookup failed: {cause}"
-    if isinstance(error, OSError) and error.errno:
-        outcome = ProbeOutcome.INCONCLUSIVE if error.errno in _LOCAL_ERRORS else ProbeOutcome.FAILED
-        return outcome, os.strerror(error.errno).lower()
-    return ProbeOutcome.FAILED, "connection closed"
-
-
-def _root_cause(error: BaseException) -> BaseException:
-    while not isinstance(error, ssl.SSLError) and not (isinstance(error, OSError) and error.errno):
-        cause = (
-            error.exceptions[0]
-            if isinstance(error, BaseExceptionGroup)
-            else error.__cause__ or error.__context__
-        )
-        if cause is None:
-            break
-        error = cause
-    return error
