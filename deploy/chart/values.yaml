@@ -132,7 +132,11 @@ spegelGossip:
 
 # Keep workloads off a new node until its mirror is ready (docs/tasks/new-nodes.md#the-startup-taint).
 startupTaint:
-  # -- Remove the taint once the mirror is ready. Grants `get`, `list`, `watch` and `patch` on Nodes. Your node pool must set the taint.
+  # -- Have the API server give the taint to each new node that will run a mirror. Implies `enabled`. Needs Kubernetes 1.36,
+  # or 1.34 with MutatingAdmissionPolicy turned on.
+  addToNewNodes: false
+  # -- Remove the taint once the mirror is ready. Grants `get`, `list`, `watch` and `patch` on Nodes. Without addToNewNodes,
+  # your node pool must set the taint.
   enabled: false
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
   # -- Remove the taint this long after the Node's creation, even if the mirror's pod has not started.
@@ -153,7 +157,7 @@ cleanup:
   removeState: false
   # -- Also delete the generated key. By default it is kept for the next installation.
   removeKey: false
-  # -- How long to wait for all nodes. Those that have not finished by then are named in the hook's log.
+  # -- How long to wait for all nodes. Those that are down, or have not finished by then, are named in the hook's log.
   timeoutSeconds: 120
   # -- The nodes to clean. Empty means every node that could have run the pod: Linux, not virtual, and without the systemd unit.
   nodeSelector: {}

@@ -10,6 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
 RELEASE = "spegel-gossip"
 
+Manifest = Mapping[str, Any]
 Node = Mapping[str, Any]
 Pod = Mapping[str, Any]
 

@@ -11,9 +11,10 @@ import click
 
 from installer import CHART, RELEASE, step
 from installer.check import check_release, print_next_steps
-from installer.cluster import Cluster
+from installer.cluster import Cluster, ignore_preferences
 from installer.image import build_image, parse_repository, push_image
 from installer.naming import name_options
+from installer.new_nodes import check_new_nodes, print_new_nodes
 from installer.nodes import (
     ARCHITECTURES,
     PLATFORMS,
@@ -23,7 +24,7 @@ from installer.nodes import (
     supported_nodes,
 )
 from installer.pods import COMMAND_LABEL
-from installer.release import installed_values, render_mirror
+from installer.release import installed_values, mirror_of, render_mirror, render_release
 from installer.rollout import roll_out
 from installer.trial import confinement, is_trial, trial_node, try_on_one_node, without_trial
 from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
@@ -40,6 +41,7 @@ from spegel_gossip.cli.output import Duration, print_line
 @click.option("--platform", type=click.Choice(list(PLATFORMS)))
 @click.option("--arch", type=click.Choice(sorted(ARCHITECTURES)), multiple=True)
 @click.option("--plain-http", is_flag=True)
+@click.option("--force-conflicts", is_flag=True)
 @click.option("--timeout", type=Duration(min=1), default="10m")
 def install(
     *,
@@ -52,11 +54,14 @@ def install(
     platform: str | None,
     arch: Sequence[str],
     plain_http: bool,
+    force_conflicts: bool,
     timeout: float,
 ) -> None:
     """Install or upgrade spegel-gossip. scripts/install has the help for the options."""
-    cluster = Cluster.from_kubeconfig(context, namespace)
+    cluster = Cluster.from_kubeconfig(context, namespace, overwrites_edits=force_conflicts)
     step(str(cluster))
+    cluster.log_in()  # first, because a kuberc can forbid the program that logs in
+    ignore_preferences()
     all_nodes = cluster.nodes()
     kept_values = installed_values(cluster)
     is_first = kept_values is None or is_trial(kept_values)
@@ -85,8 +90,10 @@ def install(
         hints = Path(directory, "hints.yaml")
         hints.write_text(json.dumps(seed_hint_values(nodes if selected else [], kept_values or {})))
         chart = chart_with(*base, hints)
-        mirror = render_mirror(cluster, chart)
+        release = render_release(cluster, chart)
+        mirror = mirror_of(release)
         check_settings(mirror)
+        check_new_nodes(cluster, release, detected)
         # The uninstall hook also runs on nodes that are not selected.
         present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
         architectures = sorted({*arch, *present} & ARCHITECTURES)
@@ -119,6 +126,7 @@ def install(
     check_release(cluster)
     step("spegel-gossip is installed")
     print_next_steps(context)
+    print_new_nodes(cluster, release, detected)
 
 
 if __name__ == "__main__":

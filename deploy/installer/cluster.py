@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,7 +17,20 @@ from installer import RELEASE, Node
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
 
 CONNECT_TIMEOUT = 15
-"""Seconds to wait for the API server's first response."""
+"""Seconds to wait for the API server's first response, unless the user has to log in first."""
+
+_OVERRIDES = ("HELM_DEBUG", "HELM_KUBE")
+"""The prefixes of the variables that change Helm's output, or send it to another cluster than kubectl."""
+
+
+def ignore_preferences() -> None:
+    """Make kubectl and Helm do exactly what this process asks, for the cluster in the kubeconfig.
+
+    A kuberc can give any command other defaults, such as a question before each deletion.
+    """
+    for name in [name for name in os.environ if name.startswith(_OVERRIDES)]:
+        del os.environ[name]
+    os.environ["KUBERC"] = "off"
 
 
 def run(*argv: str | Path, remedy: str, capture: bool = False) -> str:
@@ -45,9 +59,16 @@ class Cluster:
     context: str
     server: str
     namespace: str
+    has_login: bool = False
+    """Whether kubectl runs a program for its credentials, which may wait for the user."""
+
+    overwrites_edits: bool = False
+    """Whether Helm 4 overwrites the fields that something else has changed."""
 
     @classmethod
-    def from_kubeconfig(cls, context: str | None, namespace: str) -> Cluster:
+    def from_kubeconfig(
+        cls, context: str | None, namespace: str, *, overwrites_edits: bool = False
+    ) -> Cluster:
         try:
             config = query(
                 "kubectl", "config", "view", "--minify", "--output=json", f"--context={context or ''}"
@@ -57,14 +78,22 @@ class Cluster:
                 f"cannot choose a cluster ({exc.message}): set KUBECONFIG, or give --context with a name "
                 "from `kubectl config get-contexts`"
             ) from exc
-        return cls(config["contexts"][0]["name"], config["clusters"][0]["cluster"]["server"], namespace)
+        has_login = any("exec" in one["user"] for one in config.get("users") or [])
+        server = config["clusters"][0]["cluster"]["server"]
+        return cls(config["contexts"][0]["name"], server, namespace, has_login, overwrites_edits)
 
     def __str__(self) -> str:
         return f"context {self.context} (cluster {self.server})"
 
+    def log_in(self) -> None:
+        """Let the user log in as with any kubectl command: with its instructions shown, and no time limit."""
+        if self.has_login:
+            self.kubectl("version", remedy=f"cannot log in to {self}. Nothing was changed.")
+
     def nodes(self) -> list[Node]:
         try:
-            query(*self.kubectl_argv("get", "--raw=/version", f"--request-timeout={CONNECT_TIMEOUT}s"))
+            if not self.has_login:
+                query(*self.kubectl_argv("get", "--raw=/version", f"--request-timeout={CONNECT_TIMEOUT}s"))
             return self.items("nodes")
         except click.ClickException as exc:
             raise click.ClickException(

@@ -7,14 +7,17 @@ import os
 import re
 import shlex
 import subprocess
+import sys
+import tempfile
 from collections.abc import Sequence
 from typing import Any
 
 import click
 import yaml
 
-from installer import RELEASE, Pod, step
+from installer import RELEASE, Manifest, Pod, step
 from installer.cluster import Cluster, query, run
+from installer.conflicts import explain_conflicts
 
 
 def installed_values(cluster: Cluster) -> dict[str, Any] | None:
@@ -48,15 +51,24 @@ def installed_values(cluster: Cluster) -> dict[str, Any] | None:
 
 def render_mirror(cluster: Cluster, chart: Sequence[str]) -> Pod:
     """Return the mirror's pod template, or raise all that is wrong with the values."""
+    return mirror_of(render_release(cluster, chart))
+
+
+def mirror_of(release: Sequence[Manifest]) -> Pod:
+    return next(dict(one["spec"]["template"]) for one in release if one["kind"] == "DaemonSet")
+
+
+def render_release(cluster: Cluster, chart: Sequence[str]) -> list[Manifest]:
+    """Return the chart's objects without its hooks, or raise all that is wrong with the values."""
 
     def render(*options: str) -> subprocess.CompletedProcess[str]:
-        only = ("--show-only=templates/daemonset.yaml", "--set=cluster.key.existingSecret=any")
+        only = ("--no-hooks", "--set=cluster.key.existingSecret=any")
         argv = cluster.helm_argv("template", *chart, *only, *options)
         return subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
 
     done = render()
     if done.returncode == 0:
-        return dict(yaml.safe_load(done.stdout)["spec"]["template"])
+        return [one for one in yaml.safe_load_all(done.stdout) if one]
     errors = [done.stderr]
     # A violation of the schema hides the chart's own advice.
     if "execution error" in (advice := render("--skip-schema-validation").stderr):
@@ -68,8 +80,11 @@ def render_mirror(cluster: Cluster, chart: Sequence[str]) -> Pod:
 
 def write_release(cluster: Cluster, chart: Sequence[str]) -> None:
     """Install or upgrade the release. Ctrl-C does not reach Helm, which would leave the release pending."""
-    argv = cluster.helm_argv("upgrade", "--install", *chart)
-    with subprocess.Popen(argv, stdout=subprocess.DEVNULL, start_new_session=True) as helm:  # noqa: S603
+    argv = cluster.helm_argv("upgrade", "--install", *chart, *_force_conflicts(cluster))
+    with (
+        tempfile.TemporaryFile("w+") as errors,
+        subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=errors, start_new_session=True) as helm,  # noqa: S603
+    ):
         try:
             helm.wait()
         except KeyboardInterrupt:
@@ -78,5 +93,18 @@ def write_release(cluster: Cluster, chart: Sequence[str]) -> None:
             raise
         finally:
             helm.terminate()
+            errors.seek(0)
+            sys.stderr.write(error := errors.read())
     if helm.returncode:
-        raise click.ClickException("`helm upgrade` failed: fix the error above and run this again")
+        remedy = explain_conflicts(cluster, error) or "fix the error above and run this again"
+        raise click.ClickException(f"`helm upgrade` failed: {remedy}")
+
+
+def _force_conflicts(cluster: Cluster) -> list[str]:
+    # Helm 3 has no such flag, because it always overwrites.
+    flag = "--force-conflicts"
+    if cluster.overwrites_edits and flag in run(
+        "helm", "upgrade", "--help", remedy="check Helm", capture=True
+    ):
+        return [flag]
+    return []

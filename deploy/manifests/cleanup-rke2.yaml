@@ -41,6 +41,10 @@ rules:
     resources: [daemonsets]
     resourceNames: ["spegel-gossip"]
     verbs: [get]
+  # To name the nodes that are down.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -70,7 +74,7 @@ subjects:
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 # These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
-# Job waits for the DaemonSet's pods through this Service, without API access.
+# Job waits for the DaemonSet's pods through this Service, so that it also works without API access.
 apiVersion: v1
 kind: Service
 metadata:
@@ -179,7 +183,6 @@ spec:
             seccompProfile:
               type: RuntimeDefault
           volumeMounts:
-            
             - name: hosts
               mountPath: "/var/lib/rancher/rke2/agent/etc/containerd/certs.d"
             # Mount the directory, because containerd recreates its socket on restart.
@@ -346,7 +349,8 @@ spec:
         app.kubernetes.io/instance: "spegel-gossip"
         app.kubernetes.io/component: wait
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: "spegel-gossip-cleanup"
+      automountServiceAccountToken: true
       enableServiceLinks: false
       restartPolicy: Never
       containers:
@@ -361,6 +365,10 @@ spec:
           env:
             - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
               value: "true"
+            - name: SPEGEL_GOSSIP_CLEANUP_PODS
+              value: "spegel-gossip/app.kubernetes.io/instance=spegel-gossip,app.kubernetes.io/component=node"
+            - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
+              value: "kubectl run spegel-gossip-cleanup --namespace=spegel-gossip --image=ghcr.io/spegel-gossip/spegel-gossip:0.9.0 --restart=Never --attach --rm --overrides='{\"spec\":{\"containers\":[{\"args\":[\"cleanup\",\"node\",\"--remove-content\",\"--containerd-address=/run/k3s/containerd/containerd.sock\",\"--hosts-dir=/var/lib/rancher/rke2/agent/etc/containerd/certs.d\",\"--registry-listen=127.0.0.1:29500\",\"--state-dir=/var/lib/spegel-gossip\"],\"image\":\"ghcr.io/spegel-gossip/spegel-gossip:0.9.0\",\"imagePullPolicy\":\"IfNotPresent\",\"name\":\"cleanup\",\"securityContext\":{\"allowPrivilegeEscalation\":false,\"capabilities\":{\"drop\":[\"ALL\"]},\"readOnlyRootFilesystem\":true,\"runAsGroup\":0,\"runAsUser\":0,\"seLinuxOptions\":{\"type\":\"spc_t\"},\"seccompProfile\":{\"type\":\"RuntimeDefault\"}},\"volumeMounts\":[{\"mountPath\":\"/var/lib/rancher/rke2/agent/etc/containerd/certs.d\",\"name\":\"hosts\"},{\"mountPath\":\"/run/k3s/containerd\",\"name\":\"containerd\"},{\"mountPath\":\"/host/var/lib/rancher/rke2/agent/etc/containerd\",\"name\":\"containerd-config\",\"readOnly\":true},{\"mountPath\":\"/var/lib/spegel-gossip\",\"name\":\"state\"}]}],\"nodeName\":\"<node>\",\"tolerations\":[{\"operator\":\"Exists\"}],\"volumes\":[{\"hostPath\":{\"path\":\"/var/lib/spegel-gossip\",\"type\":\"DirectoryOrCreate\"},\"name\":\"state\"},{\"hostPath\":{\"path\":\"/var/lib/rancher/rke2/agent/etc/containerd/certs.d\",\"type\":\"DirectoryOrCreate\"},\"name\":\"hosts\"},{\"hostPath\":{\"path\":\"/var/lib/rancher/rke2/agent/etc/containerd\",\"type\":\"DirectoryOrCreate\"},\"name\":\"containerd-config\"},{\"hostPath\":{\"path\":\"/run/k3s/containerd\",\"type\":\"DirectoryOrCreate\"},\"name\":\"containerd\"}]}}'"
           resources:
             limits:
               memory: 256Mi

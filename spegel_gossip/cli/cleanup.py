@@ -1,8 +1,8 @@
 """`spegel-gossip cleanup`: undoes the mirror's changes to a node. The chart's uninstall hook runs it.
 
 The hook starts a DaemonSet. Each of its pods cleans one node and then opens a TCP port. A Job finds the pods
-through a headless Service and waits until every port is open. This tells Helm when cleanup is done, without
-access to the API server.
+through a headless Service and waits until every port is open. This tells Helm when cleanup is done, even
+without access to the API server.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 
+from spegel_gossip.cli.cleanup_taint import cleanup_taint
 from spegel_gossip.cli.cleanup_wait import cleanup_wait
 from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
 from spegel_gossip.cli.output import print_line
@@ -34,6 +35,7 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.membership.declarations.saved import end_saved_declarations
 from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
 
 CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
@@ -50,6 +52,7 @@ def cleanup() -> None:
     """Undo the mirror's changes to nodes. The chart's uninstall hook runs these commands."""
 
 
+cleanup.add_command(cleanup_taint)
 cleanup.add_command(cleanup_wait)
 
 
@@ -84,8 +87,8 @@ def cleanup_content(**flags: object) -> None:
 @click.option(
     "--answer",
     metavar="ADDRESS:PORT",
-    required=True,
-    help="Address to listen on after cleanup. `cleanup wait` connects to it to see that this node is done.",
+    help="Address to listen on after cleanup, instead of exiting. `cleanup wait` connects to it to see that "
+    "this node is done.",
 )
 @click.option(
     "--after",
@@ -99,12 +102,12 @@ def cleanup_node(
     remove_content: bool,
     keep_declarations: bool,
     remove_state: bool,
-    answer: str,
+    answer: str | None,
     after: str,
     **flags: object,
 ) -> None:
-    """Clean up this node once its mirror has stopped, then listen on a port to signal completion."""
-    address = named("--answer", parse_listen_address, answer)
+    """Clean up this node once its mirror has stopped."""
+    address = None if answer is None else named("--answer", parse_listen_address, answer)
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     values = load_settings(flags)
@@ -135,6 +138,13 @@ def cleanup_node(
             )
     if remove_state:
         _empty(state_dir)
+    if address is None:
+        print_line("cleanup is done")
+    else:
+        _answer(address)
+
+
+def _answer(address: Address) -> NoReturn:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
         listener = socket.create_server((address.host, address.port), family=family)

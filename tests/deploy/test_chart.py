@@ -27,6 +27,7 @@ NODES = [
 HELM_TIMEOUT = 300
 CLUSTERWIDE = {"Namespace", "CiliumClusterwideNetworkPolicy", "ClusterRole", "ClusterRoleBinding"}
 CLUSTERWIDE |= {"ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}
+CLUSTERWIDE |= {"MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding"}
 
 Objects = list[dict[str, Any]]
 Render = Callable[..., Objects]
@@ -49,7 +50,7 @@ def is_hook(resource: dict[str, Any]) -> bool:
 
 def pod_specs(objects: Objects) -> Iterator[dict[str, Any]]:
     for resource in objects:
-        if resource["kind"] in {"DaemonSet", "Job"}:
+        if resource["kind"] in {"DaemonSet", "Deployment", "Job"}:
             yield resource["spec"]["template"]["spec"]
         elif resource["kind"] == "Pod":
             yield resource["spec"]
@@ -171,7 +172,8 @@ def test_api_access_is_granted_only_as_needed(objects: Objects) -> None:
     rules = {
         resource["kind"]: resource["rules"]
         for resource in objects
-        if resource["kind"] in {"Role", "ClusterRole"} and not is_hook(resource)
+        if resource["kind"] in {"Role", "ClusterRole"}
+        and resource["metadata"]["labels"]["app.kubernetes.io/component"] == "mirror"
     }
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     arguments = spec["containers"][0]["args"]

@@ -35,12 +35,15 @@ def awaited(objects):
     ("plain", "create", "account"),
     [(True, "true", CLEANUP), (True, "false", "mine"), (False, "true", CLEANUP), (False, "false", "default")],
 )
-def test_an_applied_cleanup_awaits_the_daemonset_and_may_read_only_that(render, plain, create, account):
+def test_an_applied_cleanup_awaits_the_daemonset_and_may_read_only_that_and_pods(
+    render, plain, create, account
+):
     objects = render(f"--set=serviceAccount.create={create},serviceAccount.name=mine", plain=plain)
 
     assert awaited(objects) == "images/mirror-spegel-gossip"
-    (rule,) = named(objects, "Role", CLEANUP)["rules"]
-    assert (rule["resourceNames"], rule["verbs"]) == (["mirror-spegel-gossip"], ["get"])
+    daemonset, pods = named(objects, "Role", CLEANUP)["rules"]
+    assert (daemonset["resourceNames"], daemonset["verbs"]) == (["mirror-spegel-gossip"], ["get"])
+    assert (pods["resources"], pods["verbs"]) == (["pods"], ["list"])
     (subject,) = named(objects, "RoleBinding", CLEANUP)["subjects"]
     assert subject["name"] == cleanup_pod(objects)["serviceAccountName"] == account
     for resource in objects:

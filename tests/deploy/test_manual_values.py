@@ -8,6 +8,7 @@ import yaml
 from deploy.test_chart import ROOT
 from deploy.test_installer import check_rendered
 from deploy.test_values import SCHEMA
+from deploy.variants import HAS_POLICIES
 
 SNIPPETS = {
     f"{page.parent.name}-{page.stem}-{number}": snippet
@@ -23,6 +24,6 @@ SNIPPETS = {
 def test_a_snippet_is_accepted_without_a_warning(render, tmp_path, capsys, name):
     (tmp_path / "values.yaml").write_text(SNIPPETS[name])
 
-    check_rendered(render, f"--values={tmp_path / 'values.yaml'}")
+    check_rendered(render, HAS_POLICIES, f"--values={tmp_path / 'values.yaml'}")
 
     assert capsys.readouterr().err == ""

@@ -3,8 +3,10 @@
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CUSTOM = {"monitoring.coreos.com/v1", "cilium.io/v2"}
-"""API versions of custom resources, which have no built-in Kubernetes schema."""
+CUSTOM = {"monitoring.coreos.com/v1", "cilium.io/v2", "admissionregistration.k8s.io/v1beta1"}
+"""API versions that a default API server does not serve."""
+
+HAS_POLICIES = "--api-versions=admissionregistration.k8s.io/v1beta1/MutatingAdmissionPolicy"
 
 DIGEST = "sha256:" + "ab" * 32
 MONITORING = ["serviceMonitor.enabled=true", "prometheusRule.enabled=true", "grafanaDashboard.enabled=true"]
@@ -23,6 +25,7 @@ VARIANTS: dict[str, list[str]] = {
     "startup taint in the pod network": [
         *("--set", "startupTaint.enabled=true,hostNetwork=false,networkPolicy.enabled=true"),
     ],
+    "taint added to new nodes": ["--set", "startupTaint.addToNewNodes=true", HAS_POLICIES],
     "training ports": ["--values", "deploy/training-ports.yaml"],
     "static": ["--set", "discovery.kind=static", "--set", "discovery.seeds={10.0.0.1,node-b:1}"],
     "plaintext": ["--set", "cluster.plaintext=true,cluster.key.existingSecret="],

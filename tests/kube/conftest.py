@@ -25,9 +25,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("kubernetes") != "k3s":
-        config.hook.pytest_deselected(items=[one for one in items if one.get_closest_marker("k3s")])
-        items[:] = [one for one in items if not one.get_closest_marker("k3s")]
+    platform = PLATFORMS[config.getoption("kubernetes")].name
+    gone = [item for item in items if any(one.args != (platform,) for one in item.iter_markers("only_on"))]
+    config.hook.pytest_deselected(items=gone)
+    items[:] = [item for item in items if item not in gone]
 
 
 @pytest.fixture(scope="session")

@@ -42,7 +42,7 @@ class Release:
         if not self._hosts_before:
             self.remember_hosts()
         self._values = values
-        self._cluster.helm("install", *self._chart(), "--create-namespace")
+        self._cluster.helm("install", *self.chart(), "--create-namespace")
         self.is_installed = True
         self.wait_ready(len(self._cluster.nodes))
 
@@ -55,7 +55,7 @@ class Release:
         """Install the chart again with further values or another image, and do not wait."""
         self._image = image or self._image
         self._values += values
-        self._cluster.helm("upgrade", *self._chart(), *([f"--values={file}"] if file else []))
+        self._cluster.helm("upgrade", *self.chart(), *([f"--values={file}"] if file else []))
 
     def is_upgraded(self) -> bool:
         """Whether all pods are of the newest revision, and ready."""
@@ -73,7 +73,7 @@ class Release:
     def render(self, *options: str) -> str:
         """Return the output of a plain `helm template`."""
         key = f"--set=cluster.key.existingSecret={NAME}-key"
-        return self._cluster.helm("template", *self._chart(), key, *options)
+        return self._cluster.helm("template", *self.chart(), key, *options)
 
     def leave_without_helm(self) -> None:
         """Uninstall with kubectl alone, following docs/tasks/uninstall.md."""
@@ -111,9 +111,10 @@ class Release:
         nodes = self._cluster.nodes
         return [node.name for node in nodes if node.hosts_files() != self._hosts_before]
 
-    def _chart(self) -> list[str]:
+    def chart(self, *values: str) -> list[str]:
+        """Return Helm's arguments for the release, beginning with its name and the chart."""
         repository, _, tag = self._image.rpartition(":")
-        chosen = (f"image.repository={repository}", f"image.tag={tag}", *self._values)
+        chosen = (f"image.repository={repository}", f"image.tag={tag}", *self._values, *values)
         files = f"--values={_DEPLOY}/platforms/{self._cluster.values_file}"
         return [NAME, str(CHART), "-n", NAMESPACE, files, *(f"--set={one}" for one in chosen)]
 
@@ -213,7 +214,7 @@ class Release:
 
     def pods(self) -> Mapping[str, Any]:
         """The mirror's pods, by node name. A new pod has no node until it is scheduled."""
-        found = self._cluster.get("pods", "-n", NAMESPACE)["items"]
+        found = self._cluster.get("pods", "-n", NAMESPACE, "-l", _LABEL)["items"]
         return {one["spec"]["nodeName"]: one for one in found if "nodeName" in one["spec"]}
 
     def restarts(self) -> int:

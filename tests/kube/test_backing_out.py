@@ -22,7 +22,7 @@ def release(cluster):
     release.remember_hosts()
     yield release
     release.wait_gone()
-    assert cluster.helm("list", "--all", "--short", "-n", NAMESPACE).strip() == ""
+    assert cluster.get("secrets", "-n", NAMESPACE, "--selector=owner=helm")["items"] == []
     assert release.changed_nodes() == []
 
 
@@ -106,13 +106,17 @@ def test_an_image_that_nodes_cannot_pull_is_reported_and_leaves_nothing(cluster,
         release.uninstall()
 
 
-def test_the_uninstall_ends_although_a_node_is_dead(cluster, release):
+def test_the_uninstall_names_a_dead_node_and_the_command_that_cleans_it(cluster, release):
     release.install()
     dead = cluster.nodes[-1]
     dead.machine.power_off()
-    cluster.wait_node(dead, is_ready=False)
 
-    release.uninstall()
+    output = cluster.shell(f"{command('docs/tasks/uninstall.md', 'helm uninstall')} 2>&1")
 
-    cluster.remove_node(dead)
-    cluster.add_nodes()
+    assert "2 nodes are cleaned" in output
+    assert f"may still name the mirror: {dead.name}\n" in output
+    cluster.start_nodes([dead])
+    release.wait_gone()
+    assert release.changed_nodes() == [dead.name]
+    assert "cleanup is done" in cluster.shell(output.partition("this command:\n")[2].splitlines()[0])
+    assert not list(dead.machine.path(dead.runtime.hosts.parent).glob("certs.d:"))

@@ -8,7 +8,7 @@ from kubelab.archives import program_image
 from kubelab.programs import program
 from lab.images import MIB
 
-pytestmark = [pytest.mark.matrix, pytest.mark.k3s]
+pytestmark = [pytest.mark.matrix, pytest.mark.only_on("k3s")]
 
 
 @pytest.fixture

@@ -65,7 +65,9 @@ class Case:
 CASES = [
     pytest.param(Case(is_on_host=True, asks_api_server=True), id="node's network"),
     # In the lab, only k3s enforces a NetworkPolicy.
-    pytest.param(Case(is_on_host=False, asks_api_server=False), id="pods' network", marks=pytest.mark.k3s),
+    pytest.param(
+        Case(is_on_host=False, asks_api_server=False), id="pods' network", marks=pytest.mark.only_on("k3s")
+    ),
 ]
 
 

@@ -18,7 +18,7 @@ from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
 
-pytestmark = pytest.mark.k3s
+pytestmark = pytest.mark.only_on("k3s")
 
 
 @pytest.fixture(scope="module")

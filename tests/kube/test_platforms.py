@@ -76,7 +76,7 @@ def test_a_second_pull_costs_no_blob_and_the_uninstall_restores_files_and_labels
         assert not any(f"gc.ref.content.{NAME}" in node.ctr("content", "ls") for node in cluster.nodes)
 
 
-@pytest.mark.k3s
+@pytest.mark.only_on("k3s")
 def test_an_imported_image_installs_and_uninstalls_under_gkes_quota_rule(new_cluster):
     admission = Path("/etc/admission.json")
     cluster = new_cluster(nodes=1, api_server_flags=[f"admission-control-config-file={admission}"])

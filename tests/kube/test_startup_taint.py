@@ -10,6 +10,7 @@ from kube.documents import code_block
 from kube.objects import scheduled_pod
 from kube.release import NAME, NAMESPACE, ROLLED_OUT_TIMEOUT
 from kubelab.archives import program_image
+from kubelab.cluster import holds_yet
 from kubelab.programs import program
 from lab.images import MIB
 from lab.node import PEER_PORT
@@ -28,7 +29,7 @@ def taint_keys(cluster, node):
 
 def wait_untainted(cluster, node):
     wait_until(
-        lambda: DEFAULT_TAINT not in taint_keys(cluster, node),
+        lambda: holds_yet(lambda: DEFAULT_TAINT not in taint_keys(cluster, node)),
         what="the taint to go",
         timeout=ROLLED_OUT_TIMEOUT,
     )

@@ -69,7 +69,7 @@ labels for this object), commonLabels, the chart's standard labels.
 
 {{/* The key of the startup taint, or nothing if the feature is off. */}}
 {{- define "spegel-gossip.startupTaint" -}}
-{{- if (.Values.startupTaint).enabled }}
+{{- if or (.Values.startupTaint).enabled (.Values.startupTaint).addToNewNodes }}
 {{- .Values.startupTaint.key | default "startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip" }}
 {{- end }}
 {{- end }}

@@ -57,7 +57,11 @@ template:
       {{- include "spegel-gossip.cleanupLabels" .root | nindent 6 }}
       app.kubernetes.io/component: {{ .name }}
   spec:
-    automountServiceAccountToken: false
+    {{- $listsPods := and (eq .name "wait") (not .root.Values.cleanup.whileInstalled) }}
+    {{- if $listsPods }}
+    serviceAccountName: {{ include "spegel-gossip.cleanupAccount" .root | quote }}
+    {{- end }}
+    automountServiceAccountToken: {{ $listsPods }}
     enableServiceLinks: false
     restartPolicy: Never
     {{- with .root.Values.imagePullSecrets }}
@@ -75,9 +79,75 @@ template:
           - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
             value: "true"
         {{- end }}
+        {{- if $listsPods }}
+          - name: SPEGEL_GOSSIP_CLEANUP_PODS
+            value: {{ printf "%s/app.kubernetes.io/instance=%s,app.kubernetes.io/component=node" (include "spegel-gossip.namespace" .root) .root.Release.Name | quote }}
+          - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
+            value: {{ include "spegel-gossip.cleanupCommand" .root | quote }}
+        {{- end }}
         resources:
           {{- toYaml .root.Values.resources | nindent 10 }}
         securityContext:
           {{- include "spegel-gossip.nonRootSecurityContext" .root | nindent 10 }}
     {{- include "spegel-gossip.cleanupJobPlacement" .root | nindent 4 }}
+{{- end }}
+
+{{/* Real hooks cannot rely on the user's ServiceAccount, which an umbrella chart has deleted by then. */}}
+{{- define "spegel-gossip.cleanupAccount" -}}
+{{- if include "spegel-gossip.serviceAccountIsOurs" . }}{{ include "spegel-gossip.fullname" . }}-cleanup
+{{- else if include "spegel-gossip.isPlainRender" . }}{{ include "spegel-gossip.serviceAccountName" . }}
+{{- else }}default
+{{- end }}
+{{- end }}
+
+{{/* What the hook's pods share with the command below: arguments of `cleanup node`, mounts and volumes. */}}
+{{- define "spegel-gossip.cleanupArgs" }}
+{{- if .Values.spegelGossip.containerdMirrorAdd }}
+{{- include "spegel-gossip.hostsArgs" . | nindent 0 }}
+{{- else }}
+- --keep-hosts
+{{- end }}
+- {{ printf "--state-dir=%s" .Values.spegelGossip.persistence.hostPath | quote }}
+{{- if .Values.cleanup.removeState }}
+- --remove-state
+{{- end }}
+{{- end }}
+
+{{- define "spegel-gossip.cleanupMounts" }}
+{{- if .Values.spegelGossip.containerdMirrorAdd }}
+{{- include "spegel-gossip.hostsMounts" . | nindent 0 }}
+{{- end }}
+{{- include "spegel-gossip.containerdMounts" (list . .Values.spegelGossip.containerdConfigPathLink) | nindent 0 }}
+- name: state
+  mountPath: {{ .Values.spegelGossip.persistence.hostPath | quote }}
+{{- end }}
+
+{{- define "spegel-gossip.cleanupVolumes" }}
+{{- include "spegel-gossip.nodeVolumes" . | nindent 0 }}
+- name: containerd
+  hostPath:
+    path: {{ dir .Values.spegelGossip.containerdSock | quote }}
+    # A release that was installed with the wrong socket path must still uninstall.
+    type: DirectoryOrCreate
+{{- end }}
+
+{{/* The command that cleans the node <node> after the uninstall, when neither the release nor its values are left. */}}
+{{- define "spegel-gossip.cleanupCommand" -}}
+{{- $settings := .Values.spegelGossip }}
+{{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
+{{- $image := include "spegel-gossip.image" . }}
+{{- $args := list "cleanup" "node" "--remove-content" (print "--containerd-address=" $settings.containerdSock) }}
+{{- with $settings.containerdNamespace }}{{ $args = append $args (print "--containerd-namespace=" .) }}{{ end }}
+{{- /* The pod has no $(ADDRESS), and the cleanup listens nowhere. */}}
+{{- range include "spegel-gossip.cleanupArgs" . | fromYamlArray }}
+{{- if not (contains "$(ADDRESS)" .) }}{{ $args = append $args . }}{{ end }}
+{{- end }}
+{{- $container := dict "name" "cleanup" "image" $image "imagePullPolicy" .Values.image.pullPolicy "args" $args
+  "securityContext" (include "spegel-gossip.securityContext" . | fromYaml)
+  "volumeMounts" (include "spegel-gossip.cleanupMounts" . | fromYamlArray) }}
+{{- $spec := dict "nodeName" "<node>" "tolerations" (list (dict "operator" "Exists")) "containers" (list $container)
+  "volumes" (include "spegel-gossip.cleanupVolumes" . | fromYamlArray) }}
+{{- with .Values.imagePullSecrets }}{{ $_ := set $spec "imagePullSecrets" . }}{{ end }}
+{{- $overrides := dict "spec" $spec | toRawJson | replace "'" `'"'"'` }}
+{{- printf "kubectl run %s --namespace=%s --image=%s --restart=Never --attach --rm --overrides='%s'" $name (include "spegel-gossip.namespace" .) $image $overrides }}
 {{- end }}

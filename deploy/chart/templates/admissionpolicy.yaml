@@ -2,7 +2,9 @@
 {{- $taint := include "spegel-gossip.startupTaint" . }}
 {{- if and $taint (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
 {{- $name := include "spegel-gossip.clusterScopedName" . }}
-{{- $user := printf "system:serviceaccount:%s:%s" (include "spegel-gossip.namespace" .) (include "spegel-gossip.serviceAccountName" .) }}
+{{- $prefix := printf "system:serviceaccount:%s:" (include "spegel-gossip.namespace" .) }}
+{{- $users := list (print $prefix (include "spegel-gossip.serviceAccountName" .)) }}
+{{- if .Values.startupTaint.addToNewNodes }}{{ $users = append $users (print $prefix (include "spegel-gossip.newNodesName" .)) }}{{ end }}
 # RBAC can only grant `patch` on whole Nodes. This policy narrows it to removing the startup taint.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -19,7 +21,7 @@ spec:
         resources: [nodes]
   matchConditions:
     - name: from-the-mirror
-      expression: {{ printf "request.userInfo.username == %q" $user | quote }}
+      expression: {{ printf "request.userInfo.username in %s" (toJson $users) | quote }}
   validations:
     - message: spegel-gossip may only remove its startup taint
       expression: >-

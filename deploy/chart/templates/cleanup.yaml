@@ -4,9 +4,7 @@
 {{- $namespace := include "spegel-gossip.namespace" . }}
 {{- $awaitsDeletion := not .Values.cleanup.whileInstalled }}
 {{- $isPlain := include "spegel-gossip.isPlainRender" . | empty | not }}
-{{- /* Real hooks cannot rely on the user's ServiceAccount, which an umbrella chart has deleted by then. */}}
-{{- $existing := $isPlain | ternary (include "spegel-gossip.serviceAccountName" .) "default" }}
-{{- $account := include "spegel-gossip.serviceAccountIsOurs" . | empty | ternary $existing $name }}
+{{- $account := include "spegel-gossip.cleanupAccount" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . (include "spegel-gossip.hostsHistory" .)) | fromYaml }}
 {{- $timeout := .Values.cleanup.timeoutSeconds | default 120 | int }}
 {{- $pullTimeout := 60 }}
@@ -44,6 +42,10 @@ rules:
     resources: [daemonsets]
     resourceNames: [{{ include "spegel-gossip.fullname" . | quote }}]
     verbs: [get]
+  # To name the nodes that are down.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -60,7 +62,7 @@ subjects:
 ---
 {{- end }}
 # These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
-# Job waits for the DaemonSet's pods through this Service, without API access.
+# Job waits for the DaemonSet's pods through this Service, so that it also works without API access.
 apiVersion: v1
 kind: Service
 metadata:
@@ -120,15 +122,7 @@ spec:
             - cleanup
             - node
             - --answer=[$(ADDRESS)]:{{ .Values.service.cleanup.port }}
-            {{- if .Values.spegelGossip.containerdMirrorAdd }}
-            {{- include "spegel-gossip.hostsArgs" . | nindent 12 }}
-            {{- else }}
-            - --keep-hosts
-            {{- end }}
-            - {{ printf "--state-dir=%s" .Values.spegelGossip.persistence.hostPath | quote }}
-            {{- if .Values.cleanup.removeState }}
-            - --remove-state
-            {{- end }}
+            {{- include "spegel-gossip.cleanupArgs" . | trim | nindent 12 }}
           env:
             # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_REMOVE_CONTENT
@@ -163,19 +157,9 @@ spec:
           securityContext:
             {{- include "spegel-gossip.securityContext" . | nindent 12 }}
           volumeMounts:
-            {{- if .Values.spegelGossip.containerdMirrorAdd }}
-            {{- include "spegel-gossip.hostsMounts" . | nindent 12 }}
-            {{- end }}
-            {{- include "spegel-gossip.containerdMounts" (list . .Values.spegelGossip.containerdConfigPathLink) | nindent 12 }}
-            - name: state
-              mountPath: {{ .Values.spegelGossip.persistence.hostPath | quote }}
+            {{- include "spegel-gossip.cleanupMounts" . | trim | nindent 12 }}
       volumes:
-        {{- include "spegel-gossip.nodeVolumes" . | nindent 8 }}
-        - name: containerd
-          hostPath:
-            path: {{ dir .Values.spegelGossip.containerdSock | quote }}
-            # A release that was installed with the wrong socket path must still uninstall.
-            type: DirectoryOrCreate
+        {{- include "spegel-gossip.cleanupVolumes" . | trim | nindent 8 }}
         {{- with $undo.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -54,6 +54,9 @@
 {{- if and .Values.networkPolicy.cilium.enabled (not .Values.hostNetwork) }}
 {{- $problems = append $problems "networkPolicy.cilium.enabled is for hostNetwork: on the pod network, use networkPolicy.enabled." }}
 {{- end }}
+{{- if and .Values.startupTaint.addToNewNodes (not (include "spegel-gossip.mutatingPolicyVersion" .)) }}
+{{- $problems = append $problems "startupTaint.addToNewNodes: this API server has no MutatingAdmissionPolicy. It needs Kubernetes 1.36, or 1.34 with --feature-gates=MutatingAdmissionPolicy=true and --runtime-config=admissionregistration.k8s.io/v1beta1=true. Or set startupTaint.enabled instead, and have your nodes register with the taint (docs/tasks/new-nodes.md)." }}
+{{- end }}
 {{- with $problems }}
 {{- fail (printf "these values must change%s:\n- %s" $guide (join "\n- " .)) }}
 {{- end }}

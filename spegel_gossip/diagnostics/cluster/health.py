@@ -68,8 +68,8 @@ class HealthSummary:
         level = "warn" if early > max(from_peers, MANY_EARLY_BYTES * len(new)) else "ok"
         summary = f"new nodes pulled {early / 1e6:,.0f} MB from registries before their mirrors ran"
         remedy = (
-            "hold workloads back with the startup taint (startupTaint.enabled), or start the mirror before "
-            f"the kubelet: {DOCS}/tasks/new-nodes.md"
+            "hold workloads back with the chart value startupTaint.addToNewNodes=true, or see the other "
+            f"ways: {DOCS}/tasks/new-nodes.md"
         )
         for name in new:
             self.add(name, [ReportedFinding("new-nodes", level, "", summary, remedy)])

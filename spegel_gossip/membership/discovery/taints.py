@@ -1,7 +1,6 @@
 """Watches Kubernetes Nodes for one taint, and removes it. Every call blocks.
 
-Import this module lazily, for the reason given in `kubernetes.py`. It uses the client's credentials and
-connections, but not `CoreV1Api`, whose import takes over a second of CPU time while a new node waits.
+Import this module lazily, for the reason given in `kubernetes.py`.
 """
 
 from __future__ import annotations
@@ -9,37 +8,22 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from email.utils import parsedate_to_datetime
-from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-import urllib3
-from kubernetes.client import ApiClient, Configuration
-from kubernetes.config import ConfigException
-
-from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.membership.discovery.kubernetes import (
-    MAX_LIST_BYTES,
     MAX_NODE_BYTES,
     WATCH_DURATION,
     WATCH_SLACK,
-    client_configuration,
     configure_in_cluster,
     watch_lines,
 )
+from spegel_gossip.membership.discovery.rest import ApiRequestError, Configure, RestClient, server_time
 
-REQUEST_TIMEOUT: Final = 5.0
-
-PAGE_SIZE: Final = 50
-
-
-class TaintError(SpegelGossipError):
-    """A Node could not be read or updated. A retry may succeed."""
+_NODES: Final = "/api/v1/nodes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +37,7 @@ class NodeChanged:
 
 
 class StartupTaint:
-    def __init__(
-        self, key: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
-    ) -> None:
+    def __init__(self, key: str, *, configure: Configure = configure_in_cluster) -> None:
         """Load the pod's Kubernetes credentials.
 
         Raises:
@@ -63,21 +45,16 @@ class StartupTaint:
         """
         self.key = key
         self._version = ""
-        try:
-            self._configuration = client_configuration(configure)
-        except ConfigException as exc:
-            raise ConfigError(
-                f"no Kubernetes credentials ({exc}): run this in a pod with a ServiceAccount token"
-            ) from exc
+        self._api = RestClient(configure, kind="Node", rights="get, list, watch and patch Nodes")
 
     def remove(self, node: str) -> bool:
         """Remove the taint from a Node, with any value and effect, and return whether the Node had it.
 
         Raises:
-            TaintError: a request failed, or the taints changed concurrently.
+            ApiRequestError: a request failed, or the taints changed concurrently.
         """
-        path = f"/{quote(node, safe='')}"
-        with self._request(path) as response:
+        path = f"{_NODES}/{quote(node, safe='')}"
+        with self._api.request("GET", path) as response:
             taints = _taints(json.loads(response.read(MAX_NODE_BYTES)))
             remaining = [taint for taint in taints if taint["key"] != self.key]
         if remaining == taints:
@@ -88,16 +65,16 @@ class StartupTaint:
             {"op": "test", "path": "/spec/taints", "value": taints},
             {"op": "replace", "path": "/spec/taints", "value": remaining},
         ]
-        with self._request(path, patch=patch):
+        with self._api.request("PATCH", path, patch=patch):
             return True
 
     def count_nodes(self) -> int:
         """Return the number of Nodes, at the cost of reading one.
 
         Raises:
-            TaintError: the request failed.
+            ApiRequestError: the request failed.
         """
-        with self._request("?limit=1") as response:
+        with self._api.request("GET", f"{_NODES}?limit=1") as response:
             page = json.loads(response.read(MAX_NODE_BYTES))
             remaining = page["metadata"]["remainingItemCount"] if page["metadata"].get("continue") else 0
             return len(page["items"]) + int(remaining)
@@ -122,12 +99,13 @@ class StartupTaint:
             "resourceVersion": version,
             "timeoutSeconds": math.ceil(duration),
         }
-        with self._request(f"?{urlencode(query)}", read_timeout=duration + WATCH_SLACK) as response:
-            offset = _server_time(response) - time.monotonic()
+        path = f"{_NODES}?{urlencode(query)}"
+        with self._api.request("GET", path, read_timeout=duration + WATCH_SLACK) as response:
+            offset = server_time(response) - time.monotonic()
             yield from listed
             for event in map(json.loads, watch_lines(response)):
                 if event["type"] == "ERROR":
-                    raise TaintError(f"the API server ended the watch: {event['object'].get('message')}")
+                    raise ApiRequestError(f"the API server ended the watch: {event['object'].get('message')}")
                 version = event["object"]["metadata"]["resourceVersion"]
                 if event["type"] != "BOOKMARK":
                     yield self._change(event["object"], time.monotonic() + offset, event["type"])
@@ -135,23 +113,7 @@ class StartupTaint:
 
     def _list(self, selector: str) -> tuple[list[NodeChanged], str]:
         """Return the Nodes and their resource version. k3s may refuse a watch that has no version."""
-        nodes: list[NodeChanged] = []
-        query = {"fieldSelector": selector, "limit": PAGE_SIZE}
-        with self._pool() as pool:
-            while True:
-                with self._request(f"?{urlencode(query)}", pool=pool) as response:
-                    page = json.loads(response.read(MAX_LIST_BYTES))
-                    nodes += (self._change(node, _server_time(response)) for node in page["items"])
-                    if not (token := page["metadata"].get("continue")):
-                        return nodes, page["metadata"]["resourceVersion"]
-                    query["continue"] = token
-
-    def _pool(self) -> urllib3.PoolManager:
-        try:
-            pool: urllib3.PoolManager = ApiClient(self._configuration).rest_client.pool_manager
-        except (urllib3.exceptions.HTTPError, OSError) as exc:
-            raise TaintError(f"cannot reach the API server: {exc}") from exc
-        return pool
+        return self._api.list_all(_NODES, {"fieldSelector": selector}, self._change)
 
     def _change(self, node: dict[str, Any], now: float, event: str = "ADDED") -> NodeChanged:
         metadata = node["metadata"]
@@ -162,51 +124,6 @@ class StartupTaint:
             age=now - datetime.fromisoformat(metadata["creationTimestamp"]).timestamp(),
         )
 
-    @contextmanager
-    def _request(
-        self,
-        path: str,
-        *,
-        patch: object = None,
-        read_timeout: float = REQUEST_TIMEOUT,
-        pool: urllib3.PoolManager | None = None,
-    ) -> Iterator[urllib3.HTTPResponse]:
-        """Get or patch `path` under /api/v1/nodes. Errors from parsing the response are translated too."""
-        configuration: Any = self._configuration
-        try:
-            headers = {one["key"]: one["value"] for one in configuration.auth_settings().values()}
-            connections: Any = pool or self._pool()
-            with (
-                nullcontext() if pool else connections,
-                connections.request(
-                    "PATCH" if patch else "GET",
-                    f"{configuration.host}/api/v1/nodes{path}",
-                    body=json.dumps(patch) if patch else None,
-                    headers=headers | {"Content-Type": "application/json-patch+json"},
-                    timeout=urllib3.Timeout(connect=REQUEST_TIMEOUT, read=read_timeout),
-                    preload_content=False,
-                ) as response,
-            ):
-                if response.status != HTTPStatus.OK:
-                    raise TaintError(
-                        f"the API server returned {response.status} {response.reason}{_remedy(response)}"
-                    )
-                yield response
-        except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
-            raise TaintError(f"cannot reach the API server: {exc}") from exc
-        except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
-            raise TaintError("the API server's response is not a Node") from exc
-
-
-def _server_time(response: urllib3.HTTPResponse) -> float:
-    return parsedate_to_datetime(response.headers["Date"]).timestamp()
-
 
 def _taints(node: dict[str, Any]) -> list[dict[str, str]]:
     return node["spec"].get("taints") or []
-
-
-def _remedy(refusal: urllib3.HTTPResponse) -> str:
-    if b"aks-node-validating-webhook" in refusal.read(MAX_NODE_BYTES):
-        return ": AKS protects a node pool's taints, so set this one with --node-init-taints instead"
-    return ": allow the ServiceAccount to get, list, watch and patch Nodes" if refusal.status == 403 else ""

@@ -8,6 +8,7 @@ import pytest
 from lab.ports import free_port
 from spegel_gossip.cli import cleanup_wait
 from spegel_gossip.cli.main import run_cli
+from spegel_gossip.membership.discovery.cleanup_pods import CleanupPod
 
 
 @pytest.fixture(autouse=True)
@@ -62,3 +63,42 @@ def test_a_node_that_finishes_late_is_waited_for() -> None:
     timer.join()
     assert listening
     listening[0].close()
+
+
+def pod(node, address=None, *, is_started=True):
+    return CleanupPod(node, frozenset([address] if address else []), is_started)
+
+
+def test_a_node_that_is_down_is_named_at_once_with_its_command(capsys, monkeypatch):
+    pods = [pod("up", "127.0.0.1"), pod("down", is_started=False)]
+    monkeypatch.setattr(cleanup_wait, "_list_pods", lambda *_: pods)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        nodes = f"--nodes=127.0.0.1:{listener.getsockname()[1]}"
+        options = ["--timeout=1h", "--lenient", "--pods=images/a=b", "--remedy=clean <node> now"]
+        assert run_cli(["cleanup", "wait", nodes, *options]) == 0
+
+    lines = capsys.readouterr().err.splitlines()
+    assert lines[0].endswith("may still name the mirror: down")
+    assert lines[-1] == "  clean down now"
+
+
+def test_a_node_that_is_still_pulling_the_image_is_waited_for():
+    addresses = ["a"]
+
+    def list_pods():
+        listed = [pod("quick", "a"), pod("slow", "b" if "b" in addresses else None)]
+        addresses.append("b")
+        return listed
+
+    assert cleanup_wait.wait_for_nodes(lambda: addresses, bool, 60, list_pods=list_pods) == {"a", "b"}
+
+
+def test_without_the_api_server_the_result_is_called_uncertain(capsys, monkeypatch):
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        nodes = f"--nodes=127.0.0.1:{listener.getsockname()[1]}"
+        assert run_cli(["cleanup", "wait", nodes, "--pods=images/a=b"]) == 0
+
+    assert "cannot tell whether a node is down" in capsys.readouterr().err

@@ -5,8 +5,9 @@ import os
 import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -29,6 +30,7 @@ from lab.tokens import BASIC
 ROOT = Path(__file__).resolve().parents[3]
 READY_TIMEOUT = 120.0
 HELM_TIMEOUT = 180.0
+_KUBECTL_INTERVAL = 0.5
 _SIZE = "12g"
 _REGISTRY, _DNS, _SITE_DNS, _FIRST_NODE = 2, 3, 4, 11
 _PROGRAMS = ("kubectl", "helm", "coredns", "pause", "runc", "iptables")
@@ -49,11 +51,15 @@ def missing_for_cluster(containerd: str, platform: Platform = K3S) -> str | None
 
 
 def holds_yet(condition: Callable[[], bool]) -> bool:
-    """Evaluate a condition, treating a kubectl failure as False because a busy API server can time out."""
-    try:
-        return condition()
-    except (CommandError, subprocess.TimeoutExpired):
-        return False
+    """Evaluate a condition, treating a kubectl failure as False because a busy API server can time out.
+
+    It pauses before it returns False, so that a polling loop does not spend a whole CPU on kubectl.
+    """
+    with suppress(CommandError, subprocess.TimeoutExpired):
+        if condition():
+            return True
+    time.sleep(_KUBECTL_INTERVAL)  # noqa: TID251 - the lab has no event loop
+    return False
 
 
 class KubeCluster:

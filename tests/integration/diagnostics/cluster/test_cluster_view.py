@@ -139,7 +139,7 @@ async def test_new_nodes_that_pull_most_bytes_before_their_mirrors_warn(
 
     _, out, _ = await cli("doctor", "--cluster")
 
-    assert (f"new nodes pulled {2 * early} MB" in out) == ("startupTaint.enabled" in out) == warns
+    assert (f"new nodes pulled {2 * early} MB" in out) == ("startupTaint.addToNewNodes" in out) == warns
 
 
 async def test_findings_that_differ_only_in_quantities_are_grouped(cluster):

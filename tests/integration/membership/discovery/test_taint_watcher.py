@@ -11,6 +11,7 @@ from prometheus_client import REGISTRY
 from fakes.reporting_members import ReportingMember, ReportingMembers
 from integration.membership.discovery import api_server as api
 from spegel_gossip.membership.discovery import taint_watcher
+from spegel_gossip.membership.discovery.rest import ApiRequestError
 from spegel_gossip.membership.discovery.taint_watcher import (
     MAX_UNREACHABLE,
     TURN_DURATION,
@@ -18,7 +19,7 @@ from spegel_gossip.membership.discovery.taint_watcher import (
     TaintWatcher,
     WatcherRanking,
 )
-from spegel_gossip.membership.discovery.taints import StartupTaint, TaintError
+from spegel_gossip.membership.discovery.taints import StartupTaint
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member import MemberState
@@ -124,7 +125,7 @@ async def test_the_nodes_are_counted_by_reading_one(server, watcher):
 
 
 async def no_api():
-    raise TaintError("timed out")
+    raise ApiRequestError("timed out")
 
 
 async def test_three_of_the_members_with_the_setting_watch_and_others_replace_them():

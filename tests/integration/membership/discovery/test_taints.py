@@ -11,7 +11,8 @@ from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, wait_until
 from spegel_gossip.cli.untaint import keep_removed, remove_with_retries, wait_for_mirror, wait_for_warm_images
-from spegel_gossip.membership.discovery.taints import StartupTaint, TaintError
+from spegel_gossip.membership.discovery.rest import ApiRequestError
+from spegel_gossip.membership.discovery.taints import StartupTaint
 from spegel_gossip.swim.address import Address
 
 OURS = {"key": "ours", "effect": "NoSchedule"}
@@ -63,7 +64,7 @@ def test_a_taint_that_is_added_concurrently_survives(server, taints):
 def test_a_bad_response_is_explained(server, taints, response, message):
     server.lists = [response]
 
-    with pytest.raises(TaintError, match=message):
+    with pytest.raises(ApiRequestError, match=message):
         taints.remove("node-a")
 
 
@@ -85,7 +86,7 @@ def test_a_watch_resumes_at_its_bookmark_and_starts_over_after_an_error(server, 
     ]
 
     assert [change.has_taint for change in taints.watch()] == [True]
-    with pytest.raises(TaintError, match="too old"):
+    with pytest.raises(ApiRequestError, match="too old"):
         list(taints.watch())
     assert [change.has_taint for change in taints.watch()] == [False, False]
     assert [query.get("resourceVersion") for _, query in server.asked] == [None, ["3"], ["7"], None, ["3"]]

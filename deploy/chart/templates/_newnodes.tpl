@@ -1,0 +1,73 @@
+{{/* For startupTaint.addToNewNodes: the admission policy that taints new Nodes, and the pod that outlasts it. */}}
+
+{{/* The name of all their objects. It depends on the taint's key, so that a former key is removed like any other. */}}
+{{- define "spegel-gossip.newNodesName" -}}
+{{- $hash := list (include "spegel-gossip.clusterScopedName" .) (include "spegel-gossip.startupTaint" .) | toJson | sha256sum }}
+{{- printf "%s-taint-%s" (include "spegel-gossip.fullname" . | trunc 40 | trimSuffix "-") (trunc 8 $hash) }}
+{{- end }}
+
+{{/* The API version of the policy, or nothing if the cluster is known not to serve it. */}}
+{{- define "spegel-gossip.mutatingPolicyVersion" -}}
+{{- $group := "admissionregistration.k8s.io" }}
+{{- $served := .Capabilities.APIVersions }}
+{{- if $served.Has (print $group "/v1/MutatingAdmissionPolicy") }}{{ $group }}/v1
+{{- else if $served.Has (print $group "/v1beta1/MutatingAdmissionPolicy") }}{{ $group }}/v1beta1
+{{- else if include "spegel-gossip.isPlainRender" . }}
+{{- $group }}/{{ semverCompare ">=1.36.0-0" .Capabilities.KubeVersion.Version | ternary "v1" "v1beta1" }}
+{{- end }}
+{{- end }}
+
+{{- define "spegel-gossip.taintRemoverMetadata" -}}
+name: {{ include "spegel-gossip.newNodesName" . | quote }}
+labels:
+  {{- include "spegel-gossip.cleanupObjectLabels" . | nindent 2 }}
+annotations:
+  helm.sh/resource-policy: keep
+  argocd.argoproj.io/sync-options: Prune=false,Delete=false
+{{- end }}
+
+{{/* A CEL expression: whether the nodeSelector and the required node affinity of a placement admit the Node `object`. */}}
+{{- define "spegel-gossip.celSelects" -}}
+{{- $all := list }}
+{{- range $key, $value := .nodeSelector }}
+{{- $all = append $all (include "spegel-gossip.celRequirement" (dict "key" $key "operator" "In" "values" (list $value))) }}
+{{- end }}
+{{- $terms := list }}
+{{- range .affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms }}
+{{- $term := list }}
+{{- range .matchExpressions }}{{ $term = append $term (include "spegel-gossip.celRequirement" .) }}{{ end }}
+{{- range .matchFields }}
+{{- $term = append $term (printf "%s(object.metadata.name in %s)" (eq .operator "NotIn" | ternary "!" "") (toJson .values)) }}
+{{- end }}
+{{- $terms = append $terms (join " && " $term) }}
+{{- end }}
+{{- append $all (printf "(%s)" (join " || " $terms)) | join " && " }}
+{{- end }}
+
+{{/* A CEL expression for one entry of matchExpressions. */}}
+{{- define "spegel-gossip.celRequirement" -}}
+{{- $exists := printf "has(object.metadata.labels) && %q in object.metadata.labels" .key }}
+{{- $value := printf "object.metadata.labels[%q]" .key }}
+{{- if has .operator (list "NotIn" "DoesNotExist") }}!{{ end }}({{ $exists }}
+{{- if has .operator (list "In" "NotIn") }} && {{ $value }} in {{ toStrings .values | toJson }}
+{{- else if has .operator (list "Gt" "Lt") }} && int({{ $value }}) {{ eq .operator "Gt" | ternary ">" "<" }} {{ first .values | int64 }}
+{{- end }})
+{{- end }}
+
+{{/*
+A CEL expression: whether a placement tolerates the taints of the Node `object`. Those of Kubernetes itself do not count,
+because they end once the node has started.
+*/}}
+{{- define "spegel-gossip.celTolerates" -}}
+{{- $any := list `taint.effect == "PreferNoSchedule"` `taint.key.startsWith("node.kubernetes.io/")` `taint.key.startsWith("node.cloudprovider.kubernetes.io/")` }}
+{{- range .tolerations }}
+{{- $all := list }}
+{{- with .key }}{{ $all = append $all (printf "taint.key == %q" .) }}{{ end }}
+{{- with .effect }}{{ $all = append $all (printf "taint.effect == %q" .) }}{{ end }}
+{{- if ne (.operator | default "Equal") "Exists" }}
+{{- $all = append $all (printf `taint.?value.orValue("") == %q` (.value | default "" | toString)) }}
+{{- end }}
+{{- $any = append $any (join " && " $all | default "true") }}
+{{- end }}
+{{- printf "object.spec.?taints.orValue([]).all(taint, %s)" (join " || " $any) }}
+{{- end }}
