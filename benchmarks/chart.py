@@ -1,20 +1,19 @@
-"""Draws docs/benchmark.svg from the results of `rollouts`. Run `python -m benchmarks.chart`."""
+"""Draws docs/benchmark.svg from the results of `rollouts`."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
-from statistics import median
 
-from benchmarks.harness import RESULTS, ROOT
+from benchmarks.harness import ROOT
+from benchmarks.saved import Results
 
 CHART = ROOT / "docs" / "benchmark.svg"
 TITLE = "Four nodes on 50 Mbit/s links pull a new image of 80 MB. Shorter is better."
 CONTESTANTS = {"no_mirror": "no mirror", "spegel": "Spegel", "ours": "spegel-gossip"}
 PANELS = (
-    ("Copies from the registry", "runtime-slow", "cold, copies", ""),
-    ("Time, slow registry", "runtime-slow", "cold, seconds", " s"),
-    ("Time, fast registry", "runtime-fast", "cold, seconds", " s"),
+    ("Copies from the registry", "slow", "cold, copies", ""),
+    ("Time, slow registry", "slow", "cold, seconds", " s"),
+    ("Time, fast registry", "fast", "cold, seconds", " s"),
 )
 """Each panel's heading, part, figure and unit. Panels with the same unit share a scale."""
 
@@ -26,9 +25,9 @@ ROW_COLOURS = (GREY, GREY, BLUE)
 
 
 def render() -> str:
-    results = json.loads((RESULTS / "rollouts.json").read_text())
+    results = Results()
     panels = [
-        (heading, unit, [median(results[f"{part}-{name}"]["figures"][figure]) for name in CONTESTANTS])
+        (heading, unit, [results.median("rollouts", f"{part}-{name}", figure) for name in CONTESTANTS])
         for heading, part, figure, unit in PANELS
     ]
     lines = [
@@ -51,7 +50,3 @@ def _panel(x: int, heading: str, unit: str, values: Sequence[float], largest: fl
         length = round(LONGEST_BAR * value / largest)
         yield f'<rect x="{x}" y="{y - 13}" width="{length}" height="16" rx="2" fill="{colour}"/>'
         yield f'<text x="{x + length + 6}" y="{y}" fill="{colour}">{value:.1f}{unit}</text>'
-
-
-if __name__ == "__main__":
-    CHART.write_text(render())

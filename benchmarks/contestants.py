@@ -4,7 +4,6 @@
 - `spegel`: the program at $SPEGEL, or else the one from scripts/make spegel, with its default settings.
 - `ours`: this checkout.
 - `before`: the checkout at $BEFORE.
-- `mixed`: `ours` and `before` on alternate nodes.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ def is_available(bench: Bench, name: str) -> bool:
     if name == "spegel" and spegel_program() is None:
         bench.progress("skipping spegel: run scripts/make spegel, or set SPEGEL to the program")
         return False
-    if name in {"before", "mixed"} and "before" not in checkouts():
+    if name == "before" and "before" not in checkouts():
         bench.progress(f"skipping {name}: set BEFORE to a checkout of the earlier release")
         return False
     return True
@@ -48,7 +47,7 @@ def record_version(bench: Bench, name: str) -> None:
     """Record which other program or release a contestant ran."""
     if name == "spegel":
         bench.figure("program", "/".join(spegel_program().parts[-2:]))
-    elif name in {"before", "mixed"}:
+    elif name == "before":
         bench.figure("earlier commit", product_commit(checkouts()["before"]))
 
 
@@ -75,7 +74,7 @@ def started(
             yield _start_spegel(nodes, cluster, stack)
         else:
             stack.callback(lab.end_nodes)
-            _start_releases(nodes, cluster, ["ours", "before"] if name == "mixed" else [name], zones, flags)
+            _start_release(nodes, cluster, name, zones, flags)
             if not members:
                 nodes[0].wait_settled()
             yield {node: node.process for node in nodes}
@@ -91,14 +90,14 @@ def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Art
                 node.wait_holders(blob.digest, holder.name)
 
 
-def _start_releases(
+def _start_release(
     nodes: Sequence[Node],
     cluster: Sequence[Node],
-    releases: Sequence[str],
+    release: str,
     zones: Sequence[str],
     more: Sequence[str],
 ) -> None:
-    for node, release, zone in zip(nodes, cycle(releases), cycle(zones or [""])):
+    for node, zone in zip(nodes, cycle(zones or [""])):
         # The lab's defaults differ from those of a production node.
         flags = ["--log-level=info", "--bypass-slow-peers", *([f"--zone={zone}"] if zone else []), *more]
         with running(checkouts()[release]):

@@ -25,9 +25,8 @@ from statistics import median
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks import contestants
-from benchmarks.client import Connection
 from benchmarks.harness import Bench, run
-from benchmarks.programs import HOST, Node, checkouts, children, cpu_seconds, running, write_key
+from benchmarks.programs import Node, checkouts, children, cpu_seconds, get, running, write_key
 from kubelab.archives import write_archive
 from lab.containerd import NEWEST, Containerd
 from lab.images import INDEX, LAYER_GZIP, Artifact, Blob, image_of
@@ -37,7 +36,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
-CASES = {"empty": (0, 48), "typical": (100, None), "full": (1_000, 70)}
+CASES = {"empty": (0, 50), "typical": (100, 55), "full": (1_000, 80)}
 """The number of images in each case, and its target in MiB."""
 
 NODES = 3
@@ -70,14 +69,14 @@ def measure(bench: Bench) -> None:
                 bench.run_part(f"{case}-{name}", measure_cluster, containerd, name, count, limit)
 
 
-def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int, limit: int | None) -> None:
+def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int, limit: int) -> None:
     with tempfile.TemporaryDirectory(prefix="footprint-") as directory, ExitStack() as stack:
         key = write_key(Path(directory))
         nodes = [Node(f"node-{number}", Path(directory), stack) for number in range(NODES)]
         for node in nodes:
             node.containerd = containerd
             with running(checkouts()[name]):
-                node.start(key, [other for other in nodes if other is not node])
+                node.start(key, [other.peers for other in nodes if other is not node])
         bench.figure("directory records", _wait_settled(nodes, count))
         contestants.record_version(bench, name)
         bench.figure("CPU seconds until settled", [cpu_seconds(node.process.pid) for node in nodes])
@@ -87,7 +86,7 @@ def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int,
         totals = [_total_mebibytes(node) for node in nodes]
         bench.figure("MiB", totals)
         bench.figure("of which the watchdog, MiB", totals[0] - _anonymous_mebibytes(nodes[0].process.pid))
-        if name == "ours" and limit is not None:
+        if name == "ours":
             bench.at_most("median MiB", median(totals), limit)
         _request(nodes[:1], "/")
         bench.figure("after the status page, MiB", _total_mebibytes(nodes[0]))
@@ -140,19 +139,17 @@ def _wait_settled(nodes: Sequence[Node], count: int) -> int:
 def _metrics(node: Node) -> Counter[str]:
     """Return each metric's total, or nothing if the mirror is not ready. The JSON API would load Quart."""
     totals: Counter[str] = Counter()
-    with suppress(OSError), Connection(HOST, node.status) as connection:
-        if connection.get("/readyz").status == 200:
-            for family in text_string_to_metric_families(connection.get("/metrics").body.decode()):
-                totals[family.name.removeprefix("spegel_gossip_")] += sum(one.value for one in family.samples)
+    with suppress(OSError):
+        get(node.status, "/readyz")
+        for family in text_string_to_metric_families(get(node.status, "/metrics")):
+            totals[family.name.removeprefix("spegel_gossip_")] += sum(one.value for one in family.samples)
     return totals
 
 
 def _request(nodes: Sequence[Node], *paths: str) -> None:
     for node in nodes:
         for path in paths:
-            with Connection(HOST, node.status) as connection:
-                if (status := connection.get(path).status) != 200:
-                    raise ConnectionError(f"{node.name} responded to {path} with {status}")
+            get(node.status, path)
 
 
 def _total_mebibytes(node: Node) -> float:

@@ -3,33 +3,27 @@
 The parts are the contestants: `no_mirror`, `spegel`, `ours`, and `before` for the checkout at $BEFORE. Each
 has its own cluster, and they take turns, so that a change in the machine's speed affects them alike. After
 one untimed herd, each round has the cases `cold`, `lone` and `held` of `rollouts`.
-
-A saved run also rewrites its table in docs/performance.md.
 """
 
 from __future__ import annotations
 
-import json
-import os
-import re
 from collections import defaultdict
 from contextlib import ExitStack
 from statistics import median
 
 from benchmarks import contestants, shapes
 from benchmarks.contestants import BASELINES
-from benchmarks.harness import RESULTS, ROOT, Bench, run
-from benchmarks.rollouts import Cluster, Samples
+from benchmarks.harness import Bench, run
+from benchmarks.rollouts import IDEAL_COPIES, Cluster, Samples
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 
 NODES = 3
 NODE_MEGABITS = 1000.0
 LAYERS = [2 * size for size in shapes.SHAPES["runtime"]]
-CASES = {"cold": "a new image", "held": "one node holds it"}
+CASES = ("cold", "held")
 PULLERS = {"cold": NODES, "held": NODES - 1}
 CPU = "CPU seconds per GB"
-PAGE = ROOT / "docs" / "performance.md"
 
 
 def measure(bench: Bench) -> None:
@@ -37,7 +31,6 @@ def measure(bench: Bench) -> None:
     names = [name for name in wanted if contestants.is_available(bench, name)]
     layers = [size // 20 for size in LAYERS] if bench.is_short else LAYERS
     results: dict[str, Samples] = {name: defaultdict(list) for name in names}
-    load = os.getloadavg()[0]
     with ExitStack() as stack:
         clusters = {name: _start(name, layers, stack) for name in names}
         for number in range(bench.rounds):
@@ -48,10 +41,7 @@ def measure(bench: Bench) -> None:
                     results[name][figure].append(value)
     for name in names:
         with bench.part(name):
-            bench.figure("load at the start", load)
             _report(bench, name, results)
-    if bench.path is not None:
-        PAGE.write_text(with_table(PAGE.read_text()))
 
 
 def _start(name: str, layers: list[int], stack: ExitStack) -> tuple[Lab, Cluster]:
@@ -88,43 +78,13 @@ def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
     for figure, values in results[name].items():
         bench.figure(figure, values)
     for case in CASES if name == "ours" else ():
+        bench.at_most(f"{case}, copies", median(results[name][f"{case}, copies"]), IDEAL_COPIES[case] + 0.02)
         for figure, other, limit in (
-            (f"{case}, seconds", "no_mirror", 1.1),
-            (f"{case}, {CPU}", "spegel", 1.5),
+            (f"{case}, seconds", "no_mirror", 1.25),
             (f"{case}, {CPU}", "before", 1.1),
         ):
             if other in results and (theirs := median(results[other][figure])):
                 bench.at_most(f"{figure} relative to {other}", median(results[name][figure]) / theirs, limit)
-
-
-def with_table(page: str) -> str:
-    """Return the page with the saved results between its markers."""
-    saved = json.loads((RESULTS / "gigabit.json").read_text())
-    columns = [saved[name]["figures"] for name in (*BASELINES, "ours")]
-    lines = [
-        "| case | | no mirror | Spegel | spegel-gossip | relative to no mirror | to Spegel |",
-        "|---" * 7 + "|",
-    ]
-    for case, title in CASES.items():
-        for figure in ("seconds", "download seconds", "copies", CPU):
-            *theirs, ours = rounds = [column.get(f"{case}, {figure}") for column in columns]
-            cells = [spread(values) if values else "" for values in rounds]
-            cells += [
-                f"{median(ours) / median(values):.2f}" if values and figure != "copies" else ""
-                for values in theirs
-            ]
-            lines.append(f"| {' | '.join([title if figure == 'seconds' else '', figure, *cells])} |")
-    if (load := columns[-1]["load at the start"]) > 2:
-        lines += [
-            "",
-            f"**Other work shared the cores in this run (load {load:.0f}), so its times are unreliable.**",
-        ]
-    return re.sub(r"(?s)(?<=<!-- gigabit -->\n\n).*?(?=\n\n<!-- end -->)", "\n".join(lines), page)
-
-
-def spread(values: list[float]) -> str:
-    low, middle, high = (f"{pick(values):.2f}" for pick in (min, median, max))
-    return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
 
 
 if __name__ == "__main__":

@@ -1,31 +1,30 @@
 """Flags, progress output and result files shared by all benchmarks.
 
-A benchmark consists of named parts. Each part is saved as soon as it ends, with its own commit and machine.
-A missed target changes the exit status only with `--strict`, because the cause may be a slow machine.
-A target that withdrawn.toml lists is still measured and saved, but is neither met nor missed.
+A benchmark consists of named parts. Each part is saved as soon as it ends, with its release and machine.
+A target is a limit that the code meets, and that guards against a regression. A missed one changes the exit
+status only with `--strict`, because the cause may be a slow machine.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
 import os
 import platform
 import subprocess
 import sys
 import time
-import tomllib
 import traceback
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from spegel_gossip.version import __version__
+
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
-WITHDRAWN = ROOT / "benchmarks" / "withdrawn.toml"
 
 Figure = float | str | list[float]
 
@@ -53,16 +52,11 @@ class Bench:
     rounds: int = 3
     """How many times to repeat a timed measurement."""
 
-    withdrawn: Collection[str] = ()
-    """This benchmark's withdrawn targets, as `PART: TARGET`."""
-
     failed_parts: list[str] = field(default_factory=list)
     missed_targets: list[str] = field(default_factory=list)
     finished_parts: list[str] = field(default_factory=list)
-    _part: str = ""
     _figures: dict[str, Figure] = field(default_factory=dict)
     _targets: dict[str, Target] = field(default_factory=dict)
-    _withdrawn: dict[str, dict[str, float | str]] = field(default_factory=dict)
     _started_at: float = field(default_factory=time.monotonic)
 
     def wants(self, part: str) -> bool:
@@ -75,7 +69,7 @@ class Bench:
 
         If the block raises, the error is printed, the earlier result is kept, and the run continues.
         """
-        self._part, self._figures, self._targets, self._withdrawn = name, {}, {}, {}
+        self._figures, self._targets = {}, {}
         self.progress(name)
         try:
             yield
@@ -123,22 +117,20 @@ class Bench:
         self._target(name, Target(round(value, 3), f">= {limit:g}", value >= limit))
 
     def _target(self, name: str, target: Target) -> None:
-        if f"{self._part}: {name}" in self.withdrawn:
-            self._withdrawn[name], verdict = {"value": target.value, "limit": target.limit}, ", withdrawn"
-        else:
-            self._targets[name], verdict = target, "" if target.ok else ", MISSED"
+        self._targets[name], verdict = target, "" if target.ok else ", MISSED"
         self.progress(f"  {name}: {target.value:g} (target {target.limit}{verdict})")
 
     def _save(self, path: Path, part: str) -> None:
         parts = json.loads(path.read_text()) if path.exists() else {}
         parts[part] = {
+            "release": __version__,
             "commit": self.commit,
             "machine": machine(),
             "load": round(os.getloadavg()[0], 1),
             "seed": self.seed,
             "figures": self._figures,
             "targets": {name: asdict(target) for name, target in self._targets.items()},
-        } | ({"withdrawn": self._withdrawn} if self._withdrawn else {})
+        }
         path.write_text(json.dumps(dict(sorted(parts.items())), indent=2, ensure_ascii=False) + "\n")
 
 
@@ -155,8 +147,8 @@ def run(name: str, description: str, measure: Callable[[Bench], None]) -> None:
     parser.add_argument("--only", default="", metavar="PARTS", help="comma-separated names or glob patterns")
     flags = parser.parse_args()
     path = None if flags.short or flags.no_save else RESULTS / f"{name}.json"
-    rounds, withdrawn = 1 if flags.short else flags.rounds, withdrawn_targets(name)
-    bench = Bench(path, product_commit(ROOT), flags.seed, flags.short, flags.only, rounds, withdrawn)
+    rounds = 1 if flags.short else flags.rounds
+    bench = Bench(path, product_commit(ROOT), flags.seed, flags.short, flags.only, rounds)
     measure(bench)
     for target in bench.missed_targets:
         bench.progress(f"missed target: {target}")
@@ -165,19 +157,6 @@ def run(name: str, description: str, measure: Callable[[Bench], None]) -> None:
     if not bench.finished_parts:
         parser.error(f"no part matches {flags.only!r}; see --help for the part names")
     sys.exit(1 if flags.strict and bench.missed_targets else 0)
-
-
-def withdrawn_targets(benchmark: str) -> list[str]:
-    """Return a benchmark's withdrawn targets, as `PART: TARGET`."""
-    entries = tomllib.loads(WITHDRAWN.read_text()).get(benchmark, [])
-    return [target for entry in entries if entry["reason"] for target in entry["targets"]]
-
-
-def quantile(values: Sequence[float], fraction: float) -> float:
-    """Return the quantile by the nearest-rank method."""
-    # Rounded: 0.07 x 100 is a little more than 7 in binary.
-    rank = math.ceil(round(fraction * len(values), 9))
-    return sorted(values)[max(rank, 1) - 1]
 
 
 def machine() -> str:

@@ -5,6 +5,7 @@ Part `8` runs eight real nodes. Part `1000` runs one real node among 999 stub me
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import tempfile
@@ -17,11 +18,8 @@ from statistics import median
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.client import Connection, get_json
 from benchmarks.harness import ROOT, Bench, run
-from benchmarks.programs import HOST, cpu_seconds, write_key
-from lab.node import PROGRAM
-from lab.ports import free_ports
+from benchmarks.programs import Node, cpu_seconds, get, write_key
 from lab.process import Process, wait_until
 
 START_TIMEOUT = 180.0
@@ -48,40 +46,16 @@ class Usage:
     directory_packets: float
 
 
-class IdleNode:
+class IdleNode(Node):
     """A mirror with an empty store."""
 
-    def __init__(self, name: str, directory: Path, stack: ExitStack) -> None:
-        self.name = name
-        self.directory = directory / name
-        self.directory.mkdir()
-        self.registry, self.peers, self.status = free_ports(3)
-        self.log = self.directory / "node.log"
-        self._stack = stack
-        self._process: Process | None = None
-
-    @property
-    def process(self) -> Process:
-        if self._process is None:
-            raise RuntimeError(f"node {self.name} was not started")
-        return self._process
-
     def start(self, key: Path, seed_ports: Sequence[int]) -> None:
-        """Start the mirror without waiting for it."""
-        flags = [
-            f"--node-name={self.name}", f"--advertise-address={HOST}", f"--cluster-key-file={key}",
-            f"--registry-listen={HOST}:{self.registry}", f"--peer-listen={HOST}:{self.peers}",
-            f"--status-listen={HOST}:{self.status}", f"--state-dir={self.directory}", "--store=layout",
-            f"--layout-root={self.directory / 'layout'}", "--no-write-hosts",
-            *(f"--seed={HOST}:{port}" for port in seed_ports),
-        ]  # fmt: skip
-        self._process = process = Process([str(PROGRAM), "run", *flags], log=self.log)
-        self._stack.callback(process.kill)
+        super().start(key, seed_ports, "--store=layout", f"--layout-root={self.directory / 'layout'}")
 
     def alive(self) -> int:
         """Return the number of members that the node sees as alive, or 0 if it is unreachable."""
         try:
-            return int(get_json(HOST, self.status, "/api/status.json")["members"]["alive"])
+            return int(json.loads(get(self.status, "/api/status.json"))["members"]["alive"])
         except (OSError, KeyError, ValueError):
             return 0
 
@@ -97,8 +71,7 @@ class IdleNode:
 
     def sent(self, what: str, kind: str = "") -> float:
         """Return the `datagrams` or `datagram_bytes` sent so far, optionally of one kind."""
-        with Connection(HOST, self.status) as connection:
-            text = connection.get("/metrics").body.decode()
+        text = get(self.status, "/metrics")
         return sum(
             sample.value
             for family in text_string_to_metric_families(text)

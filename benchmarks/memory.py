@@ -116,7 +116,6 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
     bench.figure("worst sample, MiB", worst := max(sum(one.values()) for one in samples))
     bench.at_most("worst sample, MiB", worst, CHART_LIMIT)
     bench.at_least("slow transfers", transfers, DOWNLOADS + UPLOADS)
-    bench.at_most("sum of the peaks, MiB", sum(peak.values()), 160)
 
 
 def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:

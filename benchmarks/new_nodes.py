@@ -19,7 +19,6 @@ from datetime import datetime
 from pathlib import Path
 
 from benchmarks.harness import Bench, run
-from benchmarks.k3s import EmbeddedSpegelCluster
 from kube.objects import daemon_set, scheduled_pod
 from kube.release import IMAGE, Release
 from kubelab import systemd
@@ -90,6 +89,19 @@ def containers_started_at(node: KubeNode, namespace: str) -> list[float]:
     links = node.machine.directory.glob(f"var/log/containers/*_{namespace}_*.log")
     ids = [link.stem.rpartition("-")[2] for link in links]
     return [at for one in ids for at in logged_at(node, _CONTAINERD, f"StartContainer for .*{one}.* returns")]
+
+
+class EmbeddedSpegelCluster(KubeCluster):
+    """A cluster in which k3s's own Spegel mirrors every registry."""
+
+    def __init__(self, **options) -> None:
+        super().__init__(**options, config={"embedded-registry": True})
+
+    def prepare_nodes(self, *arguments, **options):
+        nodes = super().prepare_nodes(*arguments, **options)
+        for node in nodes:
+            node.machine.write(Path("/etc/rancher/k3s/registries.yaml"), 'mirrors:\n  "*":\n')
+        return nodes
 
 
 class Boot:

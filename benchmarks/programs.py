@@ -1,26 +1,23 @@
-"""Runs mirrors, containerd and nginx on loopback."""
+"""Runs mirrors and containerd on loopback, and reads what their processes use."""
 
 from __future__ import annotations
 
 import base64
 import os
-import random
 import re
-import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http import HTTPStatus
+from http.client import HTTPConnection
 from pathlib import Path
 
-from benchmarks.client import Connection, get_json
 from lab.containerd import Containerd, containerd_build
 from lab.network import Namespace
 from lab.node import PROGRAM
 from lab.ports import free_port
-from lab.process import Process, wait_until
+from lab.process import Process
 
-START_TIMEOUT = 30.0
-FILL_STEP = 4 << 20
-INGEST_ATTEMPTS = 5
+HTTP_TIMEOUT = 120.0
 HOST = "127.0.0.1"
 
 
@@ -79,7 +76,7 @@ class Node:
             raise RuntimeError(f"node {self.name} was not started")
         return self._process
 
-    def start(self, key: Path, seeds: Sequence[Node], *arguments: str) -> None:
+    def start(self, key: Path, seed_ports: Sequence[int], *arguments: str) -> None:
         """Start the mirror without waiting for it."""
         state = self.directory / "state"
         state.mkdir(exist_ok=True)
@@ -95,112 +92,11 @@ class Node:
             f"--containerd-root={self.containerd.root}",
             f"--hosts-dir={self._hosts}",
             "--no-write-hosts",
-            *(f"--seed={HOST}:{seed.peers}" for seed in seeds),
+            *(f"--seed={HOST}:{port}" for port in seed_ports),
             *arguments,
         ]
         self._process = process = Process([str(PROGRAM), "run", *flags], log=self.log)
         self._stack.callback(process.kill)
-
-    def wait_members(self, count: int) -> None:
-        """Wait until the node sees `count` live members."""
-        wait_until(
-            lambda: self.alive() == count,
-            what=f"node {self.name} to see {count} members",
-            timeout=START_TIMEOUT,
-            logs=[self.log],
-            still_possible=self.process.is_running,
-        )
-
-    def wait_holder(self, digest: str, holder: str) -> None:
-        """Wait until a lookup of the digest returns the named holder."""
-
-        def found() -> bool:
-            shape = get_json(HOST, self.status, f"/api/holders.json?key={digest}")
-            return holder in [one["name"] for one in shape.get("holders", [])]
-
-        wait_until(found, what=f"{holder} as holder of {digest}", timeout=START_TIMEOUT, logs=[self.log])
-
-    def alive(self) -> int:
-        """Return the number of members that the node sees as alive, or 0 if it is unreachable."""
-        try:
-            return int(get_json(HOST, self.status, "/api/status.json")["members"]["alive"])
-        except (OSError, KeyError, ValueError):
-            return 0
-
-    def ingest(self, path: Path, digest: str) -> Path:
-        """Add a file to containerd's content store, and return the blob's path."""
-        ctr = [
-            str(self.containerd.build.ctr),
-            "--address",
-            str(self.containerd.socket),
-            "-n",
-            "k8s.io",
-            "content",
-        ]
-        for attempt in range(INGEST_ATTEMPTS):
-            with path.open("rb") as content:
-                subprocess.run(
-                    [*ctr, "ingest", "--expected-digest", digest, f"layer-{digest}"],
-                    stdin=content,
-                    check=True,
-                    capture_output=True,
-                )
-            # containerd may garbage-collect the blob before it is labelled, hence the retries.
-            labelled = subprocess.run(
-                [*ctr, "label", digest, "containerd.io/gc.root=1"],
-                check=attempt + 1 == INGEST_ATTEMPTS,
-                capture_output=True,
-            )
-            if labelled.returncode == 0:
-                break
-        return self.containerd.blob_path(digest)
-
-
-class Nginx:
-    """An nginx with one worker. `text` is the content of its `http` block."""
-
-    def __init__(self, name: str, directory: Path, stack: ExitStack, text: str) -> None:
-        self.directory = directory / name
-        self.directory.mkdir()
-        self._log = self.directory / "log"
-        config = self.directory / "nginx.conf"
-        temporary = "\n".join(
-            f"{kind}_temp_path {self.directory}/{kind};"
-            for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        )
-        config.write_text(
-            f"user root; worker_processes 1; daemon off; pid {self.directory}/pid;\n"
-            f"error_log {self._log} warn; events {{ worker_connections 1024; }}\n"
-            f"http {{ access_log off; sendfile on; tcp_nopush on; {temporary}\n{text} }}\n"
-        )
-        # Without these flags, Debian's nginx writes to /var/log before it reads the configuration.
-        argv = ["nginx", "-e", str(self._log), "-p", str(self.directory), "-c", str(config)]
-        self._process = Process(argv, log=self._log)
-        # Unlike SIGKILL, SIGTERM also stops the worker.
-        stack.callback(self._process.stop)
-
-    def wait_listening(self, port: int) -> None:
-        """Wait until nginx accepts connections."""
-
-        def answers() -> bool:
-            try:
-                with Connection(HOST, port):
-                    return True
-            except OSError:
-                return False
-
-        wait_until(
-            answers,
-            what="nginx",
-            timeout=START_TIMEOUT,
-            logs=[self._log],
-            still_possible=self._process.is_running,
-        )
-
-    def cpu_seconds(self) -> float:
-        """Return the CPU time of the master and the worker."""
-        pids = [self._process.pid, *children(self._process.pid)]
-        return sum(cpu_seconds(pid) for pid in pids)
 
 
 def cpu_seconds(pid: int) -> float:
@@ -216,15 +112,14 @@ def peak_mebibytes(process: Process) -> int:
     return (process.peak_resident_bytes() + private) >> 20
 
 
-def make_blob(path: Path, size: int, seed: int) -> str:
-    """Write a file of numbered pseudorandom chunks, and return its digest."""
-    piece = random.Random(seed).randbytes(FILL_STEP)
-    with path.open("wb") as file:
-        for number in range(-(-size // FILL_STEP)):
-            left = size - number * FILL_STEP
-            file.write((number.to_bytes(8, "big") + piece[8:])[:left])
-    digest = subprocess.run(["sha256sum", str(path)], check=True, capture_output=True, text=True).stdout
-    return f"sha256:{digest.split()[0]}"
+def get(port: int, path: str) -> str:
+    """Return the body of a page on loopback, or raise OSError."""
+    with closing(HTTPConnection(HOST, port, timeout=HTTP_TIMEOUT)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        if response.status != HTTPStatus.OK:
+            raise ConnectionError(f"port {port} responded to {path} with {response.status}")
+        return response.read().decode()
 
 
 def write_key(directory: Path) -> Path:

@@ -7,14 +7,12 @@ link limit. A release keeps its base layer, and has five new layers of gzipped p
 Each round rolls out two releases. In `paced`, the later nodes wait until their mirrors are prepared, and that
 wait is recorded as the head start. In `hurried`, each node pulls 1 s after the previous one has finished.
 
-$LABS clusters run side by side (default: 1). A saved run also rewrites its table in docs/performance.md.
+$LABS clusters run side by side (default: 1).
 """
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -25,8 +23,8 @@ from statistics import median
 
 from benchmarks import contestants, shapes
 from benchmarks.contestants import BASELINES
-from benchmarks.gigabit import NODE_MEGABITS, NODES, PAGE, spread
-from benchmarks.harness import RESULTS, Bench, run
+from benchmarks.gigabit import NODE_MEGABITS, NODES
+from benchmarks.harness import Bench, run
 from benchmarks.rollouts import Cluster, Samples
 from lab import kubelet
 from lab.cluster import Lab
@@ -38,7 +36,7 @@ from lab.process import wait_until
 BASE_LAYER = shapes.SHAPES["runtime"][0]
 NEW_LAYERS = (30_000_000, 15_000_000, 8_000_000, 5_000_000, 2_000_000)
 CONTESTANTS = (*BASELINES, "ours")
-CASES = {"paced": "after a head start", "hurried": "1 s between nodes"}
+CASES = ("paced", "hurried")
 HURRIED_PAUSE = 1.0
 POLL_INTERVAL = 0.25
 """Seconds between scrapes of a warming mirror, each of which costs it CPU time."""
@@ -81,7 +79,6 @@ class Fleet:
         for programs, seconds in self._cpu_seconds().items():
             figures[f"CPU seconds of {programs}"] = seconds - cpu_before[programs]
         figures["copies"] = self._lab.registry.blob_bytes(image) / (sum(NEW_LAYERS) / self._divisor)
-        figures["load"] = os.getloadavg()[0]
         for name, value in figures.items():
             self.samples[f"{case}, {name}"].append(value)
         for node in self._lab.nodes:
@@ -146,8 +143,6 @@ def measure(bench: Bench) -> None:
                 list(pool.map(Fleet.update, fleets.values(), repeat(case)))
             for name in names:
                 bench.run_part(name, _report, name, {one: fleets[one].samples for one in names})
-            if bench.path is not None and len(names) == len(CONTESTANTS):
-                PAGE.write_text(with_table(PAGE.read_text()))
 
 
 def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
@@ -165,24 +160,6 @@ def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
 
 def _later_pulls(samples: Samples) -> list[float]:
     return samples["paced, second node, seconds"] + samples["paced, third node, seconds"]
-
-
-def with_table(page: str) -> str:
-    """Return the page with the saved results between its markers."""
-    saved = json.loads((RESULTS / "updates.json").read_text())
-    columns = [saved[name]["figures"] for name in CONTESTANTS]
-    lines = ["| case | | no mirror | Spegel | spegel-gossip |", "|---" * 5 + "|"]
-    for case, title in CASES.items():
-        names = [name for name in columns[-1] if name.startswith(case) and not name.endswith("load")]
-        for name in names:
-            cells = [spread(column[name]) if any(column.get(name, ())) else "" for column in columns]
-            lines.append(f"| {' | '.join([title * (name == names[0]), name.partition(', ')[2], *cells])} |")
-    if (load := max(columns[-1]["paced, load"])) > 4:
-        lines += [
-            "",
-            f"**Other work shared the cores (load {load:.0f}), so all of these times are too long.**",
-        ]
-    return re.sub(r"(?s)(?<=<!-- updates -->\n\n).*?(?=\n\n<!-- end -->)", "\n".join(lines), page)
 
 
 if __name__ == "__main__":

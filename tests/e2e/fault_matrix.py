@@ -1,11 +1,10 @@
 """Injects faults into a source, a mirror or a disk during a pull, and records the outcome.
 
-The tests check the result and the source of the bytes. `benchmarks/faults.py` checks the length of stalls.
+The tests check the result and the source of the bytes.
 """
 
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -13,14 +12,13 @@ from dataclasses import dataclass
 from lab import images
 from lab.cluster import Lab
 from lab.node import PEER_PORT, Node
-from lab.process import Process, wait_until
+from lab.process import wait_until
 
 LAYER_SIZE = 40 * images.MIB
 MEGABITS = 100.0
 """A link speed at which the layer takes three to four seconds, which leaves time to inject a fault."""
 
 MIDDLE = 8 * images.MIB
-SAMPLE_INTERVAL = 0.01
 TRICKLE_RATE = 1_000
 """The rate of a very slow source, in bytes per second."""
 
@@ -67,10 +65,6 @@ class Outcome:
     """Blob bytes received from peers, according to the mirror's metrics."""
 
     upstream_bytes: int
-    longest_pause: float
-    """The longest time in seconds without download progress, between the fault and the last byte."""
-
-    seconds: float
 
 
 def _kill(scene: Scene) -> None:
@@ -171,20 +165,19 @@ def play(lab: Lab, fault: Fault, *, seed: int, local: bool = False) -> Outcome:
     if fault.is_from_the_start:
         fault.inflict(Scene(lab, holders[0], puller, layer))
     pull = puller.containerd.begin_pull(reference, log=lab.directory / "pull.log", local=local)
-    with Growth(puller) as growth:
-        growth.wait_for(MIDDLE, pull)
-        source = max(holders, key=lambda node: node.namespace.bytes_sent() - before[node.name])
-        growth.begin()
-        began = time.monotonic()
-        if not fault.is_from_the_start:
-            fault.inflict(Scene(lab, source, puller, layer))
-        succeeded = pull.wait() == 0
-        seconds = time.monotonic() - began
+    wait_until(
+        lambda: puller.containerd.ingested_bytes() >= MIDDLE,
+        what=f"{MIDDLE} bytes of the layer at node {puller.name}",
+        logs=[pull.log, puller.log],
+        still_possible=pull.is_running,
+    )
+    source = max(holders, key=lambda node: node.namespace.bytes_sent() - before[node.name])
+    if not fault.is_from_the_start:
+        fault.inflict(Scene(lab, source, puller, layer))
+    succeeded = pull.wait() == 0
     is_right = succeeded and puller.containerd.wrong_digests(image.digests) == []
     log = pull.log.read_text(errors="replace")
-    return Outcome(
-        is_right, log, peer_bytes(puller), lab.registry.blob_bytes(image), growth.longest_pause, seconds
-    )
+    return Outcome(is_right, log, peer_bytes(puller), lab.registry.blob_bytes(image))
 
 
 def peer_bytes(node: Node) -> int:
@@ -193,44 +186,3 @@ def peer_bytes(node: Node) -> int:
         return int(node.metrics().get("spegel_gossip_transfer_bytes_total", 0))
     except OSError:
         return 0
-
-
-class Growth:
-    """Watches a node's ingests grow, from a thread."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch)
-        self._most = 0
-        self._grown_at = time.monotonic()
-        self.longest_pause = 0.0
-
-    def __enter__(self) -> "Growth":
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._ended.set()
-        self._thread.join()
-
-    def wait_for(self, size: int, pull: Process) -> None:
-        """Wait until `size` bytes have arrived."""
-        wait_until(
-            lambda: self._most >= size,
-            what=f"{size} bytes of the layer at node {self._node.name}",
-            logs=[pull.log, self._node.log],
-            still_possible=pull.is_running,
-        )
-
-    def begin(self) -> None:
-        """Start measuring stalls."""
-        self.longest_pause = 0.0
-
-    def _watch(self) -> None:
-        while not self._ended.wait(SAMPLE_INTERVAL):
-            size = self._node.containerd.ingested_bytes()
-            if size > self._most:
-                now = time.monotonic()
-                self.longest_pause = max(self.longest_pause, now - self._grown_at)
-                self._most, self._grown_at = size, now

@@ -4,12 +4,11 @@ The first pull cannot be saved. These scenarios check that the next pull succeed
 from.
 """
 
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.fault_matrix import MEGABITS, Growth, Outcome, peer_bytes
+from e2e.fault_matrix import MEGABITS, Outcome, peer_bytes
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import Containerd
@@ -73,21 +72,12 @@ def upstream_only(lab: Lab) -> Path:
 
 
 def observed_pull(lab: Lab, node: Node, reference: str, image: images.Artifact, *, local: bool) -> Outcome:
-    """Pull an image, and return where its bytes came from and how long the pull stalled."""
-    before, began = peer_bytes(node), time.monotonic()
+    """Pull an image, and return where its bytes came from."""
+    before = peer_bytes(node)
     pull = node.containerd.begin_pull(reference, log=lab.directory / "pull.log", local=local)
-    with Growth(node) as growth:
-        status = pull.wait()
-    seconds = time.monotonic() - began
+    status = pull.wait()
     log = pull.log.read_text(errors="replace")
-    return Outcome(
-        status == 0,
-        log,
-        peer_bytes(node) - before,
-        lab.registry.blob_bytes(image),
-        growth.longest_pause,
-        seconds,
-    )
+    return Outcome(status == 0, log, peer_bytes(node) - before, lab.registry.blob_bytes(image))
 
 
 def lying_disk(lab: Lab, *, seed: int, local: bool) -> Recovery:

@@ -1,7 +1,6 @@
 """What can happen in the middle of a herd's pull to whoever fetches for all, and what the herd made of it.
 
-The tests assert that every pull that can complete does, and what the registry sent;
-`benchmarks/faults.py` reports the pauses.
+The tests assert that every pull that can complete does, and what the registry sent.
 """
 
 import signal
@@ -73,14 +72,6 @@ class FaultResult:
     others_failed: Sequence[str]
     """Those who had to begin again though nothing had happened to them."""
 
-    victim_began_again: bool
-    others_pause: float
-    """The longest of theirs, from the fault on."""
-
-    others_seconds: float
-    had_hit_all: bool = False
-    """Whether nobody could go on for a while, so that beginning again is no failure."""
-
 
 def _kill_mirror(scene: Scene) -> None:
     scene.victim.kill()
@@ -146,7 +137,6 @@ def play(lab: Lab, fault: HerdFault, *, seed: int, layer_size: int, links: Links
         # Not it alone: where an owner was slow to answer, the rule lets another fetch beside it.
         herd.wait_fetching(first)
         scene = Scene(lab, herd, owner if fault.victim is Victim.OWNER else first)
-        herd.mark()
         fault.inflict(scene)
         return _see_it_to_its_end(scene, fault)
 
@@ -158,7 +148,6 @@ def _see_it_to_its_end(scene: Scene, fault: HerdFault) -> FaultResult:
         fault.heal(scene)
     herd.end(others)
     failed = [node for node in others if herd.pull_of(node).returncode]
-    before = herd.result(others)
     if not fault.hits_all:
         fault.heal(scene)
     herd.end([victim], timeout=HEALED_TIMEOUT)
@@ -166,14 +155,7 @@ def _see_it_to_its_end(scene: Scene, fault: HerdFault) -> FaultResult:
     again = [*failed, victim] if began_again else failed
     herd.begin(*again)
     herd.wait_ended()
-    return FaultResult(
-        herd.result(),
-        [node.name for node in failed],
-        began_again,
-        before.longest_pause,
-        before.seconds,
-        had_hit_all=fault.hits_all,
-    )
+    return FaultResult(herd.result(), [node.name for node in failed])
 
 
 def play_wrong_credentials(lab: Lab, *, seed: int, layer_sizes: Sequence[int], links: Links) -> FaultResult:
@@ -193,25 +175,12 @@ def play_wrong_credentials(lab: Lab, *, seed: int, layer_sizes: Sequence[int], l
         herd.begin(*others, arguments=["--user", f"{USER}:{PASSWORD}"])
         herd.wait_ended()
         failed = [node.name for node in others if herd.pull_of(node).returncode]
-        before = herd.result(others)
         herd.begin(refused, arguments=["--user", f"{USER}:{WRONG_PASSWORD}"])
         herd.wait_ended()
         assert herd.pull_of(refused).returncode != 0, "the peers' copies replaced the password"
         herd.begin(refused, arguments=["--user", f"{USER}:{PASSWORD}"])
         herd.wait_ended()
-        return FaultResult(herd.result(), failed, True, before.longest_pause, before.seconds)
-
-
-def play_slow_registry(lab: Lab, *, seed: int, layer_sizes: Sequence[int], links: Links) -> FaultResult:
-    """Let all nodes pull at once from a registry that is slow."""
-    image = images.image(seed, layer_sizes)
-    reference = lab.registry.push(image, f"herd/slow{seed}")
-    limit(lab, links)
-    with Herd(lab, image, reference) as herd:
-        herd.begin(*lab.nodes)
-        herd.wait_ended()
-        result = herd.result()
-        return FaultResult(result, result.failed, False, result.longest_pause, result.seconds)
+        return FaultResult(herd.result(), failed)
 
 
 def owner_of(lab: Lab, digest: str) -> Node:

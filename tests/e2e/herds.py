@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -36,8 +36,6 @@ class PullResult:
 
     succeeded: bool
     seconds: float
-    longest_pause: float
-    """The longest gap in progress, in seconds, since the pull's first byte or the last `Herd.mark`."""
 
 
 @dataclass(frozen=True)
@@ -58,11 +56,6 @@ class HerdResult:
         return max(pull.seconds for pull in self.pulls.values())
 
     @property
-    def longest_pause(self) -> float:
-        """The longest gap in progress on any node, in seconds."""
-        return max(pull.longest_pause for pull in self.pulls.values())
-
-    @property
     def failed(self) -> list[str]:
         """The names of the nodes whose pull failed, did not finish, or stored corrupt blobs."""
         return [name for name, pull in self.pulls.items() if not pull.succeeded]
@@ -79,21 +72,12 @@ class HerdResult:
 
 
 @dataclass
-class _Arrival:
-    """One node's download progress."""
-
-    most: int = 0
-    grown_at: float = 0.0
-    longest_pause: float = 0.0
-
-
-@dataclass
 class _Pull:
     process: Process
     started_at: float
     log: Path
     ended_at: float | None = None
-    arrival: _Arrival = field(default_factory=_Arrival)
+    arrived: int = 0
 
 
 class Herd:
@@ -145,7 +129,7 @@ class Herd:
 
     def arrived(self, node: Node) -> int:
         """Return the highest number of the image's bytes observed on a node."""
-        return self._pulls[node].arrival.most
+        return self._pulls[node].arrived
 
     def wait_for(self, size: int, nodes: Collection[Node] | None = None) -> None:
         """Wait until each of `nodes` (default: all pulling nodes) has received `size` bytes."""
@@ -170,11 +154,6 @@ class Herd:
             logs=[self._pulls[node].log, node.log],
             still_possible=self._pulls[node].process.is_running,
         )
-
-    def mark(self) -> None:
-        """Reset the longest pause of every pull."""
-        for pull in self._pulls.values():
-            pull.arrival.longest_pause = 0.0
 
     def wait_ended(self, nodes: Collection[Node] | None = None, *, timeout: float = WAIT_TIMEOUT) -> None:
         """Wait until the pulls on `nodes` (default: all) have succeeded or failed."""
@@ -211,29 +190,25 @@ class Herd:
         pull = self._pulls[node]
         ended_at = pull.ended_at
         if ended_at is None:
-            return PullResult(succeeded=False, seconds=time.monotonic() - pull.started_at, longest_pause=0.0)
+            return PullResult(succeeded=False, seconds=time.monotonic() - pull.started_at)
         succeeded = pull.process.returncode == 0 and not node.containerd.wrong_digests(self.image.digests)
-        return PullResult(succeeded, ended_at - pull.started_at, pull.arrival.longest_pause)
+        return PullResult(succeeded, ended_at - pull.started_at)
 
     def _watch(self) -> None:
         while not self._ended.wait(SAMPLE_INTERVAL):
             for node, pull in list(self._pulls.items()):
                 if pull.ended_at is not None:
                     continue
-                self._look(node, pull.arrival)
+                pull.arrived = max(pull.arrived, self._bytes_at(node))
                 if not pull.process.is_running():
                     pull.ended_at = time.monotonic()
 
-    def _look(self, node: Node, arrival: _Arrival) -> None:
+    def _bytes_at(self, node: Node) -> int:
         here = node.containerd.ingested_bytes()
         for blob in self.image.blobs:
             with suppress(FileNotFoundError):
                 here += node.containerd.blob_path(blob.digest).stat().st_size
-        if here > arrival.most:
-            now = time.monotonic()
-            if arrival.grown_at:
-                arrival.longest_pause = max(arrival.longest_pause, now - arrival.grown_at)
-            arrival.most, arrival.grown_at = here, now
+        return here
 
 
 def start(lab: Lab, *flags: str) -> None:

@@ -145,5 +145,5 @@ def test_the_others_complete_when_whoever_fetches_is_gone(
     for node in others:
         assert node.containerd.wrong_digests(image.digests) == []
     # Once for the one that is gone, whose containerd may well go on, and once for the rest; a third time,
-    # where whoever took over was slow to begin, the rule allows. `benchmarks/faults.py` allows 2.
+    # where whoever took over was slow to begin, the rule allows.
     assert lab.registry.blob_bytes(image) <= MAX_SENT * LAYER

@@ -15,7 +15,7 @@ MAX_EGRESS = 2.0
 
 MAX_FETCHERS = 3.0
 """Nodes that fetch a blob at once, by the rule. Whether a line that drips, or an owner that is gone, makes a
-third one fetch depends on timing, which varies on a busy machine; `benchmarks/faults.py` allows 2."""
+third one fetch depends on timing, which varies on a busy machine."""
 
 HEADERS = 0.05
 """What TCP/IP adds to the bytes of blobs, and repeats where a link fails; ample."""

@@ -1,4 +1,4 @@
-"""The benchmarks still import, and their harness keeps the results of separate runs."""
+"""The benchmarks still import, their harness keeps separate runs, and the manual shows what it saved."""
 
 import importlib
 import json
@@ -57,29 +57,27 @@ def test_parts_are_selected_by_prefix_or_pattern(only, expected):
     assert list(filter(bench.wants, ["cold-ours", "cold-spegel", "cold_1.6-ours"])) == expected
 
 
-def test_a_withdrawn_target_is_saved_but_not_missed(tmp_path):
-    bench = make_bench(path := tmp_path / "result.json", "commit", withdrawn=["cold: seconds"])
-    for part in ("cold", "warm"):
-        with bench.part(part):
-            bench.at_most("seconds", 3, 2)
-
-    assert bench.missed_targets == ["warm: seconds"]
-    assert json.loads(path.read_text())["cold"]["withdrawn"] == {"seconds": {"value": 3, "limit": "<= 2"}}
-
-
 @pytest.mark.parametrize("path", sorted(ROOT.glob("benchmarks/results/*.json")), ids=lambda path: path.stem)
-def test_every_saved_target_is_met_or_withdrawn_with_a_reason(path):
-    missed, withdrawn = [], []
-    for name, part in json.loads(path.read_text()).items():
-        missed += [f"{name}: {key}" for key, target in part["targets"].items() if not target["ok"]]
-        withdrawn += [f"{name}: {key}" for key in part.get("withdrawn", ())]
+def test_every_saved_target_is_met(path):
+    parts = json.loads(path.read_text())
+    assert [
+        (name, key) for name in parts for key, one in parts[name]["targets"].items() if not one["ok"]
+    ] == []
 
-    assert missed == []
-    assert sorted(withdrawn) == sorted(
-        importlib.import_module("benchmarks.harness").withdrawn_targets(path.stem)
+
+def test_the_pages_and_the_chart_show_the_saved_results():
+    files = importlib.import_module("benchmarks.tables").rendered_files()
+    assert [path.name for path, text in files.items() if path.read_text() != text] == [], (
+        "run scripts/make performance"
     )
 
 
-def test_the_chart_shows_the_saved_results():
-    chart = importlib.import_module("benchmarks.chart")
-    assert chart.CHART.read_text() == chart.render(), "run python -m benchmarks.chart"
+def test_a_table_names_each_release_and_machine_that_it_shows(tmp_path):
+    for name, (release, machine) in {"a": ("1.0", "2 x Old"), "b": ("2.0", "2 x New")}.items():
+        part = {"release": release, "machine": f"{machine}, 8 GiB", "load": 1, "figures": {"s": [1, 2, 9]}}
+        unused = part | {"release": "0.1"}
+        (tmp_path / f"{name}.json").write_text(json.dumps({"shown": part, "unused": unused}))
+    results = importlib.import_module("benchmarks.saved").Results(tmp_path)
+
+    assert [results.median(name, "shown", "s") for name in "ab"] == [2, 2]
+    assert results.origin() == "`a` ran on release 1.0 and 2 x Old. `b` ran on release 2.0 and 2 x New."

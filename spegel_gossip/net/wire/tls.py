@@ -2,7 +2,7 @@
 
 Python cannot enable kernel TLS. Instead, each connection gets a socket pair, and two tasks relay bytes
 between one end and the TLS stream. The HTTP server and splice use the other end as a plain socket. This costs
-the encryption and a copy through Python, which `benchmarks/serving.py` measures.
+the encryption and a copy through Python.
 
 Both sides present a certificate from the same CA. Host names are not checked, because every request is
 authenticated with the cluster key.

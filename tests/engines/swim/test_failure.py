@@ -281,7 +281,7 @@ def test_overloaded_nodes_do_not_get_healthy_nodes_declared_dead(sick: int, seed
 def test_simultaneous_stalls_cause_false_deaths_only_without_lifeguard(
     config: SwimConfig, is_well: bool
 ) -> None:
-    # Lifeguard's interval experiment, one point of it; the grid is in benchmarks/membership.py.
+    # One point of Lifeguard's interval experiment.
     cluster = settled(24, 1, config=config)
     ill = [f"n{number}" for number in range(5, 11)]
     for _ in range(4):

@@ -1,0 +1,40 @@
+"""Reads the saved results, and keeps track of the runs that they came from."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+from statistics import median
+
+from benchmarks.harness import RESULTS
+
+
+class Results:
+    def __init__(self, directory: Path = RESULTS) -> None:
+        self._saved = {path.stem: json.loads(path.read_text()) for path in directory.glob("*.json")}
+        self._runs: dict[tuple[str, str], set[str]] = defaultdict(set)
+        """The benchmarks that have been read, by release and processor."""
+
+    def values(self, benchmark: str, part: str, name: str) -> list[float]:
+        """Return a figure's value in each round, or a target's value. Raises KeyError if none is saved."""
+        saved = self._saved[benchmark][part]
+        value = saved["figures"][name] if name in saved["figures"] else saved["targets"][name]["value"]
+        self._runs[saved["release"], saved["machine"].partition(",")[0]].add(benchmark)
+        return value if isinstance(value, list) else [value]
+
+    def median(self, benchmark: str, part: str, name: str) -> float:
+        return median(self.values(benchmark, part, name))
+
+    def origin(self) -> str:
+        """Say on which release and machine the values read so far were measured."""
+        return " ".join(
+            f"{_listed(f'`{name}`' for name in sorted(names))} ran on release {release} and {processor}."
+            for (release, processor), names in sorted(self._runs.items())
+        )
+
+
+def _listed(words: Iterable[str]) -> str:
+    *others, last = words
+    return f"{', '.join(others)} and {last}" if others else last

@@ -1,0 +1,306 @@
+"""Renders the saved results into the README and the manual. Run `scripts/make performance`.
+
+Each table replaces the lines between `<!-- results:NAME -->` and `<!-- end -->`. A table is a function that
+yields its header and then its rows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from statistics import median
+from textwrap import fill
+
+from benchmarks import chart
+from benchmarks.harness import ROOT
+from benchmarks.saved import Results
+
+PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md")
+PAGE_WIDTH = 120
+CONTESTANTS = chart.CONTESTANTS
+COLUMNS = tuple(CONTESTANTS.values())
+
+Rows = Iterator[Sequence[str]]
+
+TABLES: dict[str, Callable[[Results], Rows]] = {}
+
+
+def table(function: Callable[[Results], Rows]) -> Callable[[Results], Rows]:
+    TABLES[function.__name__] = function
+    return function
+
+
+def spread(values: Sequence[float], digits: int = 2) -> str:
+    """Return the median, with the range if the rounds differ."""
+    low, middle, high = (f"{pick(values):.{digits}f}" for pick in (min, median, max))
+    return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
+
+
+def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: int = 2) -> list[str]:
+    """Return one cell for each contestant. Only mirrors have a figure for a mirror's cost."""
+    has_baseline = not re.search(r"per GB|mirrors|MiB|head start", name)
+    return [
+        spread(saved.values(benchmark, prefix + one, name), digits)
+        if has_baseline or one != "no_mirror"
+        else ""
+        for one in CONTESTANTS
+    ]
+
+
+@table
+def headline(saved: Results) -> Rows:
+    def row(title: str, benchmark: str, part: str, name: str, form: str, first: int = 0) -> list[str]:
+        """`part` has a place for the contestant. The contestants before `first` have no such figure."""
+        medians = [saved.median(benchmark, part.format(one), name) for one in [*CONTESTANTS][first:]]
+        return [title, *[""] * first, *map(form.format, medians)]
+
+    yield "case", *COLUMNS
+    title = "copies that the registry sends when four nodes pull a new image"
+    yield row(title, "rollouts", "slow-{}", "cold, copies", "{:.1f}")
+    yield row(
+        "the time of that pull, behind a slow registry", "rollouts", "slow-{}", "cold, seconds", "{:.0f} s"
+    )
+    title = "three nodes pull a new image from a fast registry, at 1 Gbit/s"
+    yield row(title, "gigabit", "{}", "cold, seconds", "{:.1f} s")
+    title = "a later node's pull in a warm update, with 60 MB of new layers at 1 Gbit/s"
+    yield row(title, "updates", "{}", "paced, third node, seconds", "{:.1f} s")
+    title = "one node pulls, and the only node that has the image is slow"
+    yield row(title, "uneven", "slow_holder-{}", "seconds", "{:.1f} s")
+    title = "six nodes pull a small new image, and the first to ask is slow"
+    yield row(title, "uneven", "small_image_first-{}", "seconds", "{:.1f} s")
+    title = "the mirror's CPU seconds for each GB of a new image, at 1 Gbit/s"
+    yield row(title, "gigabit", "{}", "cold, CPU seconds per GB", "{:.1f}", first=1)
+    title = "the mirror's memory at rest, with 100 images"
+    yield row(title, "footprint", "typical-{}", "MiB", "{:.0f} MiB", first=2)
+    yield row("its peak in a roll-out at 1 Gbit/s", "gigabit", "{}", "peak MiB", "{:.0f} MiB", first=1)
+    worst = (saved.median("memory", f"{case}-ours", "worst sample, MiB") for case in ("crowded", "tls"))
+    yield "its peak under overload", "", "", "{:.0f} MiB, or {:.0f} with TLS".format(*worst)
+
+
+@table
+def gigabit(saved: Results) -> Rows:
+    yield "case", "", *COLUMNS
+    for case, title in {"cold": "a new image", "held": "one node holds it"}.items():
+        for name in ("seconds", "download seconds", "copies", "CPU seconds per GB"):
+            yield title * (name == "seconds"), name, *comparison(saved, "gigabit", "", f"{case}, {name}")
+
+
+def _timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
+    return f"{saved.median(benchmark, part, seconds):.1f} ({saved.median(benchmark, part, copies):.2f})"
+
+
+@table
+def rollouts(saved: Results) -> Rows:
+    yield "case", "registry", *COLUMNS
+    for case, title in {
+        "cold": "all four pull a new image",
+        "first": "the same, as the cluster's first pull",
+        "held": "one node holds it, and three pull",
+        "new node": "a fifth node joins, and pulls at once",
+    }.items():
+        for registry in ("slow", "fast"):
+            # Only our mirrors learn from a first pull.
+            cases = {one: "cold" if case == "first" and one != "ours" else case for one in CONTESTANTS}
+            cells = (
+                _timed(saved, "rollouts", f"{registry}-{one}", f"{own}, seconds", f"{own}, copies")
+                for one, own in cases.items()
+            )
+            yield title * (registry == "slow"), registry, *cells
+
+
+@table
+def cost(saved: Results) -> Rows:
+    yield "case", "", *COLUMNS
+    for case, title in {
+        "large": "one node reads 300 MB from three holders",
+        "warm": "three nodes read 300 MB from one holder",
+        "cold": "three nodes pull a new image of twenty 3 MB layers",
+    }.items():
+        for name in ("seconds", "registry copies", "CPU seconds per GB of the median reader"):
+            yield title * (name == "seconds"), name, *comparison(saved, "cost", f"{case}-", name, 1)
+
+
+@table
+def updates(saved: Results) -> Rows:
+    yield "case", "", *COLUMNS
+    for case, title in {"paced": "after a head start", "hurried": "1 s between nodes"}.items():
+        names = [
+            "first node, seconds",
+            *["head start, seconds"] * (case == "paced"),
+            *("second node, seconds", "third node, seconds"),
+            *("CPU seconds of mirrors", "CPU seconds of containerds", "copies"),
+        ]
+        for name in names:
+            yield title * (name == names[0]), name, *comparison(saved, "updates", "", f"{case}, {name}")
+
+
+@table
+def uneven(saved: Results) -> Rows:
+    yield "case", *COLUMNS
+    for case, title, prefix in (
+        ("slow_link", "one has 40 Mbit/s", ""),
+        ("slow_link_first", "the same, and it starts first", ""),
+        ("small_image_first", "the same, with an image of 28 MB", ""),
+        ("large_layers_first", "the same, with four nodes and three layers of 20 MB", ""),
+        ("large_layers_first", "their next image, when the slow node is known", "next image, "),
+        ("slow_holder", "one node reads from a holder that uploads at 20 Mbit/s", ""),
+    ):
+        prefixes = {one: prefix * (one == "ours") for one in CONTESTANTS}
+        cells = (
+            _timed(saved, "uneven", f"{case}-{one}", f"{own}seconds", f"{own}registry copies")
+            for one, own in prefixes.items()
+        )
+        yield title, *cells
+
+
+@table
+def late(saved: Results) -> Rows:
+    yield "what is wrong", "seconds with no mirror", "with spegel-gossip"
+    for part, title in {
+        "slow_route": "the lease holder gets 2 Mbit/s",
+        "queued": "the layers wait in the lease holder's queue, behind a large image",
+        "hanging": "the lease holder's requests hang",
+        "rate_limited": "the lease holder's requests get 429",
+        "once_late": "the registry was once late, and now the only holder is slow",
+        "blocked": "the holder drops TCP, while the node also pulls an import from it",
+        "starved_holder": "the lease holder's mirror has 20m of CPU",
+        "starved_and_lost": "the node's own mirror has 200m, and another node is lost",
+        "starved_50m": "the node's own mirror has 50m",
+        "starved_20m": "the node's own mirror has 20m",
+        "starved_and_cold": "the same, and it leaves the whole pull to the registry",
+    }.items():
+        theirs, ours = (saved.median("late", part, f"seconds, {one}") for one in ("no_mirror", "ours"))
+        yield title, f"{theirs:.1f}", f"**{ours:.1f}**" if ours > 2 * theirs + 3 else f"{ours:.1f}"
+
+
+@table
+def patience(saved: Results) -> Rows:
+    yield "what happens", "copies", "seconds"
+    for part, title in {
+        "holder_pauses": "the only holder pauses for 3 s",
+        "lease_holder_pauses": "the lease holder pauses for 4 s, in a cold herd of four",
+        "containerd_pauses": "the reader's containerd pauses for 3 s",
+        "registry_pauses": "the registry pauses for 5 s, in a cold herd of four",
+        "registry_slows": "the registry slows to a third, in a cold herd of four",
+        "registry_recovers": "the holder sends at a quarter of the link, after a slow spell of the registry",
+        "late_responses": "each request takes 3 s longer, and six nodes pull 3 MB",
+        "unmeasured": "a held image, and the registry is not measured",
+    }.items():
+        copies, seconds = (saved.median("patience", part, f"{one}, ours") for one in ("copies", "seconds"))
+        yield title, f"{copies:.2f}", f"{seconds:.0f}"
+
+
+@table
+def new_nodes(saved: Results) -> Rows:
+    names = {"workloads from peers, %": 0, "network plugin from peers, %": 0, "last pod starts, s": 1}
+    yield "setup", *names
+    for part, title in {
+        "no_mirror": "no mirror",
+        "built_in": "k3s's embedded Spegel",
+        "default": "**default**",
+        "hints_gone": "default, and every hinted seed is gone",
+        "instant_network": "default, but the pod network works at once",
+        "preloaded": "the mirror's image is preloaded",
+        "taint": "startup taint",
+        "taint_outage": "taint, preloaded, and the registry is down",
+        "systemd": "before the kubelet",
+        "systemd_outage": "the same, and the registry is down",
+    }.items():
+        yield title, *(spread(saved.values("new_nodes", f"{part}-1", name), names[name]) for name in names)
+
+
+@table
+def footprint(saved: Results) -> Rows:
+    yield "images on each node", "MiB", "once the status page has been opened"
+    for part, title in {"empty": "none", "typical": "100", "full": "1,000"}.items():
+        names = "MiB", "after the status page, MiB"
+        yield title, *(f"{saved.median('footprint', f'{part}-ours', name):.0f}" for name in names)
+
+
+@table
+def memory(saved: Results) -> Rows:
+    yield "", "without TLS", "with TLS"
+    for name, title in {
+        "worst sample before the pull, MiB": "60 slow downloads and 256 slow uploads",
+        "worst sample, MiB": "and a pull in pieces on top of that",
+    }.items():
+        yield (
+            title,
+            *(f"{saved.median('memory', f'{case}-ours', name):.0f} MiB" for case in ("crowded", "tls")),
+        )
+
+
+@table
+def stream(saved: Results) -> Rows:
+    yield "one stream between two nodes", "Mbit/s"
+    for name in ("nearby", "30 ms away"):
+        yield name, spread(saved.values("memory", "lone-ours", f"{name}, Mbit/s"), 0)
+
+
+@table
+def herds(saved: Results) -> Rows:
+    yield "all nodes pull one layer of 1 GB", "result"
+    ratio, copies = (
+        saved.median("swarm", "fast", one) for one in ("time relative to one download", "registry copies")
+    )
+    yield "32 nodes on 10 Gbit/s links", f"{ratio:.2f} times as long as one download, and {copies:.2f} copies"
+    rate = saved.median("swarm", "link", "Gbit/s")
+    yield "one 10 Gbit/s link of pieces, with a round trip of 2 ms", f"{rate:.1f} Gbit/s"
+
+
+@table
+def drawn(saved: Results) -> Rows:
+    yield "", "the first herd", "once the registry is measured"
+    for title, name, form in (
+        ("the median node", "median node's time relative to no mirror", "{:.2f} times"),
+        ("the worst node", "worst node's time relative to no mirror", "{:.1f} times"),
+        (
+            "clusters with a node over 1.25 times, plus 1 s",
+            "share of clusters with a node over 1.25 times plus 1 s",
+            "{:.0%}",
+        ),
+        (
+            "clusters with a node over the bound",
+            "clusters with a node over twice its time plus 3 s",
+            "{:.0f}",
+        ),
+        ("the most extra copies among alike nodes", "extra registry copies among alike nodes", "{:.2f}"),
+        ("the most copies in any cluster", "registry copies", "{:.1f}"),
+    ):
+        yield title, *(form.format(saved.median("swarm", part, name)) for part in ("fresh", "drawn"))
+
+
+@table
+def membership(saved: Results) -> Rows:
+    yield "time until", "10 nodes", "100 nodes"
+    for name, title in {
+        "all join at once, s": "all know each other, after joining at once",
+        "new member known to 99 %, worst, s": "99 % know a new member (worst of 20)",
+        "crash known to all, median, s": "all have detected a crash (median of 20)",
+        "partition healed, s": "a ten-minute partition has merged",
+    }.items():
+        yield title, *(f"{saved.median('membership', part, name):.1f} s" for part in ("10", "100"))
+
+
+def render(name: str) -> str:
+    """Return a table in Markdown, and below it the release and machine of its figures."""
+    saved = Results()
+    header, *rows = TABLES[name](saved)
+    lines = [" ".join(["|", *(f"{cell} |".lstrip() for cell in row)]) for row in (header, *rows)]
+    lines.insert(1, "|---" * len(header) + "|")
+    return "\n".join([*lines, "", fill(f"*{saved.origin()}*", PAGE_WIDTH)])
+
+
+def rendered_files() -> dict[Path, str]:
+    marked = re.compile(r"(<!-- results:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+    pages = {
+        page: marked.sub(lambda found: f"{found[1]}\n{render(found[2])}\n\n{found[3]}", page.read_text())
+        for page in PAGES
+    }
+    return pages | {chart.CHART: chart.render()}
+
+
+if __name__ == "__main__":
+    for path, text in rendered_files().items():
+        path.write_text(text)
