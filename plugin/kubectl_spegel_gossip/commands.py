@@ -224,21 +224,22 @@ COMMANDS: Final = (
     Forwarded("resume", "Put the mirror back after `pause`.", _JSON, prints_context=True),
     _group(
         "outage",
-        "Declare that a registry is down.\n\nDuring an outage the cluster resolves the names of the images "
-        "that it holds. The registry checks neither tags nor logins for them.",
+        "Declare that a registry or a repository is down.\n\nDuring an outage the cluster resolves the names "
+        "of the images that it holds. The registry checks neither tags nor logins for them.",
         Forwarded(
             "outage start",
-            "Declare an outage of REGISTRY, or change when it expires.",
-            _argument("REGISTRY"),
+            "Declare an outage, or change when it expires.\n\nWith PATH, it covers only that repository and "
+            "those beneath it.",
+            _argument("REGISTRY[/PATH]"),
             _option("--for", "DURATION", "Time until it expires.  [default: 1h]"),
             _JSON,
-            examples=["outage start ghcr.io --for 30m"],
+            examples=["outage start ghcr.io --for 30m", "outage start ghcr.io/team/app"],
             prints_context=True,
         ),
         Forwarded(
             "outage stop",
-            "End the declared outage of REGISTRY on every node.",
-            _argument("REGISTRY"),
+            "End a declared outage on every node.",
+            _argument("REGISTRY[/PATH]"),
             _JSON,
             prints_context=True,
         ),

@@ -10,11 +10,12 @@ import click
 from spegel_gossip.cli.explain import SUGGESTION_TIMEOUT
 from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table, warn_if_ambiguous
-from spegel_gossip.config.values import named, parse_outage_duration, parse_outage_registry
+from spegel_gossip.config.values import named, parse_outage_duration
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
-from spegel_gossip.membership.declarations.table import outage_of
+from spegel_gossip.oci.outage_scope import format_scope, parse_scope, scopes_covering
+from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.util.findings import format_names
 
 
@@ -41,7 +42,7 @@ def resume(as_json: bool, socket: Path) -> None:
 
 @click.group("outage")
 def outage() -> None:
-    """Declare that a registry is down, if the mirror cannot see that itself.
+    """Declare that a registry or a repository is down, if the mirror cannot see that itself.
 
     During an outage the cluster resolves the names of the images that it holds. The registry checks neither
     tags nor logins for them. `--resolve-policy ...=registry` still applies.
@@ -49,16 +50,19 @@ def outage() -> None:
 
 
 @outage.command("start")
-@click.argument("registry")
+@click.argument("registry", metavar="REGISTRY[/PATH]")
 @click.option(
     "--for", "duration", metavar="DURATION", default="1h", show_default=True, help="Time until it expires."
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
-    """Declare an outage of REGISTRY on every node, or change when it expires."""
+    """Declare an outage on every node, or change when it expires.
+
+    With PATH, it covers only that repository and those beneath it.
+    """
     seconds = named("--for", parse_outage_duration, duration)
     warn_if_ambiguous("--for", duration=duration)
-    arguments = {"registry": parse_outage_registry(registry), "for": duration}
+    arguments = {"registry": format_scope(parse_scope(registry)), "for": duration}
     response: DeclaredShape = admin_post(socket, "/outages/start", arguments)
     outcome = f"an outage of {response['registry']} is declared for {human_seconds(seconds)}"
     _report(response, outcome, as_json=as_json)
@@ -66,39 +70,61 @@ def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
         print_line(
             "warning: this has no effect while the mirror is paused: run `spegel-gossip resume`", err=True
         )
+    if names := response["too_old"]:
+        print_line(
+            f"warning: this has no effect on {format_names(names)}, whose release knows only outages of "
+            "whole registries: upgrade the mirror there",
+            err=True,
+        )
     _warn_if_unused(socket, response["registry"])
 
 
-def _warn_if_unused(socket: Path, registry: str) -> None:
-    """Warn if no node holds an image from `registry`, which is then probably misspelt."""
+def _warn_if_unused(socket: Path, scope: str) -> None:
+    """Warn if no node holds an image from `scope`, which is then probably misspelt."""
     try:
         catalog: CatalogShape = admin_get(socket, "/cluster/images", timeout=SUGGESTION_TIMEOUT)
     except AdminError:  # The declaration holds without this check.
         return
-    held = {outage_of(image["name"].partition("/")[0]).subject for image in catalog["images"]}
-    if registry in held or catalog["truncated"]:
+    names = (image["name"].partition("@")[0].partition("/") for image in catalog["images"])
+    held = {one for host, _, path in names for one in scopes_covering(f"{host}/{path.partition(':')[0]}")}
+    if scope in held or catalog["truncated"]:
         return
+    # A suggestion is never wider than what was asked for. `nginx` and `redis:7` parse as registries.
+    alike = sorted(one for one in held if one.count("/") == scope.count("/"))
+    bare = scope.partition(":")[0]
+    on_hub = [one for one in (f"{DOCKER_HUB}/library/{bare}", f"{DOCKER_HUB}/{bare}") if one in held]
     remedy = "check the name with `spegel-gossip images`"
-    if near := difflib.get_close_matches(registry, sorted(held), n=1):
-        remedy = f"did you mean {near[0]}? Run `spegel-gossip outage stop {registry}`, and start that outage"
-    print_line(
-        f"warning: no node reports an image from {registry}, so this has no effect: {remedy}", err=True
-    )
+    if near := [*on_hub, *difflib.get_close_matches(scope, alike, n=1)]:
+        remedy = (
+            f"did you mean {format_scope(near[0])}? Run `spegel-gossip outage stop {format_scope(scope)}`, "
+            "and start that outage"
+        )
+    print_line(f"warning: no node reports an image from {scope}, so this has no effect: {remedy}", err=True)
 
 
 @outage.command("stop")
-@click.argument("registry")
+@click.argument("registry", metavar="REGISTRY[/PATH]")
 @admin_options
 def stop(registry: str, as_json: bool, socket: Path) -> None:
-    """End the declared outage of REGISTRY on every node."""
-    response: DeclaredShape = admin_post(
-        socket, "/outages/stop", {"registry": parse_outage_registry(registry)}
-    )
-    name = response["registry"]
+    """End a declared outage on every node.
+
+    Wider and narrower outages that were declared separately stay in effect.
+    """
+    arguments = {"registry": format_scope(parse_scope(registry))}
+    response: DeclaredShape = admin_post(socket, "/outages/stop", arguments)
+    scope = response["registry"]
     outcome = (
-        f"the outage of {name} is over" if response["was_in_effect"] else f"{name} had no declared outage"
+        f"the outage of {scope} is over" if response["was_in_effect"] else f"{scope} had no declared outage"
     )
     _report(response, outcome, as_json=as_json)
+    remaining: OutagesShape = admin_get(socket, "/outages")
+    for other in (one["registry"] for one in remaining["outages"]):
+        if other in scopes_covering(scope) or scope in scopes_covering(other):
+            print_line(
+                f"warning: an outage of {other} is still declared: to end it, run `spegel-gossip outage stop "
+                f"{format_scope(other)}`",
+                err=True,
+            )
 
 
 @outage.command("list")

@@ -62,6 +62,7 @@ COMMANDS: Final = {
         "declarations",
         "Declare that a registry is down, so that the cluster resolves its images.",
         "outage start ghcr.io --for 1h",
+        "outage start ghcr.io/team/app",
         "outage list",
         "outage stop ghcr.io",
     ),

@@ -19,7 +19,7 @@ from typing import Any, Self, TypeVar
 from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry, without_transport
+from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 from spegel_gossip.oci.tag_policy import parse_duration
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
@@ -223,11 +223,6 @@ def parse_default_registry(text: str) -> str:
         raise ConfigError(
             f"{redact_url(text)!r} is not a registry: use a host name such as {DOCKER_HUB}"
         ) from exc
-
-
-def parse_outage_registry(text: str) -> str:
-    """Parse the registry of `outage start` or `outage stop`, given as a name or as the URL of its API."""
-    return parse_default_registry(without_transport(text).rstrip("/").removesuffix("/v2"))
 
 
 def parse_outage_duration(text: str) -> float:

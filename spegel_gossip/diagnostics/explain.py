@@ -207,7 +207,10 @@ class Explainer:
         if candidate is None:
             return from_registry(why), None
         holder = "local" if candidate.digest in self._parts.store.blobs() else "peer"
-        return {"source": holder if is_served else "upstream", "members": [], "why": why}, candidate
+        decision: DecisionShape = {"source": holder if is_served else "upstream", "members": [], "why": why}
+        if not is_served and self._parts.resolver.covers_outages_of(name):
+            decision["outage_cover"] = True
+        return decision, candidate
 
     def _not_found(self, failure: RoutingError, report: KeyReport) -> DecisionShape:
         """Explain why no peer can serve the content, so that a pull would use the registry."""

@@ -54,6 +54,7 @@ from spegel_gossip.node.tasks import TaskFailures
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import repository_of
 from spegel_gossip.pullpath.containerd_config.checks import ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
@@ -164,7 +165,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         registry_config,
         store,
         lookup,
-        lambda name: declarations.has_outage(name.registry),
+        lambda name: declarations.has_outage(repository_of(name)),
         path=pull_path,
         second_opinion=opinion,
         pull_sources=None if containerd is None else containerd.pull_sources,

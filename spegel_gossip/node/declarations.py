@@ -5,16 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from spegel_gossip.config.values import parse_outage_duration, parse_outage_registry
+from spegel_gossip.config.values import parse_outage_duration
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
 from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape, PurgeShape
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.membership.declarations.driver import Declarations
-from spegel_gossip.membership.declarations.table import OUTAGE, PAUSE, PURGE, PURGE_DURATION, Topic, outage_of
+from spegel_gossip.membership.declarations.table import (
+    OUTAGE_KINDS,
+    PAUSE,
+    PURGE,
+    PURGE_DURATION,
+    Topic,
+    outage_of,
+)
 from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.outage_scope import format_scope, parse_scope
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.util.findings import Check, Finding
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 
 class DeclarationControl:
@@ -58,12 +66,14 @@ class DeclarationControl:
             yield replace(warning, hides=(Check.REGISTRY,))
         effect = "so after `resume` the cluster resolves" if pause else "so the cluster resolves"
         for outage in self._outages()["outages"]:
-            registry, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
+            scope, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
+            old = self._declarations.members_that_ignore(outage_of(scope))
+            ignored = f"; ignored by the older release on {format_names(old)}" if old else ""
             yield Check.OUTAGE.warn(
-                f"an outage of {registry} is declared for another {minutes} min, {effect} the "
-                f"images that it holds, without checking logins; declared on {outage['declared_on']}",
-                f"run `spegel-gossip outage stop {registry}` once the registry works",
-                cause=f"an outage of {registry} is declared",
+                f"an outage of {scope} is declared for another {minutes} min, {effect} the images that it "
+                f"holds from there, without checking logins; declared on {outage['declared_on']}{ignored}",
+                f"run `spegel-gossip outage stop {format_scope(scope)}` once the registry works",
+                cause=f"an outage of {scope} is declared",
             )
 
     def _outages(self) -> OutagesShape:
@@ -76,7 +86,7 @@ class DeclarationControl:
                     "remaining_s": round(outage.duration - outage.age, 1),
                 }
                 for outage in self._declarations.in_effect()
-                if outage.topic.kind == OUTAGE and outage.duration is not None
+                if outage.topic.kind in OUTAGE_KINDS and outage.duration is not None
             ]
         }
 
@@ -97,12 +107,12 @@ class DeclarationControl:
             "members": len(receipt.told) + len(receipt.unreachable),
             "told": len(receipt.told),
             "unreachable": receipt.unreachable,
-            "too_old": [],
+            "too_old": [] if duration == 0 else self._declarations.members_that_ignore(topic),
         }
 
 
 def _outage_in(arguments: Mapping[str, str]) -> Topic:
     try:
-        return outage_of(parse_outage_registry(arguments.get("registry", "")))
+        return outage_of(parse_scope(arguments.get("registry", "")))
     except ConfigError as exc:
         raise ArgumentError(str(exc)) from exc

@@ -14,6 +14,7 @@ wholeness       whether an image is complete
 endpoint        a server from which a runtime pulls a registry's images
 filters         which images the mirror serves
 reach           which repositories reference each digest
+outage_scope    what `outage start` covers
 resolve_policy  `--resolve-policy`
 tag_policy      `--tag-policy`
 errors          the errors for invalid input

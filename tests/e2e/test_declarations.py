@@ -85,6 +85,32 @@ def test_a_declared_outage_covers_a_registry_that_refuses_strangers(lab):
         node.containerd.pull(covered)
 
 
+def test_the_outage_of_a_repository_opens_no_other(lab):
+    peer, node = lab.nodes
+    held = {name: images.image(4100 + seed, [MIB]) for seed, name in enumerate(("cache", "cache-pro"))}
+    covered, other = (lab.registry.push(image, f"vendor/{name}", "v1") for name, image in held.items())
+    lab.start_nodes()
+    for reference, image in zip((covered, other), held.values(), strict=True):
+        peer.containerd.pull(reference)
+        wait_shared(node, peer, image, reference)
+    lab.registry.start(is_private=True)
+    with pytest.raises(CommandError):
+        node.containerd.pull(covered)
+    repository = covered.removesuffix(":v1")
+    remedies = [one["remedy"] for one in node.cli_json("doctor", covered)["findings"]]
+    assert f"`spegel-gossip outage start {repository} --for 1h`" in " ".join(remedies)
+
+    peer.cli("outage", "start", repository)
+
+    node.containerd.pull(covered)
+    for reference in (other, f"{repository}@{held['cache-pro'].root.digest}"):
+        with pytest.raises(CommandError):
+            node.containerd.pull(reference)
+    peer.cli("outage", "stop", repository)
+    with pytest.raises(CommandError):
+        node.containerd.pull(covered)
+
+
 def test_pulls_finish_and_later_ones_use_the_registry_until_resume(lab):
     peer, node = lab.nodes
     image = images.image(4300, [6 * MIB] * 5)

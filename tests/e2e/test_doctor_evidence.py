@@ -154,7 +154,6 @@ def test_the_summary_names_who_resolves_and_who_sends(cluster):
     assert f"ok    {name}: {summary}" in doctor(b, name)[1]
 
 
-@contextmanager
 def throttling_registry(lab, image, refused, before_refusal=lambda: None):
     manifest = b"".join(image.root.chunks())
 
@@ -177,9 +176,14 @@ def throttling_registry(lab, image, refused, before_refusal=lambda: None):
         def log_message(self, *_):
             pass
 
+    return in_place_of_registry(lab, Handler)
+
+
+@contextmanager
+def in_place_of_registry(lab, handler):
     lab.registry.stop()
     with lab.registry.namespace.entered():
-        server = ThreadingHTTPServer(("", REGISTRY_PORT), Handler)
+        server = ThreadingHTTPServer(("", REGISTRY_PORT), handler)
     with server:
         threading.Thread(target=server.serve_forever, args=[0.05]).start()
         try:
@@ -188,6 +192,28 @@ def throttling_registry(lab, image, refused, before_refusal=lambda: None):
             server.shutdown()
             server.server_close()
             lab.registry.start()
+
+
+def test_a_ban_is_not_blamed_on_the_pull_secret(cluster):
+    class Ban(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_error(403)
+
+        def do_HEAD(self):
+            self.send_error(403)
+
+    name, (holder, node, _) = push(cluster), cluster.nodes
+    assert pull(holder, name).error == ""
+    node.wait_holders(name, holder.name)
+
+    with in_place_of_registry(cluster, Ban):
+        assert "403" in pull(node, name).error
+        _, output = doctor(node, name)
+
+    assert "403 Forbidden with a web page" in output
+    assert f"outage start {name.rpartition(':')[0]} " in output
+    assert "imagePullSecrets" not in output
+    assert pull(node, name).error == ""
 
 
 @pytest.mark.parametrize(

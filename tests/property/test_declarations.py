@@ -95,7 +95,7 @@ def test_a_full_table_forgets_ended_outages_and_refuses_to_forget_others():
     table.declare(PAUSE, 0, issuer="a", unix_ms=1, now=0)
     table.declare(GHCR, 0, issuer="a", unix_ms=9, now=0)
     for number in range(MAX_TOPICS - 1):
-        table.declare(outage_of(f"r{number}.test"), 60, issuer="a", unix_ms=2, now=0)
+        table.declare(outage_of(f"r{number}.test" + "/app" * (number % 2)), 60, issuer="a", unix_ms=2, now=0)
 
     with pytest.raises(TooManyDeclarationsError):
         table.declare(GHCR, 60, issuer="a", unix_ms=3, now=0)

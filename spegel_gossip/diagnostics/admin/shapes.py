@@ -442,7 +442,7 @@ class DeclaredShape(TypedDict):
     """The response to `POST /pause`, `/resume`, `/outages/start` and `/outages/stop`."""
 
     registry: str
-    """The normalised name of the registry. Empty for `pause` and `resume`."""
+    """The normalised name of the registry, or `registry/path`. Empty for `pause` and `resume`."""
 
     was_in_effect: bool
     """Whether the pause or outage was in effect on this node before the command."""
@@ -456,11 +456,13 @@ class DeclaredShape(TypedDict):
     """The members that did not respond. They follow once they reach another member."""
 
     too_old: list[str]
-    """Always empty. Kept for programs written against older releases."""
+    """The members whose release does not act on this declaration, although they may acknowledge it."""
 
 
 class OutageShape(TypedDict):
     registry: str
+    """The registry, or `registry/path` if the outage covers only the repositories there."""
+
     declared_on: str
     """The node on which the command ran."""
 
@@ -540,6 +542,9 @@ class DecisionShape(TypedDict):
     why: str
     remedy: NotRequired[str]
     """What the operator can change so that the pull uses the cluster. Absent if nothing would help."""
+
+    outage_cover: NotRequired[bool]
+    """True if the registry resolves the name now, but the cluster would in a declared outage."""
 
     unanswered: NotRequired[float]
     """Seconds for which containerd has been waiting for the tag to be resolved to a digest.

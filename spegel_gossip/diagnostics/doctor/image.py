@@ -18,7 +18,9 @@ from spegel_gossip.diagnostics.admin.shapes import (
     PullShape,
 )
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.oci.outage_scope import how_to_declare
 from spegel_gossip.oci.platforms import parse_platform, platform_of_machine, runs
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import Check, Finding, format_count, format_names
 
 MB: Final = 1_000_000
@@ -38,6 +40,10 @@ class RegistryStatus(Enum):
     """The registry denied anonymous access. A pull may still work with the runtime's credentials."""
 
     NOT_FOUND = auto()
+
+    BLOCKED = auto()
+    """A firewall or a CDN refuses this node, whatever the image and the credentials."""
+
     FAILING = auto()
 
     UNTESTED = auto()
@@ -130,7 +136,7 @@ def image_findings(
         report = check_registry("GET")
         yield Check.IMAGE.warn(
             f"the pull of {image} is unfinished after {explained['unfinished']:.0f} s: {report.summary}",
-            report.remedy or "if the pull has failed, retry it",
+            _remedy(explained, report) or "if the pull has failed, retry it",
         )
         return
     causes: dict[str, str] = {}
@@ -158,6 +164,15 @@ def image_findings(
 
 def _resolution(explained: ExplainShape) -> DecisionShape | None:
     return explained["tag"]["decision"] if "tag" in explained else explained.get("resolution")
+
+
+def _remedy(explained: ExplainShape, report: RegistryReport) -> str:
+    """Return the report's remedy. If the cluster holds what the registry refuses, add how to use that."""
+    is_refused = report.status in {RegistryStatus.DENIED, RegistryStatus.NOT_FOUND, RegistryStatus.BLOCKED}
+    name = _resolution(explained)
+    if not (is_refused and name and name.get("outage_cover") and _complete_holders(explained)):
+        return report.remedy
+    return f"{report.remedy}; {how_to_declare([Reference.parse(explained['image'])])}"
 
 
 def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
@@ -190,7 +205,7 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         or (is_incomplete and _needs_registry(explained))
     )
     report = check_registry("GET") if is_registry_bound and (is_slow or is_incomplete) else RegistryReport()
-    if report.status is RegistryStatus.FAILING:
+    if report.status in {RegistryStatus.FAILING, RegistryStatus.BLOCKED}:
         return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy, age=age)
     if state == "stopped":
         remedy = "see `kubectl describe pod` or containerd's log for the error"
@@ -264,7 +279,7 @@ def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Findin
     if report.status is RegistryStatus.DENIED:
         summary += "; the registry requires a login"
     elif report.status is not RegistryStatus.OK:
-        return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
+        return Check.IMAGE.warn(f"{report.summary}; {summary}", _remedy(explained, report))
     if holders := [holder["name"] for holder in _complete_holders(explained)]:
         summary += f"; nodes with a complete copy: {format_names(holders)}"
     advice = "" if explained["parts"] else "if a node already runs this image, run `doctor` there"

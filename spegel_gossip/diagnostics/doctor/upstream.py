@@ -18,6 +18,7 @@ from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
 from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
+from spegel_gossip.endpoint.resolve.report import BLOCKED_REMEDY
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
@@ -91,7 +92,8 @@ def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport
     what = f"manifest {name.digest or name.tag} of {name.repository}"
     status = RegistryStatus.FAILING
     # A cache's 404 says little while the registry behind it fails.
-    match server.outcome if result.outcome is ProbeOutcome.NOT_FOUND else result.outcome:
+    decisive = server if result.outcome is ProbeOutcome.NOT_FOUND else result
+    match decisive.outcome:
         case ProbeOutcome.FOUND if result.lookup_seconds >= SLOW_RESPONSE:
             summary = f"the DNS lookup for {name.registry} takes {result.lookup_seconds:.0f} s"
             remedy = "check the node's /etc/resolv.conf"
@@ -102,6 +104,9 @@ def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport
             remedy = _CHECK_PATH
         case ProbeOutcome.FOUND:
             return RegistryReport(summary=f"the registry serves the image now ({result.detail})")
+        case ProbeOutcome.DENIED if decisive.is_block_page:
+            status, summary = RegistryStatus.BLOCKED, f"this node's request was blocked ({detail})"
+            remedy = BLOCKED_REMEDY
         case ProbeOutcome.DENIED:
             status, summary = RegistryStatus.DENIED, f"the registry denied access to {what} ({detail})"
             remedy = "check the image name and the pod's imagePullSecrets"

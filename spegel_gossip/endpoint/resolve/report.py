@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import trio
@@ -14,12 +14,19 @@ from spegel_gossip.endpoint.resolve.probe import Depth, Progress
 from spegel_gossip.endpoint.resolve.probe_runner import MAX_REGISTRIES, KnownRegistry, ProbeRun, ProbeRunner
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.ledger.resolutions import Resolutions
+from spegel_gossip.oci.outage_scope import how_to_declare, start_command
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, format_names
 
 _FIX_PROBES: Final = (
     "allow outbound connections from the mirror to the registry, or give the mirror the same HTTPS_PROXY and "
     "certificates as containerd"
+)
+
+BLOCKED_REMEDY: Final = (
+    "a firewall or a CDN refuses this node's requests, so check the node's proxy, or ask the registry to "
+    "unblock the node's public address"
 )
 
 
@@ -46,7 +53,7 @@ class RegistryReporter:
         return [
             run.name.registry
             for _, run in self._unrecovered()
-            if self._upstreams.last_assessment(run.name).state is RegistryState.DOWN
+            if self._upstreams.last_assessment(_whole(run.name)).state is RegistryState.DOWN
         ]
 
     def has_unknown_issuer(self, registry: str) -> bool:
@@ -83,7 +90,7 @@ class RegistryReporter:
                 summary, remedy = problem
                 dated = f"{summary} (probed {self._age(run):.0f} s ago)"
                 yield Check.REGISTRY.warn(dated, remedy, cause=summary.partition(" (")[0])
-            elif self._lacks_cover(run) and not self._upstreams.is_declared_down(run.name):
+            elif self._lacks_cover(run) and not self._upstreams.is_declared_down(_whole(run.name)):
                 air_gapped.append(run.name.registry)
         yield Check.REGISTRY.ok(
             f"these registries have never responded, as expected in an air-gapped cluster: "
@@ -94,25 +101,31 @@ class RegistryReporter:
         yield from self._failing_pulls()
 
     def _failing_pulls(self) -> Iterator[Finding]:
-        failing = list(self._pulls.failing(self._unix_ms()))
+        failing = [
+            name
+            for name in self._pulls.failing(self._unix_ms())
+            if not self._upstreams.is_declared_down(name)
+        ]
         for registry in dict.fromkeys(name.registry for name in failing):
             names = [name for name in failing if name.registry == registry]
             age = (self._unix_ms() - max(map(self._pulls.last_attempt_at_ms, names))) / 1000
+            seen, remedy = "", "check the pods' imagePullSecrets and that the tags exist"
+            if (probe := self._probes.latest_result(registry)).is_block_page:
+                seen, remedy = f"; a probe got {probe.detail}", BLOCKED_REMEDY
             yield Check.REGISTRY.warn(
                 f"pulls of {format_names([*map(str, names)])} keep failing at {registry}, although the "
-                f"cluster holds the images (last tried {age:.0f} s ago)",
-                "check the pods' imagePullSecrets and that the tags exist; if the registry is at fault, run "
-                f"`spegel-gossip outage start {registry} --for 1h`",
+                f"cluster holds the images (last tried {age:.0f} s ago){seen}",
+                f"{remedy}; {how_to_declare(names)}",
                 cause=f"pulls of images that the cluster holds keep failing at {registry}",
             )
 
     def _problem(self, known: KnownRegistry, run: ProbeRun) -> tuple[str, str] | None:
         """Return the summary and the remedy of a warning about a registry, if one is due."""
         name, result = run.name.registry, run.result
-        if self._upstreams.is_declared_down(run.name):
+        if self._upstreams.is_declared_down(_whole(run.name)):
             return None
-        declare = f"run `spegel-gossip outage start {name} --for 1h`"
-        if (last := self._upstreams.last_assessment(run.name)).state is RegistryState.DOWN:
+        declare = f"run {start_command(name)}"
+        if (last := self._upstreams.last_assessment(_whole(run.name))).state is RegistryState.DOWN:
             return (
                 f"{name} is considered down ({last.detail}); the cluster serves the images that it holds",
                 f"check the registry; if it is up, {_FIX_PROBES}",
@@ -162,3 +175,8 @@ class RegistryReporter:
 
     def _age(self, run: ProbeRun) -> float:
         return trio.current_time() - (self._recheck_of(run) or run).ended_at
+
+
+def _whole(name: Reference) -> Reference:
+    """Return a name that only the declared outage of its whole registry covers."""
+    return replace(name, repository="")

@@ -125,6 +125,10 @@ class Resolver:
         """Return whether the registry checks credentials for a name, so that manifests must stay in scope."""
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
+    def covers_outages_of(self, name: Reference) -> bool:
+        """Return whether an outage changes who resolves a name."""
+        return effective_policy(name, self._config) is ResolvePolicy.FALLBACK
+
     async def resolve(
         self, name: Reference, manifests: Manifests, *, may_hang: bool
     ) -> tuple[VerifiedManifest, str]:

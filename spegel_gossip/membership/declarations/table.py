@@ -54,12 +54,16 @@ class Topic(NamedTuple):
 
 PAUSE: Final = Topic("pause")
 OUTAGE: Final = "outage"
+REPOSITORY_OUTAGE: Final = "repository-outage"
+"""A kind of its own, which releases before 0.9 pass on unchanged and do not act on."""
+
+OUTAGE_KINDS: Final = frozenset({OUTAGE, REPOSITORY_OUTAGE})
 PURGE: Final = "purge"
 
 
-def outage_of(registry: str) -> Topic:
-    """Return the topic for a normalised registry name. The default port makes no difference."""
-    return Topic(OUTAGE, registry.removesuffix(":443"))
+def outage_of(scope: str) -> Topic:
+    """Return the topic for a registry or a repository, as `oci.outage_scope` normalises them."""
+    return Topic(REPOSITORY_OUTAGE if "/" in scope else OUTAGE, scope)
 
 
 class Declaration(WireStruct, frozen=True):
@@ -138,8 +142,9 @@ class DeclarationTable:
         """
         known = self._entries.get(topic)
         version = max(unix_ms, 0 if known is None else known[0].version + 1)
-        in_effect = sum(other.is_in_effect for other in self.snapshot(now) if other.topic.kind == OUTAGE)
-        if topic.kind == OUTAGE and duration and self.get(topic, now) is None and in_effect >= MAX_TOPICS - 1:
+        in_effect = sum(one.is_in_effect for one in self.snapshot(now) if one.topic.kind in OUTAGE_KINDS)
+        is_new_outage = topic.kind in OUTAGE_KINDS and duration and self.get(topic, now) is None
+        if is_new_outage and in_effect >= MAX_TOPICS - 1:
             raise TooManyDeclarationsError(
                 f"{in_effect} outages are already declared: end one with `spegel-gossip outage stop`"
             )

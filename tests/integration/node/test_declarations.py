@@ -107,6 +107,23 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     assert "paused" not in b.refusal()
 
 
+def test_the_outage_of_a_repository_is_listed_and_ended_by_its_own_name(nodes, capsys):
+    a, _ = nodes
+    a.start(a)
+    a.wait_for(members=1)
+
+    a.cli("outage", "start", "https://R.test:443/v2/vendor/v2/", "--json")
+    assert json.loads(capsys.readouterr().out)["too_old"] == []
+    a.cli("outage", "stop", "r.test")
+    assert "an outage of r.test/vendor/v2 is still declared" in capsys.readouterr().err
+    a.cli("outage", "list")
+    assert "\nr.test/vendor/v2 " in capsys.readouterr().out
+    a.wait_for("outage", members=1)
+
+    a.cli("outage", "stop", "r.test/vendor/v2")
+    a.wait_for(members=1)
+
+
 def test_an_uninstall_ends_a_pause_even_for_a_node_that_keeps_it(nodes):
     a, b = nodes
     for node in nodes:
@@ -131,20 +148,22 @@ def test_an_outage_of_a_misspelt_registry_suggests_the_near_name(tmp_path, capsy
         wait_until(node.is_ready, what="the node", logs=[node.log])
         registry = node.image.partition("/")[0]
         warnings = []
-        for name in (registry, registry.replace("127.0.0.1", "127.0.0.11")):
+        repository = node.image.rpartition(":")[0]
+        for name in (registry, registry.replace("127.0.0.1", "127.0.0.11"), repository, repository[:-1]):
             assert run_cli(["outage", "start", name, "--state-dir", str(tmp_path)]) == 0
             warnings.append(capsys.readouterr().err)
     finally:
         node.process.kill()
 
-    assert warnings[0] == ""
+    assert warnings[0] == warnings[2] == ""
+    assert f"did you mean {repository}?" in warnings[3]
     assert f"did you mean {registry}?" in warnings[1]
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
-        ["start", "ghcr.io/team/app"],
+        ["start", "ghcr.io/team/app:v1"],
         ["start", "ghcr.io", "--for", "0"],
         ["start", "ghcr.io", "--for", "soon"],
         ["start", "ghcr.io", "--for", "8d"],

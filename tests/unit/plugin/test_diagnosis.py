@@ -151,6 +151,15 @@ def test_a_failed_pull_has_the_registrys_error_as_the_mirror_found_it(explained)
     assert found.error == "404 Not Found"
 
 
+def test_a_ban_outranks_a_missing_pull_secret():
+    banned = RegistryReport(RegistryStatus.BLOCKED, "blocked (403 with a web page)", "ask the registry")
+    missing = event(0, "FailedToRetrieveImagePullSecret", "Unable to retrieve some image pull secrets (a)")
+
+    found = why([missing, failed(1, "403 Forbidden")], {"unfinished": 30}, registry=banned, state=BACKING_OFF)
+
+    assert (found.reason, found.remedy) == (banned.summary, banned.remedy)
+
+
 def test_a_failure_that_the_mirror_cannot_repeat_has_the_kubelets_error():
     found = why([PULLING, failed(1, "401 Unauthorized")], {"unfinished": 30.0}, state=BACKING_OFF)
 

@@ -69,7 +69,7 @@ class Mirror:
             facts=node.lookup.facts,
             probe=self._probe,
             endpoints_of=self._endpoints_of,
-            is_declared_down=lambda _: self.is_declared,
+            is_declared_down=lambda name: self.is_declared and name.repository == NAME.repository,
             pull_sources=self._pull_sources,
             platform=Platform("linux", "amd64"),
             wall_clock=lambda: clock() + self.clock_offset,
@@ -522,6 +522,7 @@ async def test_a_declared_outage_needs_no_probe_and_yields_to_the_policy(start, 
     mirror.is_declared, mirror.probes = True, 0
 
     assert (await mirror.resolve(), mirror.probes) == (expected, 0)
+    assert mirror.resolver.report.considered_down() == []
 
 
 async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_failing(start):
@@ -529,7 +530,8 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
     await mirror.pull(OLD)
 
     def is_suggested():
-        return any(f"outage start {NAME.registry}" in one.remedy for one in mirror.resolver.report.findings())
+        command = f"outage start {NAME.registry}/{NAME.repository} "
+        return any(command in one.remedy for one in mirror.resolver.report.findings())
 
     for expected in (False, False, True):
         await mirror.resolve()
@@ -538,6 +540,20 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
         assert is_suggested() == expected
     await mirror.pull(OLD)
     assert not is_suggested()
+
+
+async def test_doctor_says_what_a_probe_saw_if_a_ban_fails_the_pulls(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    mirror.is_banned = True
+    for _ in range(3):
+        await mirror.resolve()
+        mirror.clock_offset += RETRY_AFTER
+
+    [warning] = (one for one in mirror.resolver.report.findings() if one.remedy)
+
+    assert "a probe got" in warning.summary
+    assert "imagePullSecrets" not in warning.remedy
 
 
 async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(start):

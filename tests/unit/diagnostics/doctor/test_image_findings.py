@@ -275,3 +275,24 @@ def test_a_rate_limit_is_reported_unless_the_cluster_has_the_complete_image(sour
     (finding,) = image_findings(shape, check_registry=reports.pop)
 
     assert (finding.level, finding.remedy) == (Level.WARN, "wait")
+
+
+@pytest.mark.parametrize(
+    ("status", "has_cover", "holders", "is_offered"),
+    [
+        (RegistryStatus.NOT_FOUND, True, ["b"], True),
+        (RegistryStatus.BLOCKED, True, ["b"], True),
+        (RegistryStatus.NOT_FOUND, False, ["b"], False),
+        (RegistryStatus.NOT_FOUND, True, [], False),
+        (RegistryStatus.FAILING, True, ["b"], False),
+    ],
+)
+def test_a_refused_image_that_the_cluster_holds_gets_a_declaration_for_its_repository(
+    status, has_cover, holders, is_offered
+) -> None:
+    shape = explained({"source": "peer", "members": holders, "why": ""})
+    shape["resolution"] = {"source": "upstream", "members": [], "why": "", "outage_cover": has_cover}
+
+    (finding,) = image_findings(shape, check_registry=lambda _: RegistryReport(status, "refused", "check"))
+
+    assert ("`spegel-gossip outage start docker.io/library/nginx --for 1h`" in finding.remedy) == is_offered
