@@ -72,6 +72,15 @@ def is_tag(packed: PackedKey) -> bool:
     return packed[0] == _TAG
 
 
+def room_for(packed: PackedKey, limit: int) -> int:
+    """Return the size up to which a table of records with this `limit` accepts a key.
+
+    Blobs cannot crowd out tags and facts. A missing blob costs a download, but a missing fact can hide that a
+    tag has moved or that a repository is private.
+    """
+    return 2 * limit if is_tag(packed) else limit
+
+
 def tag_text(packed: PackedKey) -> str:
     """Return the name in a tag's key, without validating it."""
     return packed[1:].decode(errors="replace")

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from spegel_gossip.interfaces.keys import PackedKey, token_of
+from spegel_gossip.interfaces.keys import PackedKey, room_for, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.codec import (
     ADVERTISE_OVERHEAD,
@@ -132,7 +132,7 @@ class Advertisement:
         """Advertise a blob or tag that this node has. An unchanged record is not resent."""
         old = self._own.get(key)
         record = Record(key, RecordKind.COMPLETE, self._sequence + 1, size, digest, observed_at_ms)
-        if old is None and len(self._own) >= MAX_OWN_RECORDS:
+        if old is None and len(self._own) >= room_for(key, MAX_OWN_RECORDS):
             self.refused += 1
         elif old is None or old != replace(record, sequence=old.sequence):
             self._publish(record, now)

@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from spegel_gossip.interfaces.keys import PackedKey, token_of
+from spegel_gossip.interfaces.keys import PackedKey, room_for, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
@@ -219,7 +219,10 @@ class Shard:
 
     def _put(self, holder: Holder, record: Record, round_: int, now: float) -> None:
         old = holder.records.get(record.key)
-        if old is None and (self._records >= MAX_RECORDS or len(holder.records) >= MAX_RECORDS_PER_HOLDER):
+        if old is None and (
+            self._records >= room_for(record.key, MAX_RECORDS)
+            or len(holder.records) >= room_for(record.key, MAX_RECORDS_PER_HOLDER)
+        ):
             self.refused += 1
             return
         if known := next(self._records_of(record.key), None):

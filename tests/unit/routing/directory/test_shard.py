@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from fakes.directories import summary_of
-from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, pack_private_tag, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory import shard as shard_module
@@ -163,6 +163,13 @@ def test_tables_are_bounded(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> No
     for name in ("x", "y", "z"):
         shard.advertised(name, Advertise(0, 1, 0, (record(KEYS[0], 1),)), 0.0)
     assert shard.counts()["complete"] == 4
+
+
+def test_blobs_leave_room_for_facts(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shard_module, "MAX_RECORDS", 3)
+    fact = pack_private_tag(b"moved")
+    advertise(shard, *(record(key, 1) for key in (*KEYS, fact)))
+    assert shard.has_record("holder", fact)
 
 
 def test_kinds_of_a_later_release_are_kept_and_counted_apart(shard: Shard) -> None:
