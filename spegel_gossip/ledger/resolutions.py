@@ -98,6 +98,16 @@ class _Repository:
         default_factory=lambda: BoundedTable(MAX_UNFINISHED_PULLS)
     )
 
+    def add(self, pull: DeferredPull) -> None:
+        """Track a pull. At the limit, forget the oldest one that a later pull repeats, or else the oldest.
+
+        Pods that keep retrying then cannot displace a slow pull, whose image would be dated by its end.
+        """
+        self.pulls.append(pull)
+        if len(self.pulls) > MAX_UNFINISHED_PULLS:
+            latest = {(one.name, frozenset(one.fetched)): one for one in self.pulls}.values()
+            self.pulls.remove(next((one for one in self.pulls if one not in latest), self.pulls[0]))
+
     def supersede(self, name: Reference, until_ms: float, digests: set[Digest]) -> None:
         """Forget the pulls of `name` up to a time, except those that fetched manifests other than `digests`.
 
@@ -116,7 +126,7 @@ class Resolutions:
 
     def deferred(self, pull: DeferredPull) -> None:
         repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
-        repository.pulls = [*repository.pulls, pull][-MAX_UNFINISHED_PULLS:]
+        repository.add(pull)
         repository.cluster_pulls.pop(pull.name, None)
 
     def resolved_by_cluster(self, name: Reference, pull: ClusterPull) -> None:
