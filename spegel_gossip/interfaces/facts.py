@@ -3,6 +3,9 @@
 The cluster's distributed directory already maps image tags to digests. A fact is stored there as if it were a
 tag, under a key that cannot collide with an image name. Older releases can therefore store and serve facts
 without knowing what they mean.
+
+Each fact is about a *topic*: a tag, a `repository@digest`, a repository or a registry. A node keeps the facts
+about the topics of its images for as long as it holds those images, whichever node learnt them.
 """
 
 from __future__ import annotations
@@ -53,8 +56,14 @@ class FactKind(StrEnum):
     `Fact.version` holds the estimated time of the image's pull, or 0 if the image came from a peer.
     """
 
+    PURGED = "purged"
+    """This node had the image `Fact.digest` under a tag when the tag was purged. Only this node reads it."""
+
     LISTED = "listed"
     """An image was imported on a node, and the host in the subject serves an image of the same name."""
+
+    UNLISTED = "unlisted"
+    """The registry no longer has an image of that name."""
 
     PUBLIC = "public"
     """The upstream registry allowed anonymous access to this repository.
@@ -92,25 +101,51 @@ class FactKind(StrEnum):
     WARMING = "warming"
     """The publishing node warms images, so new images of its platform must be announced."""
 
+    FOLLOWS = "follows"
+    """The publishing node keeps the shared facts about this topic. `Fact.digest` is their fingerprint."""
+
     @property
     def is_durable(self) -> bool:
         """Whether entries of this kind are saved to disk. The others are rebuilt after a restart."""
-        return self not in {
-            FactKind.MANIFEST,
-            FactKind.HELD,
-            FactKind.USED,
-            FactKind.COMPLETE,
-            FactKind.SPARE,
-            FactKind.WARMING,
-        }
+        return self not in _REBUILT
+
+
+_REBUILT: Final = frozenset({
+    FactKind.MANIFEST, FactKind.HELD, FactKind.USED, FactKind.COMPLETE, FactKind.SPARE, FactKind.WARMING,
+    FactKind.FOLLOWS,
+})  # fmt: skip
+
+_SHARED: Final = frozenset({
+    FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.LISTED, FactKind.UNLISTED, FactKind.PUBLIC,
+    FactKind.PRIVATE, FactKind.PROGRESS, FactKind.SERVER_REACHED,
+})  # fmt: skip
+"""The kinds that nodes copy from each other. Only a higher version can correct a copy, not a withdrawal.
+
+The other durable kinds describe a node's own image or its own network, so each such node learns them itself.
+"""
+
+
+def is_shared_topic(topic: str) -> bool:
+    """Return whether a topic can have news. A digest never moves, and each holder records its origin."""
+    return "@" not in topic
 
 
 @dataclass(frozen=True, slots=True)
 class FactKey:
     kind: FactKind
     subject: str
+    """The topic, followed by ` at URL` if only one of the registry's hosts has shown the fact."""
+
     platform: str = ""
     """The `os/architecture` that the entry applies to, or empty for all platforms."""
+
+    @property
+    def topic(self) -> str:
+        return self.subject.partition(" at ")[0]
+
+    @property
+    def is_shared(self) -> bool:
+        return self.kind in _SHARED and is_shared_topic(self.topic)
 
     def packed(self) -> PackedKey:
         text = f"{self.kind} {self.subject} {self.platform}"

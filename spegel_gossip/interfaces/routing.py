@@ -200,7 +200,10 @@ class Facts(Protocol):
     """A cluster-wide key-value store for image and registry metadata. Implemented by `FactTable`."""
 
     def own(self, key: FactKey) -> Fact | None:
-        """Return the value that this node publishes under `key`, if any."""
+        """Return the value that this node has published under `key`, if any."""
+
+    def known(self, key: FactKey) -> Fact | None:
+        """Return this node's value for `key`, or its copy of another node's if that has a higher version."""
 
     def publish(self, key: FactKey, fact: Fact) -> None:
         """Publish this node's value for `key` to the cluster.
@@ -214,5 +217,14 @@ class Facts(Protocol):
     async def lookup(self, key: FactKey) -> Fact | None:
         """Return the value with the highest version that a live node publishes under `key`.
 
-        If no other member responds, return this node's own value, if any.
+        If no other member responds, return the value that this node knows, if any.
         """
+
+    def hold(self, topic: str) -> None:
+        """Keep all facts about a topic, and copy those of other nodes, until a matching `release`."""
+
+    def release(self, topic: str) -> None:
+        """Undo one `hold`. After the last, the topic's facts stay until newer ones need the room."""
+
+    def release_restored(self) -> None:
+        """Allow the eviction of saved facts. Call this once the topics of all stored images are held."""

@@ -42,17 +42,21 @@ class Access:
 
     async def is_listed(self, name: Reference) -> bool:
         """Return whether one of the registry's hosts had the name when a node last probed it."""
-        return await self._latest(await self._listing_keys(name)) > 0
+        listed_at_ms, unlisted_at_ms = await self._listing(name)
+        return listed_at_ms > unlisted_at_ms
 
     async def record_listing(self, name: Reference, result: ProbeResult, at_ms: int) -> None:
+        listed_at_ms, unlisted_at_ms = await self._listing(name)
+        fact = Fact(max(at_ms, listed_at_ms + 1, unlisted_at_ms + 1))
         if result.endpoint is not None and result.outcome is ProbeOutcome.FOUND:
-            self.facts.publish(_key(FactKind.LISTED, str(name), result.endpoint), Fact(at_ms))
-        elif result.outcome is ProbeOutcome.NOT_FOUND:
-            for key in await self._listing_keys(name):
-                self.facts.withdraw(key)
+            self.facts.publish(_key(FactKind.LISTED, str(name), result.endpoint), fact)
+        elif result.outcome is ProbeOutcome.NOT_FOUND and listed_at_ms > unlisted_at_ms:
+            self.facts.publish(FactKey(FactKind.UNLISTED, str(name)), fact)
 
-    async def _listing_keys(self, name: Reference) -> list[FactKey]:
-        return [_key(FactKind.LISTED, str(name), one) for one in await self.endpoints_of(name.registry)]
+    async def _listing(self, name: Reference) -> tuple[int, int]:
+        """Return when a probe last found the name at one of the registry's hosts, and when it was gone."""
+        listed = [_key(FactKind.LISTED, str(name), one) for one in await self.endpoints_of(name.registry)]
+        return await self._latest(listed), await self._latest([FactKey(FactKind.UNLISTED, str(name))])
 
     async def _visibility(self, name: Reference) -> tuple[int, int]:
         """Return when a probe last found the repository public, and when private."""

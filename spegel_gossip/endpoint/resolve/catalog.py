@@ -94,6 +94,18 @@ class Catalog:
         # Responses arrive in any order, and every node must break a tie in the same way.
         return choose(sorted(found, key=lambda candidate: candidate.digest, reverse=True))
 
+    def current(self, name: Reference, digest: Digest) -> tuple[Digest, int]:
+        """Return the digest that a local image's tag means now, and since when. No peer is asked."""
+        local = self.facts.own(_local_key(name, digest))
+        found = [Candidate(digest, rank=PULLED_RANK if local is None else local.version)]
+        for kind in (FactKind.CONFIRMED, FactKind.PRESUMED):
+            fact = self.facts.known(FactKey(kind, str(name)))
+            if fact is not None and (candidate := Candidate.of_fact(kind, fact)) is not None:
+                found.append(candidate)
+        best = choose(found)[0]
+        # An import hides no other, because each serves only its own platforms.
+        return best.digest, best.confirmed_at_ms
+
     async def is_held(self, tag: TagName, digest: Digest) -> bool:
         """Return whether a node has a complete image with the tag, and a node has the manifest `digest`."""
         try:

@@ -15,6 +15,7 @@ from spegel_gossip.endpoint.resolve.decision import (
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.interfaces.content import (
+    AvailabilityChanged,
     BlobAdded,
     BlobRemoved,
     ContentEvent,
@@ -27,7 +28,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.ledger.resolutions import Resolutions
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.oci.reference import Reference, pinned, repository_of
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
 BACKLOG_WORKERS: Final = 8
@@ -82,6 +83,8 @@ class LocalImages:
                 self._catalog.scope.blob_removed(digest)
             case ImageChanged(name) if self._filters.allows_image(name):
                 self._pulls.stored(name, event.digest)
+                for topic in _topics(event):
+                    self._catalog.facts.hold(topic)
                 self._forget(name)
                 self._images[name] = event
                 if name.tag is not None:
@@ -93,11 +96,17 @@ class LocalImages:
             case TagChanged(tag) | TagRemoved(tag):
                 # The image became complete or incomplete.
                 await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
+            case AvailabilityChanged(availability) if availability.is_connected:
+                self._catalog.facts.release_restored()
             case _:
                 pass
 
     def _forget(self, name: Reference) -> None:
-        if (image := self._images.pop(name, None)) is not None and name.tag is not None:
+        if (image := self._images.pop(name, None)) is None:
+            return
+        for topic in _topics(image):
+            self._catalog.facts.release(topic)
+        if name.tag is not None:
             key = pinned(name, image.digest)
             self._tag_counts[key] -= 1
             if not self._tag_counts[key]:
@@ -159,3 +168,9 @@ class LocalImages:
             self._catalog.facts.publish(key, fact)
         if facts:
             self._published[name] = facts
+
+
+def _topics(image: ImageChanged) -> tuple[str, ...]:
+    """Return the topics of the facts that decide whether a pull may get this image."""
+    name = image.name
+    return str(name), str(pinned(name, image.digest)), repository_of(name), name.registry

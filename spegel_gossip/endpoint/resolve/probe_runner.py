@@ -38,6 +38,7 @@ MAX_PROBES: Final = 256
 MAX_REGISTRIES: Final = 256
 
 NO_RESULT: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, "no registry outage has been detected")
+SKIPPED: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"{MAX_PROBES} probes were already running")
 
 
 @dataclass(slots=True)
@@ -127,6 +128,10 @@ class ProbeRunner:
             self._running.append(run)
             self.start_soon(partial(self._run, run))
         else:
+            log.warning(
+                "too many registry probes are running; leaving the name to the registry", image=str(name)
+            )
+            run.result = SKIPPED
             run.done.set()
         return run
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -20,7 +21,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     Progress,
     SecondOpinion,
 )
-from spegel_gossip.endpoint.resolve.probe_runner import NO_RESULT, ProbeRun, ProbeRunner
+from spegel_gossip.endpoint.resolve.probe_runner import NO_RESULT, SKIPPED, ProbeRun, ProbeRunner
 from spegel_gossip.endpoint.resolve.proof import OutageProver
 from spegel_gossip.endpoint.resolve.survey import Surveyor
 from spegel_gossip.oci.digest import Digest
@@ -142,11 +143,16 @@ class Upstreams:
         """Check whether the upstream registry also has `name`, an image that was imported on a node.
 
         If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
+        The same applies if there was no room for a probe.
         """
         assessment, access = await self.assess_exactly(name, may_hang=may_hang), self._probes.access
         if assessment.probe is not None and assessment.state in _STATES.values():
-            await access.record_listing(name, assessment.probe, self._probes.unix_ms())
-        elif assessment.state is not RegistryState.DOWN and await access.is_listed(name):
+            self._probes.start_soon(
+                partial(access.record_listing, name, assessment.probe, self._probes.unix_ms())
+            )
+        elif assessment.state is not RegistryState.DOWN and (
+            assessment.probe is SKIPPED or await access.is_listed(name)
+        ):
             return replace(assessment, state=RegistryState.HAS_IMAGE)
         return assessment
 

@@ -6,6 +6,7 @@ choice     orders holders, and skips the unreachable ones
 driver     runs the timers and dispatches incoming messages
 transport  sends messages over UDP or HTTP
 facts      a cluster-wide key-value store for image and registry metadata
+fact_sharing  copies facts to the nodes that hold the images
 tags       advertises and timestamps tags
 indexer    records which digests each repository references
 private_blobs  saves which digests belong to filtered repositories

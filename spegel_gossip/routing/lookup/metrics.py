@@ -53,6 +53,10 @@ REFUSED = Counter(
     "spegel_gossip_directory_records_refused",
     "Directory records dropped because a table was full. Lookups may then miss nodes that have the content.",
 )
+FACTS_EVICTED = Counter(
+    "spegel_gossip_facts_evicted",
+    "Facts that this node forgot to make room. They were about images that it no longer holds.",
+)
 BATCHES = Counter(
     "spegel_gossip_directory_streams",
     "Directory messages sent to peers over TCP instead of UDP, by outcome.",

@@ -18,8 +18,8 @@ from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, O
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.transport import Transport
 
-MAX_PENDING_LOOKUPS: Final = 4_096
-"""Maximum number of lookup requests that await a response. Further requests are not sent."""
+MAX_PENDING_LOOKUPS: Final = 1_024
+"""Maximum number of concurrent lookups. Further ones wait, since a dropped one could hide a tag's move."""
 
 FALLBACK_TIMEOUT: Final = 0.25
 """Timeout in seconds of the fallback lookup, which queries random members if no ring owner responds."""
@@ -55,6 +55,7 @@ class DirectoryClient:
     def __init__(self, directory: Directory, transport: Transport, rng: random.Random) -> None:
         self._directory, self._transport, self._rng = directory, transport, rng
         self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
+        self._turns = trio.Semaphore(MAX_PENDING_LOOKUPS)
 
     async def find(self, key: Key) -> KeyResult:
         """Look up which nodes have a blob or tag.
@@ -80,17 +81,27 @@ class DirectoryClient:
 
     async def query(self, key: PackedKey) -> tuple[KeyResult, LookupOutcome]:
         """Look up any key. The result is empty unless the key was found."""
-        order = query_order(self._directory.live_owners(key), self._directory.name)
-        answer, outcome = await self.query_owners(key, order)
+        answer, outcome = await self.query_live_owners(key)
         if outcome is LookupOutcome.UNREACHABLE and (found := await self._query_others(key)) is not None:
             return found, LookupOutcome.FOUND
         return answer, outcome
+
+    async def query_live_owners(
+        self, key: PackedKey, purpose: LookupPurpose = LookupPurpose.READ
+    ) -> tuple[KeyResult, LookupOutcome]:
+        order = query_order(self._directory.live_owners(key), self._directory.name)
+        return await self.query_owners(key, order, purpose)
 
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyResult, LookupOutcome]:
         """Look up a key on the nodes in `order`, moving on if a node is slow or may be missing records."""
-        await trio.lowlevel.checkpoint()
+        async with self._turns:
+            return await self._query_in_turn(key, order, purpose)
+
+    async def _query_in_turn(
+        self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose
+    ) -> tuple[KeyResult, LookupOutcome]:
         lookup = HedgedLookup(order, trio.current_time())
 
         def receive(owner: str, answer: KeyResult | None) -> None:
@@ -126,10 +137,12 @@ class DirectoryClient:
             if answer is not None and not answer.is_miss:
                 found.append(answer)
 
-        with (query := _Query(key, LookupPurpose.READ, receive)).sent, trio.move_on_after(FALLBACK_TIMEOUT):
-            self._send(query, members)
-            while silent and (is_tag(key) or not found):
-                await query.wakeup.park()
+        query = _Query(key, LookupPurpose.READ, receive)
+        async with self._turns:
+            with query.sent, trio.move_on_after(FALLBACK_TIMEOUT):
+                self._send(query, members)
+                while silent and (is_tag(key) or not found):
+                    await query.wakeup.park()
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
     def answered(self, member: str, id_: int, answer: KeyResult | None) -> None:
@@ -147,7 +160,7 @@ class DirectoryClient:
         for member in members:
             if member == directory.name:
                 query.receive(member, directory.lookup_locally(query.key, now, query.purpose))
-            elif len(self._in_flight) < MAX_PENDING_LOOKUPS:
+            else:
                 request = Outgoing(member, *directory.lookup_request(query.key, query.purpose), by_stream)
                 self._in_flight[request.id] = query, request
                 query.sent.callback(self._in_flight.pop, request.id)

@@ -44,6 +44,7 @@ from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, Ou
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.driver import DirectoryDriver
+from spegel_gossip.routing.lookup.fact_sharing import FactSharing
 from spegel_gossip.routing.lookup.facts import FactTable
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.private_blobs import PrivateBlobs
@@ -146,8 +147,12 @@ class Lookup:
             purge_of=purge_of,
             wake_driver=self._driver.wake,
             on_confirmation=lambda name: self._tags.refresh(name),
+            on_topic_changed=lambda topic: self._sharing.update(topic),
         )
-        self._tags: TagAdvertiser = TagAdvertiser(self.directory, self.facts, purge_of=purge_of)
+        self._sharing: FactSharing = FactSharing(
+            self.facts, self._finder, self.directory, client=client, server=server, peer=self.peer, rng=rng
+        )
+        self._tags: TagAdvertiser = TagAdvertiser(self.directory, self.facts)
         self.saved_tags = read_saved_tags(state_dir)
         self._sizes: dict[Digest, int] = {}
         """The stored blobs, if filters decide which of them are advertised."""
@@ -216,10 +221,12 @@ class Lookup:
         match event:
             case MemberJoined(member):
                 self._choice.failed_at.pop(member.name, None)
+                self._sharing.member_joined(member.name)
                 self._member_alive(member, now)
             case MemberUpdated(member) | MemberRefuted(member) | MemberSuspected(member, _):
                 self._member_alive(member, now)
             case MemberDied(member) | MemberLeft(member):
+                self._sharing.member_gone(member.name)
                 self._transport.remove(member.name)
                 self.directory.member_gone(member.name, now)
             case NoteReceived(name, note):
@@ -300,6 +307,7 @@ class Lookup:
         """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(supervise, "facts-file", self.facts.state_file.run)
+            nursery.start_soon(supervise, "fact-sharing", self._sharing.run)
             if self._indexer is not None:
                 nursery.start_soon(self._indexer.run)
             if self._private is not None:

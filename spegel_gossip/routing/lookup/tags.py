@@ -12,14 +12,14 @@ from typing import Any, Final
 
 import trio
 
-from spegel_gossip.interfaces.facts import FactKey, FactKind
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.keys import pack_key
-from spegel_gossip.interfaces.routing import Facts, PurgeOf
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.lookup.facts import FactTable
 from spegel_gossip.util.durable import StateFile
 from spegel_gossip.util.saved_table import MAX_TABLE_BYTES
 
@@ -29,19 +29,17 @@ FILE_NAME: Final = "tags.json"
 class TagAdvertiser:
     """Advertises the local image tags to the cluster, except those that an operator has purged."""
 
-    def __init__(self, directory: Directory, facts: Facts, *, purge_of: PurgeOf) -> None:
+    def __init__(self, directory: Directory, facts: FactTable) -> None:
         self._directory = directory
         self._facts = facts
-        self._purge_of = purge_of
         # Bounded by the number of tags in the store.
         self._held: dict[str, tuple[TagName, Descriptor]] = {}
 
     def confirmed_at_ms(self, name: TagName, digest: Digest) -> int | None:
         """See `Router.tag_observed_at`."""
-        fact = self._facts.own(FactKey(FactKind.CONFIRMED, str(name)))
+        fact = self._facts.own(key := FactKey(FactKind.CONFIRMED, str(name)))
         at_ms = fact.version if fact is not None and fact.digest == digest else 0
-        purge = self._purge_of(str(name))
-        return None if purge is not None and purge.covers(at_ms) else at_ms
+        return None if self._facts.is_purged(key, Fact(at_ms, digest)) else at_ms
 
     def changed(self, name: TagName, target: Descriptor) -> None:
         self._held[str(name)] = name, target
