@@ -6,6 +6,7 @@ inspected   the components that diagnostics read
 checks      readiness, and checks that span components
 pull_log    logs each pulled image
 mirror_use  whether the runtime uses the mirror, and why not
+missing_layers  base layers that no node has
 pull_errors the cause of a failed prefetch
 pull_proof  the test pulls of `doctor --pull`
 snapshots   the node's state as JSON

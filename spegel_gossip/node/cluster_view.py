@@ -33,7 +33,9 @@ class Reporter:
 
     def __init__(self, parts: Parts, spares: Callable[[], Iterable[Image]]) -> None:
         self._parts = parts
-        self.inventory = ImageInventory(parts.store, parts.config.content_filter, spares)
+        self.inventory = ImageInventory(
+            parts.store, parts.config.content_filter, spares, parts.resolver.catalog.current
+        )
         self.traffic = Traffic(
             parts.config.node_name,
             parts.ledger,

@@ -21,6 +21,7 @@ from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
+from spegel_gossip.diagnostics.missing_layers import MissingLayers
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.metrics import export_findings
 from spegel_gossip.errors import ConfigError
@@ -231,6 +232,10 @@ def _start_diagnostics(
         tasks.subscribe("early-pulls", early.on_content)
         tasks.start_soon("early-pulls", early.run)
     tasks.subscribe("cluster-view", reporter.inventory.on_content)
+    if parts.containerd is not None:
+        missing = MissingLayers(store=parts.store, router=parts.lookup, images=reporter.inventory.used)
+        parts.diagnosis.add(missing.findings, refresh=missing.refresh)
+        tasks.start_soon("missing-layers", missing.run)
     tasks.start_soon("cluster-view", cluster.run)
     tasks.start_soon("speed", cluster.export_speed, parts.clock.now)
     tasks.start_soon("traffic", reporter.traffic.run, parts.peer_client, cluster.other_members)

@@ -148,6 +148,35 @@ def test_a_second_pull_costs_the_registry_no_blob_and_uninstalling_leaves_nothin
     assert not a.containerd.ctr("leases", "ls", "-q")
 
 
+def test_doctor_names_a_base_layer_from_before_the_install_and_its_remedy_restores_the_cover(lab, nodes):
+    a, b = nodes
+    for one in nodes:
+        one.boot()
+    seed = next(SEEDS)
+    old, new = (f"127.0.0.1:{REGISTRY_PORT}/team/{seed}:{tag}" for tag in ("v1", "v2"))
+    base, release = images.derived_images(seed, shared_layers=[MIB], own_layers=[MIB])
+    lab.registry.push(base, f"team/{seed}", "v1")
+    lab.registry.push(release, f"team/{seed}", "v2")
+    a.pull(old)
+    start(lab, nodes)
+    a.finding("layers-kept", "ok")
+
+    a.pull(new)
+    warning = a.finding("layers-kept", "warn")
+    assert warning["summary"].endswith(f": {new}")
+
+    a.containerd.ctr(*warning["remedy"].split("`")[1].removeprefix("ctr -n k8s.io ").split())
+    a.remove(old)
+    a.pull(new)
+    a.finding("layers-kept", "ok")
+    assert kubelet.names(a.node, new) == [new, new.replace(":v2", f"@{release.root.digest}")]
+    b.node.wait_holders(new, "a")
+    b.pull(new)
+    assert b.registry_blobs() == []
+    a.remove(new)
+    assert not a.containerd.digests()
+
+
 def content_and_labels(node):
     rows = [line.split() for line in node.containerd.ctr("content", "ls").splitlines()[1:]]
     return {row[0]: set(row[-1].split(",")) for row in rows}

@@ -66,6 +66,8 @@ class ClusterCatalog:
 
     def __init__(self) -> None:
         self._images: dict[tuple[str, str], _Copies] = {}
+        self._current: dict[tuple[str, str], tuple[int, str]] = {}
+        """By repository and tag: the version and the digest of the latest pull from the registry."""
         self.is_truncated = False
 
     def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
@@ -77,13 +79,16 @@ class ClusterCatalog:
                     continue
                 self._images[key] = _Copies()
             self._images[key].add(image, node, zone)
+            if image.tag_version > self._current.get(tag := (image.repository, image.tag), (0, ""))[0]:
+                self._current[tag] = image.tag_version, image.moved_to or image.digest
 
     def rows(
         self, filters: ContentFilter, copies_wanted: Callable[[Reference], int]
     ) -> Iterator[ClusterImageShape]:
         """Yield the rows of the `images` table: one per (tag, digest) pair, and one per untagged digest."""
         for (repository, digest), copies in self._images.items():
-            for name in [f"{repository}:{tag}" for tag in copies.tags if tag] or [f"{repository}@{digest}"]:
+            for tag in list(filter(None, copies.tags)) or [""]:
+                name = f"{repository}:{tag}" if tag else f"{repository}@{digest}"
                 try:
                     reference = Reference.parse(name)
                 except InvalidReferenceError:
@@ -99,9 +104,24 @@ class ClusterCatalog:
                         "wanted": wanted,
                         "zones": copies.zones,
                         "holders": copies.holders,
-                        "risk": copies.risk(wanted),
+                        "risk": self._risk_of_move(repository, tag, digest) or copies.risk(wanted),
                         "warm": copies.warm,
                     }
+
+    def _risk_of_move(self, repository: str, tag: str, digest: str) -> str:
+        """Say why the copies of a tag's earlier image give no cover, unless its new image replaces them.
+
+        In an outage the tag means the new image, also for a platform that has not pulled it yet.
+        """
+        _, current = self._current.get((repository, tag), (0, digest))
+        old, new = self._images[repository, digest], self._images.get((repository, current))
+        if current == digest or (new is None and self.is_truncated):
+            return ""
+        moved = f"tag moved to {current.partition(':')[2][:12]}, which has no complete copy"
+        if new is None or not new.count:
+            return moved
+        uncovered = sorted(old.platforms.keys() - new.platforms.keys())
+        return f"{moved} for {', '.join(uncovered)}" if uncovered else ""
 
 
 def select(catalog: CatalogShape, pattern: str, *, only_at_risk: bool = False) -> CatalogShape:

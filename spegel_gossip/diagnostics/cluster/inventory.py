@@ -29,7 +29,7 @@ from spegel_gossip.oci.manifest import (
     parse_config_platform_untrusted,
 )
 from spegel_gossip.oci.platforms import normalize
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.walk import all_entries, image_entries
 from spegel_gossip.util.concurrency import map_concurrently
 
@@ -52,18 +52,20 @@ class _Contents:
     present: list[Digest] = field(default_factory=list)
     absent: list[Digest] = field(default_factory=list)
 
-    def as_image(self, name: Reference, digest: Digest, *, is_warm: bool) -> ReportedImage:
-        repository = f"{name.registry}/{name.repository}"
-        return ReportedImage(
-            repository, name.tag or "", str(digest), self.size, self.is_complete, self.platforms, is_warm
-        )
-
 
 class ImageInventory:
     def __init__(
-        self, store: ContentStore, filters: ContentFilter, spares: Callable[[], Iterable[Image]] = tuple
+        self,
+        store: ContentStore,
+        filters: ContentFilter,
+        spares: Callable[[], Iterable[Image]] = tuple,
+        current: Callable[[Reference, Digest], tuple[Digest, int]] = lambda _name, digest: (digest, 0),
     ) -> None:
-        """`spares` returns more images to list, each of which may be another version of a local tag."""
+        """`spares` returns more images to list, each of which may be another version of a local tag.
+
+        `current` returns the digest that a local image's tag means now, and the version of that knowledge.
+        """
+        self._current = current
         self._store = store
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
@@ -99,8 +101,30 @@ class ImageInventory:
             return None
         warm = {(image.name, image.root.digest) for image in self.spares() if image.is_warm}
         return [
-            known[digest].as_image(name, digest, is_warm=(name, digest) in warm) for name, digest in listed
+            self._report(name, digest, known[digest], is_warm=(name, digest) in warm)
+            for name, digest in listed
         ]
+
+    def used(self) -> list[tuple[Reference, Digest]]:
+        """Return the local images that the filters allow, without the spares."""
+        spares = {(image.name, image.root.digest) for image in self.spares()}
+        return [image for image in self._listed() if image not in spares]
+
+    def _report(
+        self, name: Reference, digest: Digest, contents: _Contents, *, is_warm: bool
+    ) -> ReportedImage:
+        current, version = self._current(name, digest) if name.tag else (digest, 0)
+        return ReportedImage(
+            repository_of(name),
+            name.tag or "",
+            str(digest),
+            contents.size,
+            contents.is_complete,
+            contents.platforms,
+            is_warm,
+            moved_to="" if current == digest else str(current),
+            tag_version=version,
+        )
 
     def _listed(self) -> list[tuple[Reference, Digest]]:
         images = dict.fromkeys(

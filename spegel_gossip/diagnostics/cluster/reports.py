@@ -147,6 +147,12 @@ class ReportedImage(WireStruct, frozen=True):
 
     is_warm: bool = False
 
+    moved_to: str = ""
+    """The digest that the tag means now as far as the node knows, if that is not `digest`."""
+
+    tag_version: Unsigned = 0
+    """How recent the node's knowledge of the tag is. The highest version in the cluster decides."""
+
 
 def milliseconds(seconds: float) -> int:
     return max(0, round(seconds * 1000))

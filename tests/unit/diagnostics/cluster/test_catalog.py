@@ -64,3 +64,25 @@ def test_filtered_and_invalid_names_from_other_nodes_are_not_listed():
 )
 def test_patterns(pattern, total):
     assert select({"images": rows([AMD, held_image(2, "")])}, pattern)["total"] == total
+
+
+NEW = held_image(2).digest
+MOVED = f"tag moved to {NEW[7:19]}, which has no complete copy"
+
+
+@pytest.mark.parametrize(
+    ("others", "risk"),
+    [
+        ([replace(ARM, digest=NEW, tag_version=9)], f"{MOVED} for linux/amd64"),
+        ([replace(ARM, digest=NEW, tag_version=9), replace(AMD, digest=NEW, tag="other")], ""),
+        ([replace(ARM, digest=NEW, tag_version=4)], ""),
+        ([replace(AMD, moved_to=NEW, tag_version=9)], MOVED),
+    ],
+    ids=["only for another platform", "for both platforms", "and back", "and was removed"],
+)
+def test_copies_are_no_cover_once_their_tag_has_moved(others, risk):
+    old = replace(AMD, tag_version=5)
+
+    listed = rows([old], [old], *([image] for image in others))
+
+    assert [row["risk"] for row in listed if row["digest"] == AMD.digest] == [risk]

@@ -60,7 +60,7 @@ def wire_forms(*extra):
         17,
         *extra,
     ]
-    return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], False, *extra]])
+    return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], False, "", 0, *extra]])
 
 
 def test_the_field_order_is_fixed():
