@@ -4,6 +4,7 @@ scenario        what happens in a run, as plain values
 draw, shrink    make a scenario from a seed (with rollouts, mishaps and dice); reduce one that fails
 late_pulls, long_pulls   fixed scenarios
 oracle          gives the verdict on a scenario (with timing, copies and faults)
+aged_story, aged_oracle   a cluster that grows old, and the rules for it (with footprint)
 mutations       deliberate bugs, which the fixed seeds must catch
 cluster         runs a scenario
 clock           virtual time, CPU limits and worker threads

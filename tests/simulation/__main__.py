@@ -11,9 +11,12 @@ import sys
 import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from simulation import scenario as values
+from simulation.aged_oracle import judge_aged
+from simulation.aged_story import draw_aged
 from simulation.draw import draw
 from simulation.faults import slow_nodes
 from simulation.mutations import MUTATIONS
@@ -30,11 +33,13 @@ def main():
     parser.add_argument("--shrink", action="store_true", help="reduce a failing scenario first")
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and log line")
     parser.add_argument("--mutate", choices=MUTATIONS, help="put a deliberate bug into the product")
+    parser.add_argument("--aged", action="store_true", help="draw the story of a cluster that grows old")
     options = parser.parse_args()
+    options.draw, options.judge = (draw_aged, judge_aged) if options.aged else (draw, judge)
     if options.mutate:
         MUTATIONS[options.mutate]().start()
     if len(options.cases) == 1 and options.cases[0].isdigit():
-        return _show(draw(int(options.cases[0])), options)
+        return _show(options.draw(int(options.cases[0])), options)
     if options.cases[0].endswith(".py"):
         return max(_show(one, options, name) for name, one in _load(*options.cases))
     return _survey(itertools.chain.from_iterable(map(_seeds, options.cases)), options)
@@ -54,9 +59,9 @@ def _load(path, *names):
 
 
 def _show(scenario, options, name="scenario"):
-    verdict = judge(scenario)
+    verdict = options.judge(scenario)
     if options.shrink and verdict.findings:
-        verdict = shrink(verdict, verdict.findings[0].rule)
+        verdict = shrink(verdict, verdict.findings[0].rule, judge=options.judge)
     print(f"{name} = {verdict.scenario!r}\n")
     for at, node, text, is_detail in verdict.mirrored.timeline:
         if options.verbose or not is_detail:
@@ -87,10 +92,10 @@ class _Outcome:
     cpu_seconds: float
 
 
-def _try(seed):
+def _try(options, seed):
     began_at = time.process_time()
     try:
-        verdict = judge(draw(seed))
+        verdict = options.judge(options.draw(seed))
     except BaseException as error:
         error.add_note(f"in seed {seed}")
         raise
@@ -110,7 +115,7 @@ def _cluster(scenario):
 def _survey(seeds, options):
     outcomes, ends_at = [], time.monotonic() + 60 * options.minutes
     with multiprocessing.get_context("fork").Pool(options.jobs, maxtasksperchild=200) as pool:
-        for outcome in pool.imap_unordered(_try, seeds):
+        for outcome in pool.imap_unordered(partial(_try, options), seeds):
             outcomes.append(outcome)
             for finding in outcome.findings:
                 print(f"seed {outcome.seed}: {finding.kind}: {finding.text.splitlines()[0]}", flush=True)

@@ -20,6 +20,7 @@ from simulation import scenario as plan
 from simulation.clock import PROCESS, Clock, Process
 from simulation.containerd_api import Channel
 from simulation.content import Containerd
+from simulation.footprint import observe
 from simulation.messages import serve
 from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, Udp
 from simulation.pulls import Log, Puller, PullError
@@ -64,6 +65,8 @@ class Run:
     timeline: list = field(default_factory=list)
     """Tuples of a time, a node, a text and whether it is a detail."""
     crashes: list = field(default_factory=list)
+    footprints: list = field(default_factory=list)
+    """The result of each `Observe`."""
     registry_bytes: int = 0
     needed_bytes: int = 0
     """The size of one copy of each blob that a pull began to download."""
@@ -209,6 +212,8 @@ class Cluster:
             case plan.RemoveCache():
                 self.caches.pop(event.registry, None)
                 self._write_hosts()
+            case plan.Observe():
+                self.result.footprints.append(await observe(self.network, event.duration, node.parts))
             case plan.NodeFault(kind="cpu busy"):
                 with trio.move_on_after(event.duration):
                     await node.compete_for_cpu(event.time_slice)
@@ -272,7 +277,7 @@ class SimulatedNode:
         self.clock_offset = settings.clock
         self._pulls = []
         self.process = Process(cluster.clock)
-        self._mirror, self._stopping, self._parts = trio.CancelScope(), trio.Event(), None
+        self._mirror, self._stopping, self.parts = trio.CancelScope(), trio.Event(), None
         self._is_running = trio.StrictFIFOLock()
         self._stops = 0
         stack.callback(lambda: [ingest.close() for ingest in self.containerd.ingests.values()])
@@ -346,13 +351,13 @@ class SimulatedNode:
                     parts = await build(self._config(), self._machine(), stack)
                     async with trio.open_nursery() as self._tasks:
                         status = await lifecycle.start(parts, self._stopping, self._tasks)
-                        self._parts = parts
+                        self.parts = parts
                         await self._stopping.wait()
                         await lifecycle.shut_down(parts, status, self._mirror)
             except Exception:  # noqa: BLE001 - the oracle reports it
                 self._cluster.result.crashes.append((self.number, traceback.format_exc()))
             finally:
-                self._parts = None
+                self.parts = None
 
     def _config(self):
         shared, own = self._cluster.directory, self._directory
@@ -396,8 +401,8 @@ class SimulatedNode:
         """Run a command of the admin socket, if the mirror is up."""
         HOST.set(self.host)
         PROCESS.set(self.process)
-        if self._parts is not None:
-            await DeclarationControl(self._parts.declarations).commands()[path](arguments)
+        if self.parts is not None:
+            await DeclarationControl(self.parts.declarations).commands()[path](arguments)
 
     async def compete_for_cpu(self, time_slice):
         rng = random.Random(f"{self._cluster.scenario.seed} {self.number} busy")  # the same in both runs

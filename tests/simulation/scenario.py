@@ -252,6 +252,15 @@ class RegistryFault(_Value):
 
 
 @value
+class Observe(_Value):
+    """Count the traffic between the mirrors for a while, and then the entries in one mirror's tables."""
+
+    at: float
+    node: int
+    duration: float
+
+
+@value
 class Scenario(_Value):
     nodes: tuple[Node, ...]
     images: tuple[Image, ...]

@@ -7,8 +7,8 @@ from simulation.cluster import Run
 from simulation.scenario import Scenario
 
 WRONG, FAILED, LATE, NO_COVER = "wrong image", "failed", "late", "no outage cover"
-COSTLY, CRASHED = "extra copies", "crashed"
-RULES = WRONG, FAILED, LATE, NO_COVER, COSTLY, CRASHED
+COSTLY, CRASHED, GROWS = "extra copies", "crashed", "keeps growing"
+RULES = WRONG, FAILED, LATE, NO_COVER, COSTLY, CRASHED, GROWS
 
 EXCEPTIONS = EXCEPTED, EXCEPTED_COST = "late by a known exception", "extra copies by a known exception"
 """Over a limit, for a cause that docs/internals/late-pulls.md admits. Counted, but fails no search."""
