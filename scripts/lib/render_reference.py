@@ -22,6 +22,7 @@ from pathlib import Path
 from types import ModuleType
 
 import click
+import limits
 import yaml
 from prometheus_client import REGISTRY
 from prometheus_client.metrics import MetricWrapperBase
@@ -61,28 +62,6 @@ DOCUMENTS = {
     "Overview": "`/api/cluster.json`",
 }
 """Where a JSON document appears, unless it has the name of its command."""
-
-LIMITS = [
-    ("members, including departed ones", "swim", "max_members", "the longest-departed is evicted"),
-    ("relayed pings", "swim", "max_relays", "the requester's other relays respond"),
-    ("outgoing push-pulls", "swim", "max_push_pulls", "queued"),
-    ("incoming push-pulls", "membership", "MAX_SERVED_PUSH_PULLS", "queued"),
-    ("inbound peer connections", "net.wire", "LIMITS.max_connections", "an idle one is closed, if any"),
-    ("request nonces", "net.wire", "MAX_NONCES", "503"),
-    ("request nonces per sender", "net.wire", "MAX_NONCES_PER_SENDER", "503"),
-    ("datagram senders", "net.wire", "MAX_SENDERS", "the least recent is evicted"),
-    ("cluster keys", "net.wire", "MAX_KEYS", "refused"),
-    ("directory records", "routing.directory", "MAX_RECORDS", "dropped, so lookups miss holders"),
-    ("advertised blobs and tags", "routing.directory", "MAX_OWN_RECORDS", "not advertised"),
-    ("blobs with a coordinated download", "swarm", "MAX_ROLLOUTS", "the least recent is forgotten"),
-    ("bytes of pieces in memory", "swarm", "MEMORY_BUDGET", "the windows shrink"),
-    ("declared outages and the pause", "membership", "MAX_TOPICS", "an ended outage is evicted"),
-    ("images listed by `images`", "diagnostics.cluster", "MAX_IMAGES", "the list is truncated"),
-    ("other nodes' images tracked for warming", "replication.spares", "MAX_HEARD", "one is forgotten"),
-    ("queued prefetches", "replication", "MAX_JOBS", "refused as `busy`"),
-    ("bytes of a manifest", "oci", "MAX_MANIFEST_BYTES", "not shared"),
-]
-"""The limits that an operator can meet: subject, package, constant, and what happens at the limit."""
 
 
 @functools.cache
@@ -264,21 +243,24 @@ def ports() -> str:
     return table(("port", "address", "purpose", "chart value"), rows)
 
 
-def limits() -> str:
+def limit_table(entries: Iterable[tuple[str, str, str, str]]) -> str:
     def value_of(package: str, name: str) -> int:
         inside = [one for one in modules() if one.__name__.startswith(f"spegel_gossip.{package}")]
         having = [one for one in (*inside, SwimConfig()) if hasattr(one, name.partition(".")[0])]
         values = set(map(operator.attrgetter(name), having))
         if len(values) != 1:
-            sys.exit(f"{package} has {len(values)} values of {name}: correct `LIMITS` in {__file__}")
+            sys.exit(f"{package} has {len(values)} values of {name}: correct scripts/lib/limits.py")
         return values.pop()
 
-    rows = [(subject, f"{value_of(package, name):,}", result) for subject, package, name, result in LIMITS]
+    rows = [(subject, f"{value_of(package, name):,}", result) for subject, package, name, result in entries]
     return table(("per node", "limit", "beyond it"), rows)
 
 
 TABLES = {
-    one.__name__: one for one in (commands, flags, settings, metrics, json_keys, chart_values, ports, limits)
+    one.__name__: one for one in (commands, flags, settings, metrics, json_keys, chart_values, ports)
+} | {
+    f"limits_{name.lower()}": functools.partial(limit_table, getattr(limits, name))
+    for name in ("NAMES", "COPIES", "OTHERS")
 }
 
 
