@@ -216,7 +216,7 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
     if _head_start(pull, mirror) and not record:
         return (
             "the node's mirror was not running yet, or has restarted since",
-            "hold pods back on new nodes with the chart's startupTaint.enabled",
+            "hold pods back on new nodes with the chart's startupTaint.addToNewNodes",
         )
     if mirror.absence:
         return mirror.absence, f"see `{PROGRAM} doctor`"
