@@ -147,8 +147,10 @@ def wait_for_nodes(
 def _print_remedy(nodes: Sequence[str], remedy: str) -> None:
     first, *others = nodes
     likewise = ", and each of the others with its name in that place" if others else ""
-    print_line(f"Pulls still work there. Once {first} is up, clean it with this command{likewise}:", err=True)
+    print_line(f"Once {first} is up, clean it with this command{likewise}:", err=True)
     print_line(f"  {remedy.replace(NODE_PLACEHOLDER, first)}", err=True)
+    # The command must not come last, where Helm 4 appends a quotation mark.
+    print_line("Until then, pulls work there as they do without the mirror.", err=True)
 
 
 def _describe_delay(listed: set[str], cleaned: set[str]) -> str:

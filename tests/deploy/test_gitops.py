@@ -1,6 +1,7 @@
 """The chart under `kubectl apply`, Flux and Argo CD. tests/kube/test_plain_render.py applies it."""
 
 import json
+import shlex
 
 import kubernetes_validate
 import pytest
@@ -102,3 +103,20 @@ def test_only_a_cleanup_while_installed_keeps_a_pause(render):
         return {"name": "SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS", "value": "true"} in variables
 
     assert (keeps(), keeps("--set=cleanup.whileInstalled=true")) == (False, True)
+
+
+def test_the_command_for_a_node_that_was_down_survives_helm_4s_quoting(render):
+    values = "--set=imagePullSecrets[0].name=pull,hostNetwork=false,cleanup.removeState=true"
+    objects = render(values, "--values=deploy/platforms/kubeadm.yaml")
+    (wait,) = (one for one in objects if one["metadata"]["name"].startswith(f"{CLEANUP}-wait"))
+    command = wait["spec"]["template"]["spec"]["containers"][0]["env"][-1]["value"]
+
+    job = yaml.safe_load(shlex.split(command.replace("<node>", "n3"))[1])
+
+    assert not set(command) & set('"\\\n')
+    kubernetes_validate.validate(job, "1.34.0", strict=True)
+    pod, hook = job["spec"]["template"]["spec"], cleanup_pod(objects)
+    assert pod["nodeName"] == "n3"
+    assert (pod["volumes"], pod["imagePullSecrets"]) == (hook["volumes"], hook["imagePullSecrets"])
+    assert pod["containers"][0]["volumeMounts"] == hook["containers"][0]["volumeMounts"]
+    assert "--remove-state" in pod["containers"][0]["args"]

@@ -111,12 +111,16 @@ def test_the_uninstall_names_a_dead_node_and_the_command_that_cleans_it(cluster,
     dead = cluster.nodes[-1]
     dead.machine.power_off()
 
-    output = cluster.shell(f"{command('docs/tasks/uninstall.md', 'helm uninstall')} 2>&1")
+    try:
+        output = cluster.shell(f"{command('docs/tasks/uninstall.md', 'helm uninstall')} 2>&1")
+    finally:
+        cluster.start_nodes([dead])
 
+    output = output.replace(r"\n", "\n")  # Helm 4 prints the hook's log as one line
     assert "2 nodes are cleaned" in output
     assert f"may still name the mirror: {dead.name}\n" in output
-    cluster.start_nodes([dead])
     release.wait_gone()
     assert release.changed_nodes() == [dead.name]
-    assert "cleanup is done" in cluster.shell(output.partition("this command:\n")[2].splitlines()[0])
-    assert not list(dead.machine.path(dead.runtime.hosts.parent).glob("certs.d:"))
+    cluster.shell(output.partition("this command:\n")[2].splitlines()[0])
+    assert release.changed_nodes() == []
+    assert not dead.machine.path(Path(f"{dead.runtime.hosts}:")).exists()

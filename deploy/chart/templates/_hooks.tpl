@@ -131,23 +131,29 @@ template:
     type: DirectoryOrCreate
 {{- end }}
 
-{{/* The command that cleans the node <node> after the uninstall, when neither the release nor its values are left. */}}
+{{/*
+The command that cleans the node <node> after the uninstall, when neither the release nor its values are left.
+Helm 4 prints a hook's log with every double quote escaped, so the Job is written as YAML that needs none.
+*/}}
 {{- define "spegel-gossip.cleanupCommand" -}}
 {{- $settings := .Values.spegelGossip }}
-{{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
-{{- $image := include "spegel-gossip.image" . }}
 {{- $args := list "cleanup" "node" "--remove-content" (print "--containerd-address=" $settings.containerdSock) }}
 {{- with $settings.containerdNamespace }}{{ $args = append $args (print "--containerd-namespace=" .) }}{{ end }}
 {{- /* The pod has no $(ADDRESS), and the cleanup listens nowhere. */}}
 {{- range include "spegel-gossip.cleanupArgs" . | fromYamlArray }}
 {{- if not (contains "$(ADDRESS)" .) }}{{ $args = append $args . }}{{ end }}
 {{- end }}
-{{- $container := dict "name" "cleanup" "image" $image "imagePullPolicy" .Values.image.pullPolicy "args" $args
-  "securityContext" (include "spegel-gossip.securityContext" . | fromYaml)
+{{- $container := dict "name" "cleanup" "image" (include "spegel-gossip.image" .) "imagePullPolicy" .Values.image.pullPolicy
+  "args" $args "securityContext" (include "spegel-gossip.securityContext" . | fromYaml)
   "volumeMounts" (include "spegel-gossip.cleanupMounts" . | fromYamlArray) }}
-{{- $spec := dict "nodeName" "<node>" "tolerations" (list (dict "operator" "Exists")) "containers" (list $container)
-  "volumes" (include "spegel-gossip.cleanupVolumes" . | fromYamlArray) }}
-{{- with .Values.imagePullSecrets }}{{ $_ := set $spec "imagePullSecrets" . }}{{ end }}
-{{- $overrides := dict "spec" $spec | toRawJson | replace "'" `'"'"'` }}
-{{- printf "kubectl run %s --namespace=%s --image=%s --restart=Never --attach --rm --overrides='%s'" $name (include "spegel-gossip.namespace" .) $image $overrides }}
+{{- $pod := dict "nodeName" "<node>" "restartPolicy" "Never" "tolerations" (list (dict "operator" "Exists"))
+  "containers" (list $container) "volumes" (include "spegel-gossip.cleanupVolumes" . | fromYamlArray) }}
+{{- with .Values.imagePullSecrets }}{{ $_ := set $pod "imagePullSecrets" . }}{{ end }}
+{{- $job := dict "apiVersion" "batch/v1" "kind" "Job"
+  "metadata" (dict "generateName" (printf "%s-cleanup-" (include "spegel-gossip.fullname" . | trunc 48)))
+  "spec" (dict "ttlSecondsAfterFinished" 30 "template" (dict "spec" $pod)) }}
+{{- $yaml := regexReplaceAll `"([A-Za-z/<-][\w./:@=>-]*)"` (toRawJson $job | replace `":` `": `) "${1}" | replace "'" `'"'"'` }}
+{{- $kubectl := print "kubectl --namespace=" (include "spegel-gossip.namespace" .) }}
+{{- /* Without the tag, kubectl would take the text for JSON. */}}
+{{- printf "echo '!!map %s' | %s create -f - -o name | xargs %s wait --for=condition=complete --timeout=2m" $yaml $kubectl $kubectl }}
 {{- end }}

@@ -80,7 +80,7 @@ def test_a_node_that_is_down_is_named_at_once_with_its_command(capsys, monkeypat
 
     lines = capsys.readouterr().err.splitlines()
     assert lines[0].endswith("may still name the mirror: down")
-    assert lines[-1] == "  clean down now"
+    assert lines[-2] == "  clean down now"
 
 
 def test_a_node_that_is_still_pulling_the_image_is_waited_for():
