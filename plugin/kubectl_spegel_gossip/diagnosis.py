@@ -190,6 +190,8 @@ def describe_missing(secrets: Sequence[str]) -> tuple[str, str]:
 
 
 def _remedy_for(error: str, *, otherwise: str) -> str:
+    if error.endswith("403 Forbidden"):
+        return f"{_CHECK_LOGIN}, and whether the registry or a firewall blocks the node's address"
     if _DENIED.search(error):
         return _CHECK_LOGIN
     return "check the image name, and that it has been pushed" if error.endswith("not found") else otherwise

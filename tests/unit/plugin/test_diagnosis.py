@@ -160,6 +160,10 @@ def test_a_ban_outranks_a_missing_pull_secret():
     assert (found.reason, found.remedy) == (banned.summary, banned.remedy)
 
 
+def test_a_403_that_the_mirror_does_not_explain_may_also_be_a_ban():
+    assert "blocks the node's address" in why([failed(1, "403 Forbidden")], state=BACKING_OFF).remedy
+
+
 def test_a_failure_that_the_mirror_cannot_repeat_has_the_kubelets_error():
     found = why([PULLING, failed(1, "401 Unauthorized")], {"unfinished": 30.0}, state=BACKING_OFF)
 
