@@ -14,6 +14,8 @@ from urllib.parse import urlencode
 from kube.objects import is_rolled_out
 from kubelab.cluster import KubeCluster, holds_yet
 from kubelab.node import KubeNode
+from lab.images import Artifact
+from lab.once import assert_sent_once
 from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 from lab.registry import HOST
 
@@ -198,6 +200,16 @@ class Release:
     def leases(self) -> list[dict[str, Any]]:
         """The fetch leases that each node reports having granted."""
         return [self._admin(node, "/leases") for node in self._cluster.nodes]
+
+    def assert_sent_once(self, image: Artifact) -> None:
+        """Assert that the registry sent one copy of an image's last layer, which must be over 16 MiB.
+
+        A first herd may fetch smaller layers again, to measure the registry.
+        """
+        layer = Artifact((), image.blobs[-1:])
+        sent = self._cluster.registry.blob_bytes(layer)
+        assert sent >= image.blobs[-1].size
+        assert_sent_once(layer, sent, self.leases())
 
     def health(self, node: KubeNode) -> dict[str, Any]:
         """The result of `doctor --cluster` on a node."""

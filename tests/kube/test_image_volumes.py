@@ -8,7 +8,8 @@ from kubelab.programs import program
 from kubelab.runtime import PAUSE_IMAGE
 from lab.images import MIB
 
-pytestmark = pytest.mark.matrix
+# Kubernetes has image volumes by default from 1.35, and the lab's kubeadm is older.
+pytestmark = [pytest.mark.matrix, pytest.mark.only_on("k3s")]
 
 
 def pod_with_volume(name, reference, node):

@@ -6,7 +6,6 @@ from kubelab.archives import program_image
 from kubelab.cluster import KubeCluster
 from kubelab.programs import program
 from lab.images import MIB, Artifact
-from lab.once import assert_sent_once
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 
@@ -34,7 +33,7 @@ def test_every_module_can_be_imported_in_the_image(cluster: KubeCluster, release
 def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
     cluster: KubeCluster, release: Release
 ) -> None:
-    image = app(7, 17 * MIB)  # a first herd may spend a layer of up to 16 MiB on measuring the registry
+    image = app(7, 17 * MIB)
     reference = cluster.push(image, "team/herd", "v1")
     # Slow enough that all kubelets request the image before the first download finishes.
     cluster.registry.namespace.limit_bandwidth(HERD_MEGABITS)
@@ -44,8 +43,7 @@ def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
     release.wait_rolled_out("herd", len(cluster.nodes))
 
     requests = cluster.registry.requests()
-    assert cluster.registry.blob_bytes() >= image.blobs[-1].size
-    assert_sent_once(image, cluster.registry.blob_bytes(), release.leases())
+    release.assert_sent_once(image)
     assert {one.client for one in requests} <= {node.address for node in cluster.nodes}
     cluster.kubectl("delete", "daemonset/herd", "--wait=false")
 

@@ -16,7 +16,6 @@ from kubelab.programs import program
 from lab.built import image_archive
 from lab.images import MIB
 from lab.node import MIRROR_PORT
-from lab.once import assert_sent_once
 from lab.process import CommandError, wait_until
 
 INSTALL = command("README.md", "scripts/install")
@@ -62,7 +61,7 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
         assert {pod["spec"]["nodeName"] for pod in cluster.get("pods")["items"]} == {"n1", "n2", "n3"}
         sent = cluster.registry.blob_bytes(image)
         print(release.describe(), f"{sent / sum(blob.size for blob in image.blobs):.2f} copies")  # noqa: T201
-        assert_sent_once(image, sent, release.leases())
+        release.assert_sent_once(image)
 
         assert_mistakes_show_their_cause(cluster, first)
 

@@ -10,7 +10,6 @@ from kubelab.archives import program_image
 from kubelab.cluster import ROOT
 from kubelab.programs import program
 from lab.images import MIB
-from lab.once import assert_sent_once
 from lab.process import run
 from lab.registry import HOST
 
@@ -61,12 +60,15 @@ def test_the_tutorial_works_as_written(cluster, request):
     reader.install_plugin()
     assert reader.run("members").count(" alive ") >= 3
 
+    # A registry on the same machine can be faster than a peer, and a pull then rightly leaves the peer.
+    cluster.registry.namespace.limit_bandwidth(100)
     cluster.shell(code_block(PAGE, "kubectl apply"))
     assert re.search(r"shop/web:v1 .* linux/amd64 +2\b", reader.run("images"))
     sources = reader.run("why web-0") + reader.run("why web-1")
     assert "from the registry" in sources
     assert re.search(r"from n\d", sources)
-    assert_sent_once(image, cluster.registry.blob_bytes(image), release.leases())
+    release.assert_sent_once(image)
+    cluster.registry.namespace.lift_bandwidth_limit()
 
     cluster.registry.stop()
     cluster.shell(code_block(PAGE, "kubectl scale"))
