@@ -330,7 +330,7 @@ def _check_layers(configuration: Configuration, known: RegistrySettings, *, keep
     return Check.LAYERS_KEPT.fail(
         "containerd discards layers after unpacking them, so this node has none to serve",
         f"remove --no-keep-layers, or {_describe_edits(edits, configuration.target)}. "
-        "To restore a discarded layer, remove every image that uses it (`crictl rmi`), then pull again",
+        "To restore an image's discarded layers, run `ctr -n k8s.io content fetch REPOSITORY@DIGEST`",
     )
 
 
