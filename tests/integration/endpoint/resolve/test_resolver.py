@@ -15,8 +15,10 @@ from fakes.memory_store import MemoryStore
 from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
+from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.endpoint.decline import Decliner
-from spegel_gossip.endpoint.resolve import upstreams
+from spegel_gossip.endpoint.resolve import probe_runner, upstreams
+from spegel_gossip.endpoint.resolve.access import Access
 from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
@@ -606,6 +608,42 @@ async def test_an_anonymous_200_keeps_overruling_an_import(start):
 
     for mirror.outcome in (ProbeOutcome.FOUND, ProbeOutcome.THROTTLED, ProbeOutcome.DENIED):
         assert await mirror.resolve() == 404
+
+
+async def test_the_holder_of_an_import_learns_when_the_registry_gains_and_loses_its_name(start):
+    holder, other = await start(), await start("b")
+    await holder.add(OLD)
+    access = Access(holder.node.lookup.facts, holder._endpoints_of)
+    for other.outcome, kind in ((ProbeOutcome.FOUND, "listed"), (ProbeOutcome.NOT_FOUND, "unlisted")):
+        with trio.fail_after(20):
+            while [key.kind for key, _ in holder.node.lookup.facts.shared(str(NAME))][-1:] != [kind]:
+                await other.resolve()
+                await trio.sleep(0.05)
+        assert await access.is_listed(NAME) == (kind == "listed")
+
+
+async def test_an_import_is_not_served_for_lack_of_room_for_a_probe(start, monkeypatch):
+    mirror = await start()
+    mirror.outcome = ProbeOutcome.FOUND
+    await mirror.add(OLD)
+    monkeypatch.setattr(probe_runner, "MAX_PROBES", 0)
+
+    assert await mirror.resolve() == 404
+
+
+async def test_the_holder_of_an_old_image_reports_where_its_tag_has_moved(start):
+    a, b = await start(), await start("b")
+    inventory = ImageInventory(a.store, ContentFilter(), current=a.resolver.catalog.current)
+    await a.pull(OLD)
+    await inventory.on_content(ImageChanged(NAME, old := Digest.parse(OLD.root.digest), 0))
+    (before,) = await inventory.images()
+
+    await b.pull(ARM)
+    await until_true(lambda: a.resolver.catalog.current(NAME, old)[0] != old)
+
+    (after,) = await inventory.images()
+    assert (before.moved_to, after.moved_to) == ("", ARM.root.digest)
+    assert after.tag_version > before.tag_version > 0
 
 
 @pytest.mark.parametrize("reason", ["import", "outage", "policy"])
