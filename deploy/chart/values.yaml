@@ -101,7 +101,7 @@ spegelGossip:
   # in an upgrade removes the entries.
   containerdMirrorAdd: true
   # -- Make containerd 2.2 and later read hosts.toml with their default config_path, through a symbolic link. Mounts the
-  # parent of the hosts directory read-write (docs/reference/containerd.md).
+  # parent of the hosts directory read-write (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them. On by default.
   keepLayers: null

@@ -1,4 +1,4 @@
-# spegel-gossip under Argo CD 2.10 or later (docs/install/gitops.md#argo-cd). Replace the URL, the platform and the image,
+# spegel-gossip under Argo CD 2.10 or later (docs/install/helm.md#argo-cd). Replace the URL, the platform and the image,
 # and create the Secret spegel-gossip-key first.
 apiVersion: argoproj.io/v1alpha1
 kind: Application

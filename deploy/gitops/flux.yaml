@@ -1,4 +1,4 @@
-# spegel-gossip under Flux (docs/install/gitops.md#flux). Replace the URL, the platform and the image.
+# spegel-gossip under Flux (docs/install/helm.md#flux). Replace the URL, the platform and the image.
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -1,4 +1,4 @@
-"""A k3s that grows from one node to three and loses the first (docs/platforms/k3s.md)."""
+"""A k3s that grows from one node to three and loses the first (docs/platforms.md)."""
 
 import shutil
 import time
@@ -31,7 +31,7 @@ def growing(new_cluster) -> Iterator[KubeCluster]:
 
 
 def exported(node: KubeNode, path: Path) -> Path:
-    """The images that a new node needs before its mirror runs (docs/platforms/k3s.md)."""
+    """The images that a new node needs before its mirror runs (docs/platforms.md)."""
     inside = Path("/var/lib/rancher/node-images.tar")
     node.ctr("images", "export", "--local", str(inside), PAUSE_IMAGE, IMAGE)
     shutil.copy(node.machine.path(inside), path)

@@ -1,7 +1,7 @@
 """Reads the registry settings from containerd's configuration, as each release interprets them.
 
 containerd 2.x moved the settings to a new table. It migrates the old table if the file's `version` is
-older than its own format. docs/reference/containerd.md summarises the rules.
+older than its own format. docs/reference/hosts-toml.md summarises the rules.
 """
 
 from __future__ import annotations
