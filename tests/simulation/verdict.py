@@ -11,7 +11,7 @@ COSTLY, CRASHED, GROWS = "extra copies", "crashed", "keeps growing"
 RULES = WRONG, FAILED, LATE, NO_COVER, COSTLY, CRASHED, GROWS
 
 EXCEPTIONS = EXCEPTED, EXCEPTED_COST = "late by a known exception", "extra copies by a known exception"
-"""Over a limit, for a cause that docs/internals/late-pulls.md admits. Counted, but fails no search."""
+"""Over a limit, for a cause that `simulation.exceptions` lists. Counted, but fails no search."""
 
 
 @dataclass(frozen=True)
