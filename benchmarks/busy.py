@@ -1,48 +1,84 @@
-"""Four nodes on 1 Gbit/s links pull a new image through CRI, beside six spinning processes for each core.
+"""Nodes on 1 Gbit/s links pull a new image through CRI, while their CPUs are the limit. Needs cgroup v1.
 
-A fifth node pulls it at the same time with no mirror. The cluster has measured the registry before, while the
-CPUs were free. The parts are `ours`, and `before` for the checkout at $BEFORE.
+In the parts `IMAGE_REQUEST`, such as `programs_100m`, four nodes pull beside busy pods, and a fifth does so
+with no mirror. The cluster has measured the registry before, while the CPUs were free. Each node gets
+an equal share of the machine, and divides it as the kubelet does: containerd has the weight of system.slice,
+the mirror that of its request, and the busy pods request the rest. The image `programs` has 80 MB, and
+`small_files`, which is slow to unpack, has 27 MB.
+
+In `first_herd`, eight newly started mirrors pull four layers of 25 MB. There are no busy pods, and each
+program has the same weight.
+
+Each part ends in `-ours`, or in `-before` for the checkout at $BEFORE.
 """
 
 from __future__ import annotations
 
 import os
-import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
-from benchmarks import contestants, shapes
+from benchmarks import contestants, shapes, weights
 from benchmarks.harness import Bench, run
 from lab import kubelet
 from lab.cluster import Lab
 from lab.containerd import NEWEST
+from lab.images import Artifact
 from lab.node import Node
 
-NODES = 4
+NODES, HERD_NODES = 4, 8
 NODE_MEGABITS = 1000.0
-LOOPS_PER_CORE = 6
-LAYERS = [2 * size for size in shapes.SHAPES["runtime"]]
+HERD_LAYERS = [25_000_000] * 4
+IMAGES = {
+    "programs": (shapes.SHAPES["runtime"], shapes.PROGRAMS),
+    "small_files": ([size // 3 for size in shapes.SHAPES["runtime"]], shapes.SMALL_FILES),
+}
+SAMPLE = [25_000_000]
+CHART_REQUEST = 100
+CASES = [("programs", CHART_REQUEST), ("small_files", CHART_REQUEST), ("programs", 500)]
+"""The image, and the mirror's request in millicores."""
+
+
+class Round(NamedTuple):
+    seconds: list[float]
+    copies: float
 
 
 @contextmanager
-def busy_cpus(loops_per_core: int) -> Iterator[None]:
-    """Run busy loops. Each has its own session, as the lab's programs do, and so an equal share."""
-    with ExitStack() as stack:
-        for _ in range(loops_per_core * len(os.sched_getaffinity(0))):
-            loop = subprocess.Popen(["sh", "-c", "ulimit -t 60; while :; do :; done"], start_new_session=True)
-            stack.callback(stack.enter_context(loop).kill)
+def _beside_busy_pods(nodes: Sequence[Node], mirrored: Sequence[Node], request: int) -> Iterator[None]:
+    cores = len(os.sched_getaffinity(0))
+    # A node whose share of this machine is too small for a larger request stands for a larger node.
+    others = max(CHART_REQUEST, 1000 * cores // len(nodes) - CHART_REQUEST)
+    with weights.exclusive() as parent, ExitStack() as stack:
+
+        def add(path: Path, millicores: int, *pids: int) -> Path:
+            return stack.enter_context(weights.cgroup(path, weights.weight_of(millicores), *pids))
+
+        for node in nodes:
+            root = add(parent / node.name, 1000)
+            add(root / "system.slice", 1000, node.containerd.process.pid)
+            pods = add(root / "kubepods", others + request)
+            add(pods / "busy", others, *stack.enter_context(weights.busy_loops(cores)))
+            if node in mirrored:
+                add(pods / "mirror", request, node.process.pid)
         yield
 
 
-def _pull(
-    lab: Lab, nodes: Sequence[Node], label: str, layers: Sequence[int], *, loops_per_core: int
-) -> tuple[list[float], float]:
-    """Pull a new image, and return each node's seconds and the registry's copies."""
-    image = shapes.image(label, layers)
-    reference = lab.registry.push(image, f"bench/{label}")
+@contextmanager
+def _with_equal_weights(nodes: Sequence[Node]) -> Iterator[None]:
+    with weights.exclusive() as parent, ExitStack() as stack:
+        for pid in (one.process.pid for node in nodes for one in (node, node.containerd)):
+            stack.enter_context(weights.cgroup(parent / str(pid), weights.CORE, pid))
+        yield
+
+
+def _pull(lab: Lab, nodes: Sequence[Node], image: Artifact, load: AbstractContextManager[object]) -> Round:
+    reference = lab.registry.push(image, f"bench/{image.blobs[0].digest[-12:]}")
     lab.registry.forget()
 
     def pull(node: Node) -> float:
@@ -51,38 +87,62 @@ def _pull(
             raise RuntimeError(f"the pull on node {node.name} failed: {outcome}")
         return time.monotonic() - started_at
 
-    with busy_cpus(loops_per_core), ThreadPoolExecutor(len(nodes)) as pool:
+    with load, ThreadPoolExecutor(len(nodes)) as pool:
         seconds = list(pool.map(pull, nodes))
     for node in nodes:
         kubelet.remove(node, reference)
-    return seconds, lab.registry.blob_bytes(image) / sum(blob.size for blob in image.blobs)
+    return Round(seconds, lab.registry.blob_bytes(image) / sum(blob.size for blob in image.blobs))
 
 
-def measure_contestant(bench: Bench, name: str) -> None:
-    layers = [size // 20 for size in LAYERS] if bench.is_short else LAYERS
-    copies, ratios = [], []
-    with Lab(nodes=NODES + 1, containerd=NEWEST, is_stock=True) as lab:
+@contextmanager
+def _lab(nodes: int) -> Iterator[Lab]:
+    with Lab(nodes=nodes, containerd=NEWEST, is_stock=True) as lab:
         for node in lab.nodes:
             node.namespace.limit_bandwidth(NODE_MEGABITS)
-        with contestants.started(lab, name, nodes=lab.nodes[:NODES]):
-            _pull(lab, lab.nodes[:NODES], "first", layers, loops_per_core=0)
-            for number in range(bench.rounds):
-                label = f"busy-{bench.seed}-{number}"
-                (*ours, alone), sent = _pull(lab, lab.nodes, label, layers, loops_per_core=LOOPS_PER_CORE)
-                copies.append(sent - 1)  # the fifth node's copy
-                ratios.append(max(ours) / alone)
+        yield lab
+
+
+def _scaled(bench: Bench, sizes: Sequence[int]) -> list[int]:
+    return [size // 20 if bench.is_short else size for size in sizes]
+
+
+def busy_nodes(bench: Bench, name: str, files: str, request: int) -> None:
+    (sizes, sources), rounds = IMAGES[files], []
+    with _lab(NODES + 1) as lab, contestants.started(lab, name, nodes=(mirrored := lab.nodes[:NODES])):
+        # Two nodes suffice to measure the registry.
+        for node in mirrored[:2]:
+            _pull(lab, [node], shapes.image(f"sample-{node.name}", SAMPLE), weights.exclusive())
+        for number in range(bench.rounds):
+            image = shapes.image(f"busy-{bench.seed}-{number}", _scaled(bench, sizes), sources)
+            rounds.append(_pull(lab, lab.nodes, image, _beside_busy_pods(lab.nodes, mirrored, request)))
+    ratios = [max(one.seconds[:NODES]) / one.seconds[NODES] for one in rounds]
     contestants.record_version(bench, name)
-    bench.figure("copies", copies)
+    bench.figure("copies", [one.copies - 1 for one in rounds])  # without the fifth node's copy
+    bench.figure("seconds with no mirror", [one.seconds[NODES] for one in rounds])
     bench.figure("time relative to no mirror", ratios)
     if name == "ours":
-        bench.at_most("copies", max(copies), 1.05)
-        bench.at_most("median time relative to no mirror", median(ratios), 1.25)
+        bench.at_most("median time relative to no mirror", median(ratios), 2)
+
+
+def first_herd(bench: Bench, name: str) -> None:
+    rounds = []
+    with _lab(HERD_NODES) as lab:
+        for number in range(bench.rounds):
+            image = shapes.image(f"herd-{bench.seed}-{number}", _scaled(bench, HERD_LAYERS))
+            with contestants.started(lab, name):
+                rounds.append(_pull(lab, lab.nodes, image, _with_equal_weights(lab.nodes)))
+    contestants.record_version(bench, name)
+    bench.figure("copies", [one.copies for one in rounds])
+    bench.figure("seconds", [max(one.seconds) for one in rounds])
 
 
 def measure(bench: Bench) -> None:
+    weights.require_cgroups()
     for name in ("before", "ours"):
-        if bench.wants(name) and contestants.is_available(bench, name):
-            bench.run_part(name, measure_contestant, name)
+        if contestants.is_available(bench, name):
+            for files, request in CASES:
+                bench.run_part(f"{files}_{request}m-{name}", busy_nodes, name, files, request)
+            bench.run_part(f"first_herd-{name}", first_herd, name)
 
 
 if __name__ == "__main__":

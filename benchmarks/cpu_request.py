@@ -9,50 +9,34 @@ from __future__ import annotations
 
 import itertools
 import os
-import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
+from benchmarks import weights
 from benchmarks.harness import Bench, run
 from lab import images
-from lab.cgroups import own_cgroups
-from lab.cluster import Lab, missing_for_lab
+from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.images import MIB
 
 REQUESTS = {"idle": 0, "20m": 20, "100m": 100, "250m": 250}
 LAYERS = [10 * MIB] * 10
-CORE_WEIGHT = 100_000
-"""The weight of the contested core's cgroup, which keeps this machine's other processes off that core."""
-
-
-@contextmanager
-def _cgroup(path: Path, weight: int, pid: int | None = None) -> Iterator[Path]:
-    path.mkdir()
-    try:
-        (path / "cpu.shares").write_text(str(weight))
-        if pid is not None:
-            (path / "cgroup.procs").write_text(str(pid))
-        yield path
-    finally:
-        for member in (path / "cgroup.procs").read_text().split():
-            (own_cgroups()["cpu"] / "cgroup.procs").write_text(member)
-        path.rmdir()
 
 
 @contextmanager
 def held_to(millicores: int, pid: int) -> Iterator[None]:
     """Make the process compete for its core with a loop that has the rest of the core's weight."""
-    with ExitStack() as stack:
-        core = stack.enter_context(_cgroup(own_cgroups()["cpu"] / f"cpu-request-{pid}", CORE_WEIGHT))
-        stack.enter_context(_cgroup(core / "mirror", millicores or 1000, pid))
-        if millicores:
-            loop = stack.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
-            stack.callback(loop.kill)
-            os.sched_setaffinity(loop.pid, os.sched_getaffinity(pid))
-            stack.enter_context(_cgroup(core / "workload", 1000 - millicores, loop.pid))
+    with (
+        weights.exclusive() as parent,
+        weights.cgroup(parent / "core", weights.EXCLUSIVE) as core,
+        weights.cgroup(core / "mirror", weights.weight_of(millicores or 1000), pid),
+        weights.busy_loops(1 if millicores else 0) as loops,
+        weights.cgroup(core / "workload", weights.weight_of(1000 - millicores), *loops),
+    ):
+        for loop in loops:
+            os.sched_setaffinity(loop, os.sched_getaffinity(pid))
         yield
 
 
@@ -81,8 +65,7 @@ def pulls(bench: Bench, lab: Lab, seeds: Iterator[int], millicores: int) -> None
 
 def measure(bench: Bench) -> None:
     """Run all parts on one cluster."""
-    if reason := missing_for_lab() or (None if "cpu" in own_cgroups() else "cgroup v1 is missing"):
-        raise SystemExit(f"not run: {reason}")
+    weights.require_cgroups()
     with Lab(nodes=2, containerd=NEWEST) as lab:
         lab.start_nodes()
         for node in lab.nodes:

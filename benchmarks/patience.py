@@ -18,8 +18,8 @@ from functools import partial
 from itertools import count
 
 from benchmarks import contestants
-from benchmarks.busy import busy_cpus
 from benchmarks.harness import Bench, run
+from benchmarks.weights import busy_loops
 from e2e import herds
 from e2e.herds import Herd, HerdResult, Links
 from lab import images
@@ -32,6 +32,8 @@ MB = 1_000_000
 LAYERS = [10 * MB, 74 * MB, 2 * MB]
 LINK = 60
 """Mbit/s for each node and the registry. One download then takes 12 s."""
+
+BUSY_LOOPS = 16 * len(os.sched_getaffinity(0))
 
 FAST_LINK = 1_000
 """A rate that busy CPUs cannot keep up with."""
@@ -133,14 +135,14 @@ def registry_recovers(lab: Lab) -> HerdResult:
 def busy_herd(lab: Lab) -> HerdResult:
     _measure_registry(lab, FAST_LINK)
     herd = _new_herd(lab, LAYERS)
-    with busy_cpus(16):
+    with busy_loops(BUSY_LOOPS):
         return _pull(herd, lab.nodes)
 
 
 def busy_readers(lab: Lab) -> HerdResult:
     _measure_registry(lab, FAST_LINK)
     herd = _held(lab)
-    with busy_cpus(16):
+    with busy_loops(BUSY_LOOPS):
         return _pull(herd, lab.nodes[1:])
 
 

@@ -1,4 +1,4 @@
-"""Images with the layer sizes of well-known ones, made of this machine's programs and libraries."""
+"""Images with the layer sizes of well-known ones, made of this machine's files."""
 
 from __future__ import annotations
 
@@ -20,16 +20,19 @@ SHAPES = {
 }
 """Compressed layer sizes: nginx 1.31, node:22-slim, and 1/32 of PyTorch 2.1's CUDA runtime."""
 
-SOURCES = (Path("/usr/bin"), Path("/usr/lib"))
+PROGRAMS = (Path("/usr/bin"), Path("/usr/lib"))
+SMALL_FILES = (Path("/usr/include"), Path("/usr/share"))
+"""Headers, scripts and documents, which inflate further than programs, and take far longer to unpack."""
+
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
 
-def image(label: str, sizes: Sequence[int]) -> Artifact:
+def image(label: str, sizes: Sequence[int], sources: tuple[Path, ...] = PROGRAMS) -> Artifact:
     """Return an image that shares no layer or snapshot with an image of another label."""
-    return image_of(layers(label, sizes), label, "amd64")
+    return image_of(layers(label, sizes, sources), label, "amd64")
 
 
-def layers(label: str, sizes: Sequence[int]) -> list[tuple[Blob, str]]:
+def layers(label: str, sizes: Sequence[int], sources: tuple[Path, ...] = PROGRAMS) -> list[tuple[Blob, str]]:
     """Return layers of about the given sizes, with their diff IDs.
 
     A layer is two gzip members: a file that holds the label, and then the files that all images reuse.
@@ -38,7 +41,7 @@ def layers(label: str, sizes: Sequence[int]) -> list[tuple[Blob, str]]:
     made = []
     for number, size in enumerate(sizes):
         own = _tar_entry(f"label-{number}", label.encode())
-        plain, compressed = archive(size)
+        plain, compressed = archive(size, sources)
         diff_id = hashlib.sha256(own)
         diff_id.update(plain)
         blob = Blob.of(LAYER_GZIP, gzip.compress(own, mtime=0) + compressed)
@@ -46,11 +49,15 @@ def layers(label: str, sizes: Sequence[int]) -> list[tuple[Blob, str]]:
     return made
 
 
-@cache
-def archive(size: int) -> tuple[bytes, bytes]:
+def archive(size: int, sources: tuple[Path, ...] = PROGRAMS) -> tuple[bytes, bytes]:
     """Return a tar archive that compresses to about `size` bytes, and its gzipped form."""
+    return _archive(size, sources)
+
+
+@cache
+def _archive(size: int, sources: tuple[Path, ...]) -> tuple[bytes, bytes]:
     compressor = zlib.compressobj(level=4, wbits=zlib.MAX_WBITS | 16)
-    entries, compressed, files = [], bytearray(), _files()
+    entries, compressed, files = [], bytearray(), _files(sources)
     while len(compressed) < size:
         with next(files).open("rb") as file:
             entries.append(_tar_entry(f"{size}/{len(entries)}", file.read(size - len(compressed))))
@@ -59,8 +66,8 @@ def archive(size: int) -> tuple[bytes, bytes]:
     return b"".join([*entries, END_OF_ARCHIVE]), bytes(compressed)
 
 
-def _files() -> Iterator[Path]:
-    for source in cycle(SOURCES):
+def _files(sources: Sequence[Path]) -> Iterator[Path]:
+    for source in cycle(sources):
         paths = sorted(source.rglob("*"))
         yield from (path for path in paths if path.is_file() and not path.is_symlink())
 

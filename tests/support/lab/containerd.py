@@ -146,6 +146,13 @@ class Containerd:
         """The content store's directory."""
         return self.root / "io.containerd.content.v1.content"
 
+    @property
+    def process(self) -> Process:
+        """The running containerd process."""
+        if self._process is None:
+            raise RuntimeError("containerd was not started")
+        return self._process
+
     def begin_start(self) -> None:
         """Start containerd without waiting, so that several can start in parallel."""
         if self._process is not None:
@@ -169,14 +176,11 @@ class Containerd:
 
     def wait_ready(self) -> None:
         """Wait until containerd responds to ctr."""
-        process = self._process
-        if process is None:
-            raise RuntimeError("containerd was not started")
         wait_until(
             self.is_answering,
             what=f"containerd {self.build.version} to answer",
             logs=[self.log],
-            still_possible=process.is_running,
+            still_possible=self.process.is_running,
         )
 
     def start(self) -> None:
