@@ -8,8 +8,9 @@ takes most of the time.
 import math
 from dataclasses import replace
 
-from simulation.faults import faults_between, name_of, slow_nodes
+from simulation.faults import faults_between, name_of, slow_nodes, trials
 from simulation.network import MBIT
+from simulation.rollouts import SAMPLES, measuring_pulls
 from simulation.scenario import MB, ChangeRate, Corrupt, Push, Remove
 from simulation.timing import TRIAL_BYTES
 from simulation.verdict import COSTLY, EXCEPTED_COST, Finding
@@ -17,6 +18,7 @@ from simulation.verdict import COSTLY, EXCEPTED_COST, Finding
 TOLERANCE = 0.05
 COPIES_PER_FAULT = 2
 MIN_SIZE = MB
+MEASURING_SECONDS = 5
 RECOVERY_SECONDS = 10
 """For how long nodes avoid a peer that has failed."""
 
@@ -61,6 +63,12 @@ class _Rollout:
             yield Finding(EXCEPTED_COST, "finding out the registry's rate", text)
         elif copies <= limit + 1 and self._is_due_to_zones(judge, limit):
             yield Finding(EXCEPTED_COST, "zones share one uplink", text)
+        elif causes and copies < limit + self._zones() - 1 and self._copies_in_one_zone(judge) <= limit:
+            yield Finding(EXCEPTED_COST, "a fault costs each zone a copy", text)
+        elif (
+            copies <= limit + self._nodes_that_left_in_doubt() and self._copies_once_measured(judge) <= limit
+        ):
+            yield Finding(EXCEPTED_COST, "pulls leave for an unmeasured registry", text)
         else:
             pauses = [f"{name_of(one, None)} briefly" for one in self._faults]
             yield Finding(COSTLY, [*causes, *pauses, "no fault"][0], text)
@@ -106,12 +114,31 @@ class _Rollout:
 
     def _is_due_to_zones(self, judge, limit):
         """Return whether no node's uplink can feed every zone, and a single zone keeps the limit."""
-        nodes = self._scenario.nodes
-        zones, uplink = len({one.zone for one in nodes}), max(one.up or one.down for one in nodes)
-        if zones == 1 or uplink / zones >= self._registry_rate():
-            return False
-        one_zone = replace(self._scenario, nodes=tuple(replace(one, zone="") for one in nodes))
-        return judge(one_zone).copies_of(self._image) <= limit
+        zones, uplink = self._zones(), max(one.up or one.down for one in self._scenario.nodes)
+        return (
+            zones > 1 and uplink / zones < self._registry_rate() and self._copies_in_one_zone(judge) <= limit
+        )
+
+    def _zones(self):
+        return len({one.zone for one in self._scenario.nodes})
+
+    def _copies_in_one_zone(self, judge):
+        nodes = tuple(replace(one, zone="") for one in self._scenario.nodes)
+        return judge(replace(self._scenario, nodes=nodes)).copies_of(self._image)
+
+    def _nodes_that_left_in_doubt(self):
+        repository = self._image.name.partition(":")[0]
+        wins = trials(self._verdict.mirrored, repository=repository, cause="unmeasured", reason="trial_won")
+        return len({node for _, node in wins})
+
+    def _copies_once_measured(self, judge):
+        """Return the copies if two nodes measure the registry first, or infinity if they have tried to."""
+        scenario, first = self._scenario, measuring_pulls()
+        if self._image.registry != SAMPLES[0].registry or first[0] in scenario.events:
+            return math.inf
+        events = (*first, *(replace(one, at=one.at + MEASURING_SECONDS) for one in scenario.events))
+        images = tuple(dict.fromkeys([*SAMPLES, *scenario.images]))
+        return judge(replace(scenario, images=images, events=events)).copies_of(self._image)
 
     def _is_in_doubt(self):
         """Return whether a pull began before its own node or two others had measured the registry."""

@@ -25,6 +25,12 @@ def runtime_faults(scenario, pull):
     return [one for one in scenario.all(NodeFault) if one.node == pull.node and one.kind in kinds]
 
 
+def trials(run, **fields):
+    """Return the time and the node of each trial that a mirror has logged with these fields."""
+    wanted = {f"{key}={value}" for key, value in fields.items()}
+    return [(at, node) for at, node, text, _ in run.timeline if wanted <= set(text.split())]
+
+
 def slow_nodes(scenario):
     return [number for number, node in enumerate(scenario.nodes) if node != _like_the_best(node, scenario)]
 

@@ -259,6 +259,8 @@ class _Judge:
 
     def _uncovered(self):
         pull, end = self._pull, self._pull.at + 60
+        # A silent registry sends no error either, whatever else is wrong with it.
+        is_silent = any(one.kind == "silent" and overlap(one, pull.at, end) for one in self._registry_faults)
         for fault in self._registry_faults:
             is_plain = fault.node is None and fault.requests == "all" and fault.kind not in {"late", 429}
             lasts = fault.at <= pull.at and end <= fault.at + fault.duration
@@ -266,14 +268,18 @@ class _Judge:
                 for one in self._attempts:
                     if one.is_resolved_by_mirror and one.digest is None:
                         return f"the cluster resolves the name in an outage, but the pull fails ({one.error})"
-                allowed = 3 if fault.kind == "silent" else 2
+                allowed = 3 if is_silent else 2
                 has_failed = len(self._attempts) > allowed or self._attempts[-1].digest is None
-                if has_failed and pull.retries + 1 >= allowed and not self._waits_for_timeouts(fault):
+                if (
+                    has_failed
+                    and pull.retries + 1 >= allowed
+                    and not self._waits_for_timeouts(fault, is_silent)
+                ):
                     error = self._attempts[:allowed][-1].error
                     return f"the registry is down ({fault.kind}), and attempt {allowed} fails ({error})"
         return None
 
-    def _waits_for_timeouts(self, fault):
+    def _waits_for_timeouts(self, fault, is_silent):
         """Return whether containerd rightly tries first, and its timeouts outlast the run."""
         node, events = self._pull.node, self._scenario.events
         starts = [one.at + one.duration for one in self._scenario.all(NodeFault) if one.node == node]
@@ -286,9 +292,7 @@ class _Judge:
             self._pull.at - max([-self._scenario.age, *starts, *pulls]) <= CHECK_MEMORY + SPREAD_SECONDS
         )
         times_out = release_of(self._scenario.nodes[node].containerd) >= (2, 3)
-        return self._attempts[-1].ended_at == math.inf and (
-            is_checked or (fault.kind == "silent" and times_out)
-        )
+        return self._attempts[-1].ended_at == math.inf and (is_checked or (is_silent and times_out))
 
     def _is_held(self, down_at):
         """Return whether a working node has the tag's only candidate, which a pull has confirmed."""

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from simulation.cluster import Attempt, Run
+from simulation.copies import judge_copies
 from simulation.oracle import findings_of
 from simulation.pulls import Log, Read
 from simulation.registry import Catalog
@@ -133,6 +134,53 @@ def test_a_small_pull_may_queue_until_the_bound_of_a_large_one_beside_it(ends_at
     )
 
     assert rules_for(scenario, control, mirrored) == rules
+
+
+def logged(reason, *times):
+    return [(at, 0, f"repository=registry.test/app cause=unmeasured reason={reason}", True) for at in times]
+
+
+@pytest.mark.parametrize(
+    ("faults", "timeline", "seconds", "rules"),
+    [
+        ((RegistryFault(0, 429, 3),), logged("registry_failed", 2), 26, [EXCEPTED]),
+        ((RegistryFault(0, 429, 3),), logged("registry_failed", 2), 28, [LATE]),
+        ((), logged("registry_failed", 2), 26, [LATE]),
+        ((), logged("trial_won", 11, 12), 5.9, [EXCEPTED]),
+        ((), logged("trial_won", 11, 12), 6.1, [LATE]),
+        ((), logged("trial_won", 12), 5.9, [LATE]),
+    ],
+)
+def test_a_trial_excuses_only_the_wait_that_follows_it(faults, timeline, seconds, rules):
+    scenario = Scenario((Node(),), (OLD,), (Pull(10, 0, OLD.name), *faults), age=0)
+    attempts = [
+        Attempt(10, 10 + seconds, OLD_DIGEST, "", log=Log(reads=[Read(1, 10, 50, 50)], queued=[(10, 12)]))
+    ]
+
+    assert rules_for(scenario, Run({0: gets(OLD_DIGEST)}), Run({0: attempts}, timeline=timeline)) == rules
+
+
+@pytest.mark.parametrize(
+    ("timeline", "copies", "once_measured", "rules"),
+    [
+        (logged("trial_won", 11), 0.9, 0, [EXCEPTED_COST]),
+        (logged("trial_won", 11), 0.9, 0.9, [COSTLY]),
+        (logged("trial_won", 11), 1.1, 0, [COSTLY]),
+        (logged("trial_lost", 11), 0.9, 0, [COSTLY]),
+    ],
+)
+def test_a_node_that_leaves_for_an_unmeasured_registry_may_cost_one_copy(
+    timeline, copies, once_measured, rules
+):
+    image = replace(OLD, layers=layers("app", 30 * MB), held_by=(1,))
+    scenario = Scenario((Node(),) * 2, (image,), (Pull(10, 0, image.name),))
+    first, second = (
+        Run({0: gets(OLD_DIGEST)}, timeline=timeline, fetched=Counter({image.layers[0]: one * image.size}))
+        for one in (copies, once_measured)
+    )
+    findings = judge_copies(Verdict(scenario, first, first), lambda other: Verdict(other, second, second))
+
+    assert [one.rule for one in findings] == rules
 
 
 def test_shrinking_leaves_only_what_the_failure_needs():

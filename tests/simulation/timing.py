@@ -6,19 +6,34 @@ Each exception in docs/internals/late-pulls.md excuses only the seconds that its
 import math
 from dataclasses import replace
 
-from simulation.faults import faults_between, overlap, registry_faults, runtime_faults, slow_nodes, without
-from simulation.scenario import ChangeRate, NodeFault, Pull
+from simulation.clock import BYTE_SECONDS
+from simulation.faults import (
+    faults_between,
+    overlap,
+    registry_faults,
+    runtime_faults,
+    slow_nodes,
+    trials,
+    without,
+)
+from simulation.scenario import ChangeRate, NodeFault, Pull, Push
 from simulation.verdict import LATE, success_at
 
 SLACK = 3
 REQUEST_CPU_SECONDS = 0.01
 """What a mirror that is short of CPU may spend on each request, if only to respond with 404."""
 
+UNDER_WAY_BYTES = 2 << 20
+"""What such a mirror may have to receive and pass on for a download, while that moves to the registry."""
+
 TRIAL_BYTES = 16 << 20
 """What a cluster may spend on finding out how fast a registry is."""
 
 STALL_SECONDS, LAST_RESORT_SECONDS = 10, 30
 """How long a pull that stays with slow peers waits for silent ones, and one that the cluster resolved."""
+
+CATCH_UP_SECONDS = 1
+"""How long the other pulls of a repository wait after a trial."""
 
 HERD_SECONDS, CLEAR_RATIO = 1, 5
 """Pulls that start this close together relay pieces, and so notice a link that is this many times slower."""
@@ -54,6 +69,10 @@ class Timing:
             return max(delays, key=delays.get)
         if excess <= self._queued_seconds():
             return "containerd's queue"
+        if excess <= self._seconds_behind_other_trials():
+            return "another pull's trial on its node"
+        if self._is_due_to_moved_tag(judge):
+            return "a retry without mirrors gets a newer image"
         if excess <= self._unmeasured_gain(judge):
             return "the registry is faster than ever measured"
         if excess <= SLACK and self._needs_two_faults(judge):
@@ -108,7 +127,7 @@ class Timing:
         )
 
     def _own_delays(self):
-        pull, cpu = self._pull, self._scenario.nodes[self._pull.node].cpu
+        pull, node = self._pull, self._scenario.nodes[self._pull.node]
         hangs = [
             one
             for one in self._scenario.all(NodeFault)
@@ -116,9 +135,11 @@ class Timing:
         ]
         pulls = [self._verdict.mirrored.pulls[one] for one in (self._position, *self._concurrent_pulls())]
         requests = sum(len(one.log.paths) for attempts in pulls for one in attempts)
+        relays = min(node.slots, len({one.size for one in self._log.reads if one.size > UNDER_WAY_BYTES}))
+        cpu_seconds = requests * REQUEST_CPU_SECONDS + relays * UNDER_WAY_BYTES * 2 * BYTE_SECONDS
         return {
             "own mirror frozen": sum(overlap(one, pull.at, min(self._ended_at, 1e6)) for one in hangs),
-            "own mirror starved": requests * REQUEST_CPU_SECONDS / (cpu or math.inf),
+            "own mirror starved": cpu_seconds / (node.cpu or math.inf),
             "a pull that it escapes without mirrors": self._shared_seconds(),
         }
 
@@ -129,11 +150,47 @@ class Timing:
             return {"the cluster resolved the name": _seconds_of(reads, LAST_RESORT_SECONDS)}
         if dict(self._scenario.settings).get("bypass-slow-peers") == "false":
             return {"--no-bypass-slow-peers": _seconds_of(reads, STALL_SECONDS)}
+        if seconds := self._seconds_after_failed_trial():
+            return {"the registry failed a trial": seconds}
         is_unmeasured = self._verdict.mirrored.measured.get(self._position, set()) <= self._slow_peers()
         if is_unmeasured and not self._can_compare_links():
             costly = [one for one in reads if one.size > TRIAL_BYTES]
             return {"no cheap trial": _seconds_of(costly, STALL_SECONDS)}
         return {}
+
+    def _seconds_after_failed_trial(self):
+        """Return for how long the node read the image from peers, after a fault had failed a trial."""
+        events, faults = self._scenario.events, registry_faults(self._scenario, self._pull)
+        same = [at for at in self._concurrent_pulls() if events[at].name == self._pull.name]
+        attempts = [one for at in (self._position, *same) for one in self._verdict.mirrored.pulls[at]]
+        age = self._scenario.age  # reads are timed from the mirrors' start
+        reads = [(one.started_at - age, one.ended_at - age) for each in attempts for one in each.log.reads]
+        return _length(
+            (max(start, at, self._pull.at), min(end, at + LAST_RESORT_SECONDS))
+            for at in self._trials(reason="registry_failed")
+            if any(overlap(one, at - INSTANT, at) for one in faults)
+            for start, end in reads
+        )
+
+    def _seconds_behind_other_trials(self):
+        """Return the waits after all but the last of the trials that the node has won for this repository."""
+        wins = [at for at in self._trials(reason="trial_won") if self._pull.at < at <= self._ended_at]
+        return min(CATCH_UP_SECONDS * len(wins[:-1]), _length(self._log.queued))
+
+    def _trials(self, **fields):
+        found = trials(self._verdict.mirrored, repository=self._pull.name.partition(":")[0], **fields)
+        return [at for at, node in found if node == self._pull.node]
+
+    def _is_due_to_moved_tag(self, judge):
+        """Return whether the pull is compared with that of another image, and is on time beside its own."""
+        if len(self._control) == 1 or self._attempts[-1].digest in {None, self._control[-1].digest}:
+            return False
+        pushes = {one for one in self._scenario.all(Push) if one.image.name == self._pull.name}
+        pushes = {one for one in pushes if self._pull.at < one.at < math.inf}
+        return bool(pushes) and not self._is_late_in(judge(without(self._scenario, pushes)))
+
+    def _is_late_in(self, verdict):
+        return any((one.rule, one.position) == (LATE, self._position) for one in verdict.findings)
 
     def _can_compare_links(self):
         """Return whether one node's uplink is far slower than the links between this pull and another."""
@@ -178,9 +235,7 @@ class Timing:
         """Return whether several things are wrong, and none of them alone makes the pull late."""
         causes = {*slow_nodes(self._scenario), *self.active_faults()}
         return len(causes) > 1 and not any(
-            (finding.rule, finding.position) == (LATE, self._position)
-            for cause in causes
-            for finding in judge(without(self._scenario, causes - {cause})).findings
+            self._is_late_in(judge(without(self._scenario, causes - {cause}))) for cause in causes
         )
 
     def _bound(self, position):

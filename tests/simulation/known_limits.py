@@ -1,0 +1,102 @@
+"""Situations that may exceed the bound or the usual copies, each for a cause that the manual lists."""
+
+from dataclasses import replace
+
+from simulation.long_pulls import FAST, SIXTY, herd, measured
+from simulation.scenario import (
+    MB,
+    Image,
+    Node,
+    NodeFault,
+    Pull,
+    Push,
+    Registry,
+    RegistryFault,
+    Scenario,
+    layers,
+)
+
+PRIVATE = Image("registry.test/private:v1", layers("private", 8 * MB), is_private=True, held_by=(0,))
+retry_follows_a_failed_trial = Scenario(
+    (Node(up=2), Node()),
+    (PRIVATE,),
+    (RegistryFault(0, 429, 3, "blobs"), Pull(0.3, 1, PRIVATE.name, has_login=True)),
+    (Registry(has_logins=True),),
+)
+
+EVEN = Image(
+    "registry.test/app:v0",
+    layers(
+        "i0-", *(100 * one for one in (22564, 21140, 18196, 22187, 20560, 20701, 19019, 19379, 18517, 17736))
+    ),
+    held_by=(1,),
+    has_index=True,
+)
+TAIL = Image("registry.test/tool:tail1", EVEN.layers[-1:])
+holder_is_blocked_and_lease_holder_is_slow = Scenario(
+    tuple(Node(up=up, discards_layers=True) for up in (None, None, None, 2)),
+    (EVEN, TAIL),
+    (
+        NodeFault(0, 1, "tcp blocked", 3),
+        Pull(0, 2, EVEN.name, has_login=True),
+        Pull(0.3, 1, TAIL.name),
+        Pull(1, 3, EVEN.name),
+        RegistryFault(8.95, "silent"),
+    ),
+    (Registry(hesitation=0.3),),
+    age=65,
+    seed=20321,
+)
+
+TWO = Image("registry.test/two:v1", layers("two", 5 * MB, 5 * MB), has_index=True)
+starved_mirror_resumes_its_downloads = Scenario(
+    (Node(down=100, latency=0.01, cpu=0.02), *[Node(latency=0.01)] * 3),
+    (TWO,),
+    tuple(Pull(0.3 * node, node, TWO.name) for node in range(4)),
+    (Registry(has_logins=True),),
+)
+
+OLD = Image("registry.test/app:v1", layers("old", 7 * MB), held_by=(0,))
+tag_moves_before_the_retry_without_mirrors = Scenario(
+    (Node(down=2),) * 2,
+    (OLD,),
+    (RegistryFault(0, 429, 1, "blobs"), Pull(0, 1, OLD.name), Push(1, Image(OLD.name, layers("new", 1000)))),
+)
+
+small_layers_in_different_orders = Scenario(
+    (replace(FAST, up=10), *[FAST] * 3),
+    (replace(SIXTY, layers=SIXTY.layers[:40]),),
+    (*herd(SIXTY, range(1, 4), at=0),),
+)
+
+PYTHON = Image(
+    "registry.test/python:v1",
+    layers("python", 2_985_000, 1_547_000, 4_096_000, 14_331_000, 369_000, 1_674_000, 249),
+    held_by=(0,),
+    has_index=True,
+)
+first_readers_share_one_holder = Scenario(
+    (Node(down=20, ingest=3200),) * 4,
+    (PYTHON,),
+    (Pull(0.2, 2, PYTHON.name), Pull(0.22, 3, PYTHON.name), Pull(0.27, 1, PYTHON.name)),
+    (Registry(latency=0.001),),
+    age=2,
+    seed=41054,
+)
+
+LARGE = Image("registry.test/large:v1", layers("large", 25 * MB))
+slow_node_leads_three_zones = measured(
+    [Node(zone=zone, up=None if node else 5, unpack=20, ingest=40) for node, zone in enumerate("accab")],
+    LARGE,
+    *(Pull(at, node, LARGE.name) for node, at in enumerate((4.5, 9.1, 5.35, 8.1, 6.95))),
+    per_connection=20,
+)
+
+SMALL = Image("registry.test/small:v1", layers("small", 300_000))
+failing_registry_falls_silent = Scenario(
+    (Node(),) * 2,
+    (SMALL,),
+    (Pull(0, 0, SMALL.name), RegistryFault(4.5, 503), RegistryFault(11.5, "silent"), Pull(12, 1, SMALL.name)),
+    (Registry(has_logins=True),),
+    age=3,
+)
