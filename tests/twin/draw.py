@@ -1,23 +1,33 @@
-"""Turns a seed into a scenario. The dimensions are independent, so that they meet in unplanned ways."""
+"""Turns a seed into a scenario. The dimensions are independent, so that they meet in unplanned ways.
+
+An even seed draws single pulls that meet any fault. An odd seed draws outages, most of them with a queue.
+"""
 
 import random
 from dataclasses import replace
 
+from twin.oracle import CHECK_INTERVAL
 from twin.places import NAMES, SINGLE_NAMES
 from twin.scenario import (
     LONG_FAULTS,
     NETWORK_FAULTS,
+    SERVER_ERRORS,
     STATUSES,
     Change,
     Fault,
     Move,
+    Phase,
+    Pod,
     Pull,
+    Queue,
     Scenario,
     Setup,
     Story,
 )
+from twin.wording import ERROR_BODIES
 
 STORIES, QUICK_STORIES = 8, 4
+OUTAGE_STORIES, QUICK_OUTAGE_STORIES = 3, 2
 
 PLATFORMS = ("aks", "eks", "k0s", "k3s", "kubeadm", "microk8s", "rke2", "talos", "unit", "unit-k3s")
 _CHANGES = {
@@ -45,25 +55,31 @@ _OLD_ADDRESSES = {
 
 def draw(seed, *, is_quick=False):
     """Return a seed's scenario. A quick one is shorter, and waits for no timeout of containerd."""
-    dice = _Dice(seed)
+    if seed % 2:
+        dice, count = _OutageDice(seed, is_quick), QUICK_OUTAGE_STORIES if is_quick else OUTAGE_STORIES
+    else:
+        dice, count = _Dice(seed, is_quick), QUICK_STORIES if is_quick else STORIES
     setup, stories = dice.setup(), []
-    for _ in range(QUICK_STORIES if is_quick else STORIES):
+    for _ in range(count):
         story = dice.story(setup, taken={one.name for one in stories} & SINGLE_NAMES)
         stories.append(replace(story, steps=tuple(filter(_is_quick, story.steps))) if is_quick else story)
     return Scenario(tuple(stories), setup)
 
 
 def _is_quick(step):
-    if isinstance(step, Change):
-        return step.what != "loopback dropped"
-    if isinstance(step, Move):
-        return step.old_address != "silent"
+    match step:
+        case Change():
+            return step.what != "loopback dropped"
+        case Move():
+            return step.old_address != "silent"
+        case Queue():
+            return all(map(_is_quick, step.phases))
     return not any(fault.response in LONG_FAULTS for fault in step.faults)
 
 
 class _Dice:
-    def __init__(self, seed):
-        self._rng = random.Random(seed)
+    def __init__(self, seed, is_quick):
+        self._rng, self._is_quick = random.Random(seed), is_quick
 
     def _chance(self, probability):
         return self._rng.random() < probability
@@ -76,7 +92,8 @@ class _Dice:
             platform=self._rng.choice(PLATFORMS),
             is_old_format=self._chance(0.25),
             discards_layers=self._chance(0.2),
-            downloads=5 if self._chance(0.2) else 3,
+            downloads=self._pick({3: 10, 1: 1, 6: 1, 10: 1, 0: 1}),
+            transfer_downloads=self._pick({3: 12, 1: 1, 6: 1, 10: 1, 0: 1}),
             header=self._pick({"none": 14, "X-Team": 2, "Authorization": 3, "User-Agent": 1}),
             proxy=self._pick({"none": 8, "optional": 1, "required": 1}),
         )
@@ -90,11 +107,14 @@ class _Dice:
             quirk=self._pick({"none": 12, "no digest": 1, "no HEAD": 1, "redirects": 2}),
             has_node_login=self._chance(0.06),
             streams_pages=self._chance(0.5),
-            error_body=self._pick({"none": 1, "JSON": 2, "text": 1, "HTML": 1}),
+            error_body=self._pick(dict.fromkeys(ERROR_BODIES, 1) | {"misleading JSON": 2}),
+            status_line=self._pick(
+                {"standard": 5, "no phrase": 2, "no space": 1, "own phrase": 2, "misleading": 1}
+            ),
             has_cdn=self._chance(0.3),
             in_etc_hosts=self._chance(0.5),
             latency=self._pick({0.0: 3, 0.3: 1}),
-            layers=self._pick({1: 2, 2: 3, 4: 1, 15: 2}),
+            layers=self._pick({1: 2, 2: 3, 4: 1, 8: 1, 15: 2}),
             has_index=self._chance(0.3),
             is_held=self._chance(0.6),
         )
@@ -105,6 +125,9 @@ class _Dice:
         # Without `server`, the containerd of k3s never contacts the registry. These containerds would.
         if "k3s" in setup.platform or setup.platform == "rke2":
             story = replace(story, hosts_file="k3s") if story.hosts_file == "Talos" else story
+        return self._with_steps(story)
+
+    def _with_steps(self, story):
         return replace(story, steps=tuple(self._steps(story)))
 
     def _hub(self, story):
@@ -149,18 +172,99 @@ class _Dice:
     def _fault(self, story):
         host = "cache" if story.cache != "none" and self._chance(0.25) else "registry"
         response = self._pick(
-            dict.fromkeys(STATUSES[:6], 2)
-            | {503: 5, "web page": 3, "slow": 3, "closed": 2}
+            dict.fromkeys(STATUSES, 2)
+            | {503: 5, 504: 1, 522: 1, "web page": 3, "notice": 1, "slow": 3, "closed": 2}
             | {"refused": 3, "no such host": 1.5, "no backend": 1}
             | dict.fromkeys(LONG_FAULTS, 0.8)
         )
         if response in NETWORK_FAULTS:
             return Fault(response, host=host)
         delays = {0.8: 2, 2.0: 2, 5.0: 0.5} if response == "slow" else {0.0: 5, 0.8: 1.5, 2.0: 1.5}
+        steps = {"all": 7, "name": 3, "token": 2, "manifest": 2, "check": 1}
         return Fault(
             response,
-            self._pick({"all": 7, "name": 3, "token": 2, "manifest": 2, "blobs": 4, "layer": 1, "check": 1}),
+            self._pick(steps | {"blobs": 2, "layers": 3, "layer": 1, "last layer": 2}),
             host,
             delay=self._pick(delays),
             is_once=self._chance(0.1),
+        )
+
+
+class _OutageDice(_Dice):
+    def _with_steps(self, story):
+        story = replace(story, layers=min(story.layers, 2), is_held=True)
+        if self._chance(0.5):  # Cover is promised, and a pod without its secret shows a false outage.
+            story = replace(story, access="private", cache="none", needs_header=False, latency=0.0)
+        return super()._with_steps(story)
+
+    def _steps(self, story):
+        if story.in_etc_hosts and self._chance(0.5):
+            yield Move(self._pick(_OLD_ADDRESSES))
+            delay = self._pick({0.0: 1, 0.8: 1, 3.0: 2, 5.0: 1})
+            yield Pull("none", faults=(Fault(self._rng.choice(SERVER_ERRORS), delay=delay, is_once=True),))
+        yield Queue(tuple(self._phases()))
+        # What one fault has taught the mirror decides how it treats the next.
+        if not self._is_quick and self._chance(0.4):
+            first = Fault(self._pick({"notice": 3, "web page": 1, 403: 1, 404: 1, 503: 1}))
+            for fault in (first, Fault(429, self._pick({"all": 1, "token": 1}))):
+                yield Pull("none", faults=(fault,), is_retried=True)
+
+    def _phases(self):
+        """Yield the start of an outage, any changes and relapses, and its end."""
+        images = self._pick({1: 1, 3: 3, 8: 2, 30: 0 if self._is_quick else 1})
+        if self._chance(0.3):
+            yield self._recovery(images)
+        for _ in range(self._pick({1: 3, 2: 2, 3: 0 if self._is_quick else 1})):
+            yield self._outage(images)
+            if self._chance(0.2):
+                yield self._outage(images)
+            yield self._recovery(images)
+
+    def _outage(self, images):
+        fault, at_once = self._outage_fault(), self._chance(0.35)
+        is_long = fault.response in LONG_FAULTS
+        is_short = self._is_quick or fault.delay or (is_long and not at_once)
+        count = self._pick({2: 1, 4: 2} if is_short else {2: 1, 5: 2, 12: 2, 30: 2})
+        # With no cover, each pod would wait for containerd's timeouts.
+        places = {"peer": 5, "node": 3, "nowhere": 0.3 if is_long else 2}
+        pods = [self._pod(images, places) for _ in range(count)]
+        if self._chance(0.6):  # The node has not seen the registry working lately.
+            pods[0] = replace(pods[0], after=CHECK_INTERVAL + 0.5)
+        if at_once and not self._is_quick and self._chance(0.4):
+            pods = [Pod(at="slow peer", after=pods[0].after), replace(pods[0], after=2.0), *pods[1:4]]
+        elif not self._is_quick and self._chance(0.4):  # the kubelet's retry, before the others' turn
+            pods.insert(1, replace(pods[0], after=11.0))
+        lasts_on = 0.0 if self._is_quick else self._pick({0.0: 16, 6.0: 3, 65.0: 1})
+        return Phase(tuple(pods), (fault,), at_once, lasts_on)
+
+    def _outage_fault(self):
+        response = self._pick(
+            dict.fromkeys(SERVER_ERRORS, 1)
+            | {503: 5, 429: 1, "web page": 2, "notice": 1, "closed": 1}
+            | {"refused": 2, "no such host": 1, "no backend": 1}
+            | ({} if self._is_quick else {"dropped": 4, "silent": 1, "DNS timeout": 1})
+        )
+        if response in NETWORK_FAULTS:
+            return Fault(response)
+        return Fault(
+            response,
+            self._pick({"all": 8, "name": 1, "token": 1}),
+            delay=self._pick({0.0: 10, 0.8: 1, 2.0: 1}),
+            repository=Pod().repository if self._chance(0.12) else "",
+        )
+
+    def _recovery(self, images):
+        """The first pod comes within the time for which cover may last, or just after it."""
+        first = Pod(login="none", after=self._pick({0.0: 3, 1.2: 3, 5.2: 1, 9.2: 1}))
+        pods = (
+            self._pod(images, {"peer": 2, "node": 2, "nowhere": 1}) for _ in range(self._rng.randint(0, 4))
+        )
+        return Phase((first, *pods), at_once=self._chance(0.3))
+
+    def _pod(self, images, places):
+        return Pod(
+            self._rng.randrange(images),
+            self._pick(places),
+            self._pick({"right": 5, "none": 4, "wrong": 1}),
+            by_digest=self._chance(0.15),
         )

@@ -28,25 +28,20 @@ mistakes = Scenario(
             access="private",
             is_held=False,
         ),
-        Story(_failing(Fault(403, "blobs", delay=2.0)), layers=15, is_held=False),
+        Story(_failing(Fault(403, "layers", delay=2.0)), layers=15, is_held=False),
         Story((Change("tag moves"), *_failing(Fault(503, is_once=True)))),
         Story((Pull(), Pull(login="none")), access="private", hosts_file="server", needs_header=True),
     )
 )
 
-_BAD_LAYERS = Story(
-    tuple(
-        Pull(faults=(fault,))
-        for fault in (Fault(404, "last layer"), Fault(404, "layer"), Fault(403, "blobs", delay=2.0))
-    ),
-    layers=15,
-    latency=0.1,
-    is_held=False,
+_BAD_LAYERS = (
+    Story(_failing(Fault("slow", "layers", delay=1.0), Fault(404, "last layer")), layers=10, is_held=False),
+    Story(_failing(Fault(404, "layers", delay=2.0)), layers=15, is_held=False),
 )
 one_download, ten_downloads, unlimited_downloads = (
-    Scenario((_BAD_LAYERS,), Setup(downloads=slots)) for slots in (1, 10, 0)
+    Scenario(_BAD_LAYERS, Setup(downloads=slots)) for slots in (1, 10, 0)
 )
-six_downloads_in_the_transfer_service = Scenario((_BAD_LAYERS,), Setup(transfer_downloads=6))
+six_downloads_in_the_transfer_service = Scenario(_BAD_LAYERS, Setup(transfer_downloads=6))
 
 schemes = Scenario(
     tuple(

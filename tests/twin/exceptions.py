@@ -4,7 +4,10 @@ from twin.attempt import Tally
 from twin.oracle import ALLOWANCE, EVIDENCE
 from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, OUTAGES
 
-WATCH_INTERVAL = 5.0
+TEST_TIMEOUT = 8.0
+"""Seconds after which the mirror ends a test pull."""
+
+TEST_INTERVAL = 5.0
 """Seconds between two test pulls that keep the proof of an outage fresh."""
 
 TESTS_IN_A_PROOF = 4
@@ -29,23 +32,23 @@ def _outage_cover(attempt, difference):
     return difference.kind == "not refused" and is_covered
 
 
-def recovery_window(attempt):
+def _recovery_window(attempt):
     """Return the seconds after an outage in which the cluster may still resolve a name."""
     responses = {fault.response for fault in attempt.situation.ended_outage}
     delay = sum(fault.delay for fault in attempt.pull.faults if fault.response == "slow")
     response_time = 3 * attempt.story.latency + delay  # with the handshakes of TCP and TLS
     if not responses:
         return 0.0
-    if attempt.are_probes_blocked:
-        # Only a test pull can see the recovery, and the next one follows the one that is under way.
-        return (8.0 if "silent" in responses else WATCH_INTERVAL) + response_time
-    return 0.0 if responses.isdisjoint(LONG_FAULTS) else max(1.0, response_time)
+    has_timeouts = not responses.isdisjoint(LONG_FAULTS)
+    if attempt.are_probes_blocked:  # Only the next test pull can see the recovery.
+        return TEST_TIMEOUT + response_time if has_timeouts else TEST_INTERVAL
+    return max(1.0, response_time * ("silent" in responses)) if has_timeouts else 0.0
 
 
 def _just_recovered(attempt, difference):
     situation = attempt.situation
     expected = situation.current if attempt.pull.by_digest else situation.confirmed
-    is_within = situation.began_at - situation.recovered_at < recovery_window(attempt)
+    is_within = situation.began_at - situation.recovered_at < _recovery_window(attempt)
     return (
         difference.kind in {"not refused", "other image"} and is_within and attempt.mirrored.image == expected
     )
@@ -129,7 +132,7 @@ def _cost_of_proof(tally, difference):
         for one in attempts
     )
     hosts = 1 + (story.cache != "none") + (story.hosts_file in {"Talos", "kubespray", "MicroK8s"})
-    tests = is_in_doubt * hosts * (TESTS_IN_A_PROOF + int(mirrored.seconds / WATCH_INTERVAL))
+    tests = is_in_doubt * hosts * (TESTS_IN_A_PROOF + int(mirrored.seconds / TEST_INTERVAL))
     if difference.kind == "more failed pulls":
         return mirrored.failed_pulls <= sum(not one.mirrored.image for one in attempts) + tests
     # Each probe and each test pull begins with a request that has no credentials.

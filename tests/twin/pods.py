@@ -136,12 +136,13 @@ def _play_phase(stage, phase, node, *, is_mirrored):
         return _Run(replace(result, requests=own), began_at, situation)
 
     is_answering = not any(fault.response in LONG_FAULTS for fault in phase.faults)
-    # containerd keeps nothing between pulls. So with no mirror, no pod need wait for another's timeout.
+    # containerd keeps nothing between pulls. So with no mirror, no pod waits for another's timeout,
+    # and a pause changes nothing.
     at_once = phase.at_once or not (is_mirrored or is_answering)
     with ThreadPoolExecutor(len(phase.pods) or 1) as pool:
         futures = []
         for pod in phase.pods:
-            time.sleep(pod.after if is_mirrored or is_answering else 0)
+            time.sleep(pod.after * is_mirrored)
             futures.append(pool.submit(run, pod))
             if not at_once:
                 futures[-1].exception()

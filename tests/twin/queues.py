@@ -32,6 +32,31 @@ slow_error_after_a_move = Scenario(
     )
 )
 
+
+def _recoveries(fault, window, *before, **story):
+    """A pod without its secret comes just after the window, and then at once after a relapse."""
+    down = Phase((Pod(), Pod(after=11.0), Pod(1)), (fault,))
+    phases = (down, Phase((Pod(2, login="none", after=window + 0.2),)), down, Phase(_pods(3, login="none")))
+    return Scenario((Story((*before, Queue(phases)), access="private", is_held=False, layers=1, **story),))
+
+
+recovery_from_errors = _recoveries(Fault(503), 0.0)
+recovery_from_timeouts = _recoveries(Fault("dropped"), 1.0)
+recovery_from_errors_after_a_move = _recoveries(Fault("refused"), 5.0, Move("refused"), in_etc_hosts=True)
+recovery_from_timeouts_after_a_move = _recoveries(Fault("dropped"), 8.0, Move("dropped"), in_etc_hosts=True)
+
+one_broken_repository = Scenario(
+    (
+        _queue(
+            Phase(
+                (Pod(), Pod(after=11.0), Pod(1, login="none"), Pod(2, "node", "none")),
+                (Fault(503, repository=Pod().repository),),
+            ),
+            access="private",
+        ),
+    )
+)
+
 notice_and_then_a_rate_limit = Scenario(
     (
         Story(

@@ -198,12 +198,9 @@ class Registry:
         if request.is_at_old_address:
             return self._fail(request, self.old_addresses[request.role])
         host = {"cache": "cache", "web site": None}.get(request.role, "registry")
-        layers = {"layer": self.image.blobs[1], "last layer": self.image.blobs[self.story.layers]}
-        steps = {
-            "all",
-            request.step,
-            *(step for step, one in layers.items() if one.digest == request.reference),
-        }
+        layers = [blob.digest for blob in self.image.blobs[1 : self.story.layers + 1]]
+        parts = {"layers": layers, "layer": layers[:1], "last layer": layers[-1:]}
+        steps = {"all", request.step, *(step for step in parts if request.reference in parts[step])}
         trouble = self._troubles.get(request.node, _Trouble())
         for fault in trouble.faults:
             if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:

@@ -28,8 +28,8 @@ class Fault(_Terse):
     """A status, "web page", a "notice" in plain text, "slow", "silent", "closed", or a network fault."""
 
     step: str = "all"
-    """"all", "check" (`/v2/`), "token", "name" (its resolution), "manifest", "blobs", or one blob:
-    the first "layer" or the "last layer"."""
+    """"all", "check" (`/v2/`), "token", "name" (its resolution), "manifest", "blobs", or only some
+    blobs: all "layers", the first "layer" or the "last layer". No layer is requested before the config."""
 
     host: str = "registry"
     """"registry", which includes its token service and its CDN, or "cache"."""

@@ -1,12 +1,13 @@
-"""The fixed scenarios and seeds. They judge results and counts; `scripts/test twin SEEDS` judges time too."""
+"""The fixed scenarios and seeds. Those that CI runs judge results and counts, but not time."""
 
 import pytest
 
 from lab.absent import not_run
 from lab.cluster import missing_for_lab
 from lab.containerd import NEWEST, OLDEST, ContainerdMissingError
-from twin import examples
+from twin import examples, queues
 from twin.draw import draw
+from twin.scenario import Scenario
 from twin.verdict import describe, judge
 
 SEEDS = {NEWEST: (1, 2), OLDEST: (3,)}
@@ -25,17 +26,25 @@ SLOT_EXAMPLES = (
     "ten_downloads",
     "unlimited_downloads",
 )
+TIMED_EXAMPLES = (
+    "lost_uplink",
+    "one_broken_repository",
+    "recovery_from_errors",
+    "recovery_from_errors_after_a_move",
+    "recovery_from_timeouts",
+    "recovery_from_timeouts_after_a_move",
+)
 
 
 def matrix(*values):
     return pytest.param(*values, marks=pytest.mark.matrix)
 
 
-def assert_alike(scenario, version):
+def assert_alike(scenario, version, *, judges_time=False):
     if reason := missing_for_lab():
         not_run(reason)
     try:
-        verdict = judge(scenario, version)
+        verdict = judge(scenario, version, judges_time=judges_time)
     except ContainerdMissingError as error:
         not_run(str(error))
     assert verdict.pulls
@@ -63,3 +72,22 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
 )
 def test_known_faults_stay_fixed(version, name):
     assert_alike(getattr(examples, name), version)
+
+
+@pytest.mark.parametrize("version", [NEWEST, matrix(OLDEST)])
+def test_an_outage_is_proved_once_and_only_by_real_evidence(version):
+    scenarios = (
+        queues.thirty_pods,
+        queues.status_without_phrase,
+        queues.slow_error_after_a_move,
+        queues.notice_and_then_a_rate_limit,
+    )
+    assert_alike(Scenario(tuple(story for one in scenarios for story in one.stories)), version)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("version", "name"), [*((NEWEST, name) for name in TIMED_EXAMPLES), ("2.1.4", "full_download_slots")]
+)
+def test_cover_begins_and_ends_in_time(version, name):
+    assert_alike(getattr(queues, name), version, judges_time=True)

@@ -1,17 +1,19 @@
 """The twin test's judge notices each kind of difference, and excuses only what the manual lists."""
 
+import json
 from dataclasses import replace
 
 import pytest
 
-from twin.attempt import Attempt, Result, Situation
+from twin.attempt import HANGS, Attempt, Result, Situation, Tally, Totals
 from twin.changes import CHANGES
 from twin.draw import draw
 from twin.exceptions import exception_for
 from twin.oracle import differences
-from twin.registry import LOGINS, Request
-from twin.scenario import Change, Fault, Pull, Scenario, Setup, Story
+from twin.registry import LOGINS, NODE_TOKEN, Request
+from twin.scenario import Change, Fault, Move, Phase, Pod, Pull, Scenario, Setup, Story
 from twin.verdict import shrink
+from twin.wording import error_body, status_line
 
 
 def request(method="HEAD", path="manifests/v1", *, scheme="https", body="", **outcome):
@@ -73,8 +75,87 @@ def test_equal_pulls_and_a_covered_outage_pass():
     assert unlisted(attempt(DOWN, FROM_CLUSTER, situation=HELD, pull=OUTAGE)) == []
 
 
+def test_a_test_pull_may_send_containerds_headers_to_a_cache_but_a_probe_may_not():
+    test = replace(TEST, role="cache", headers={"authorization": NODE_TOKEN})
+    probe = replace(test, headers=test.headers | {"user-agent": "spegel-gossip/1"})
+    with_test, with_probe = (
+        attempt(DOWN, replace(FROM_CLUSTER, requests=(one,)), situation=HELD, pull=OUTAGE)
+        for one in (test, probe)
+    )
+
+    assert (unlisted(with_test), unlisted(with_probe)) == ([], ["leaked credential"])
+
+
+@pytest.mark.parametrize("status", [404, 503])
+@pytest.mark.parametrize("style", ["standard", "no phrase", "no space", "own phrase", "misleading"])
+def test_only_the_number_of_a_status_is_its_cause(style, status):
+    (message,) = json.loads(error_body("misleading JSON", status)[1])["errors"]
+    error = f"unexpected status from GET request to URL: {status_line(style, status)}\n{message['message']}"
+
+    assert Result(None, error, 1.0).cause == str(status)
+
+
+@pytest.mark.parametrize(
+    ("response", "moves", "latency", "window"),
+    [
+        (503, (), 0.0, 0.0),
+        ("dropped", (), 0.5, 1.0),
+        ("silent", (), 0.5, 1.5),
+        (503, (Move(),), 0.5, 5.0),
+        ("dropped", (Move(),), 0.5, 9.5),
+    ],
+)
+def test_cover_may_outlast_an_outage_only_by_its_window(response, moves, latency, window):
+    def served(seconds, image="new"):
+        situation = replace(HELD, ended_outage=(Fault(response),), unseen_moves=moves, began_at=seconds)
+        mirrored = replace(FROM_CLUSTER, image=image)
+        return unlisted(attempt(DENIED, mirrored, situation=situation, story=Story(latency=latency)))
+
+    assert served(window) == served(0.0, image="unconfirmed") == ["not refused"]
+    assert not window or served(window - 0.01) == []
+
+
+def pod(plain=DOWN, mirrored=FROM_CLUSTER, fault=503, *, is_proved=True):
+    situation, pull = replace(HELD, is_proved=is_proved), Pull(faults=(Fault(fault),))
+    return attempt(plain, mirrored, situation=situation, pull=pull, pod=Pod(), phase=Phase())
+
+
+def test_after_the_first_pod_cover_is_certain_and_prompt():
+    hangs, waits = Result(None, HANGS, 45.0), replace(FROM_CLUSTER, seconds=11.6)
+
+    assert unlisted(pod(hangs, waits, "dropped", is_proved=False)) == []
+    assert unlisted(pod(hangs, waits, "dropped")) == ["waits for proof again"]
+    assert unlisted(pod(DOWN, DOWN)) == ["no outage cover"]
+
+
+def tally(pods, *, probes, tests, each=None):
+    """Return an outage in which each pod sends two requests with no mirror, and each test pull does too."""
+    probe = replace(FAILING, headers={"user-agent": "spegel-gossip/1"})
+    tested = [request(path=f"manifests/sha256:{number}", is_test=True) for number in range(tests)]
+    plain = Totals((FAILING,) * 2 * pods, pods, 1.0)
+    mirrored = Totals((*[probe] * probes, *tested * 2), tests, 9.0)
+    return Tally("2.4.3", Setup(), Story(), Phase(), (each or pod(),) * pods, plain, mirrored)
+
+
+@pytest.mark.parametrize(
+    ("one", "kinds"),
+    [
+        (tally(30, probes=31, tests=4), []),
+        (tally(30, probes=91, tests=60), ["more requests in all", "more failed pulls"]),
+        (tally(30, probes=0, tests=31), ["more failed pulls"]),
+        (tally(1, probes=2, tests=2), []),
+        (tally(1, probes=6, tests=2), ["more requests in all"]),
+        (tally(1, probes=2, tests=6), ["more requests in all", "more failed pulls"]),
+        (tally(1, probes=0, tests=2, each=attempt()), ["more failed pulls"]),
+        (tally(3, probes=3, tests=2, each=pod(DOWN, replace(DOWN, seconds=12.0))), ["slow queue"]),
+    ],
+)
+def test_a_queue_pays_for_one_proof(one, kinds):
+    assert unlisted(one) == kinds
+
+
 def test_a_seed_replays_its_draw_and_the_seeds_draw_every_change():
-    scenarios = [draw(seed) for seed in range(20)]
+    scenarios = [draw(seed) for seed in range(40)]
     steps = [step for one in scenarios for story in one.stories for step in story.steps]
 
     assert draw(7) == scenarios[7]
