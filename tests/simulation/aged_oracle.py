@@ -33,11 +33,11 @@ LIMITS = {
 }
 """The other tables that age fills. Some are bounded by time."""
 
-GROWTH, SLACK = 1.25, 8
+GROWTH, SLACK = 1.25, 5
 """In the second half of the story, a count may grow by this factor, and by this number besides."""
 
-FLUCTUATING = {"Holder.rounds", "NonceCache._seconds"}
-"""These follow the last minute's traffic: one entry for each resent record, and one for each request."""
+FLUCTUATING = {"Holder.records", "Holder.rounds", "Shard._by_key", "NonceCache._seconds"}
+"""These follow what the workers happen to hold, or the last minute's requests."""
 
 
 @contextmanager

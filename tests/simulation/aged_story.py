@@ -31,7 +31,10 @@ IMPORTED = f"{REGISTRY}/local:v1"
 BUILDS = 2
 """The images that a node pulls and removes in a row. Their facts fill a shrunk table."""
 
-SETTLING, QUIET, OBSERVED = 3, 18, 8
+VETERANS_BUILDS = 8
+"""The same before each observation, so that all of the veteran's tables are full both times."""
+
+SETTLING, QUIET, OBSERVED = 3, 28, 6
 """Seconds: for nodes to start, for reviews and retries to end before an observation, and for that."""
 
 
@@ -63,6 +66,7 @@ class Story(Dice):
                 self._replace_node()
             self._fail_registry()
             if chapter in {self._chapters // 2, self._chapters}:
+                self._build(VETERAN, VETERANS_REGISTRY, VETERANS_BUILDS)
                 self._events.append(Observe(self._now + QUIET, VETERAN, OBSERVED))
                 self._now += QUIET + OBSERVED + 1
         self._pull(0, self._live[0], APPS[0])  # The run lasts until the last pull.
@@ -105,12 +109,11 @@ class Story(Dice):
         if self._chance(0.25):
             self._events.append(Remove(self._now + 1, node, name))
         self._pull(0.1, self._live[-1], IMPORTED)
-        self._build(node, REGISTRY)
-        self._build(VETERAN, VETERANS_REGISTRY)
+        self._build(node, REGISTRY, BUILDS)
         self._now += 3
 
-    def _build(self, node, registry):
-        for at in range(BUILDS):
+    def _build(self, node, registry, count):
+        for at in range(count):
             self._images.append(image := self._release(f"{registry}/build{next(self._numbers)}:ci"))
             self._pull(1.5 + at / 2, node, image.name)
             self._events.append(Remove(self._now + 1.9 + at / 2, node, image.name))

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 import trio
 
+from spegel_gossip.util.multimap import MultiMap
+
 _CONTAINERS = dict, list, set, deque
 
 
@@ -43,6 +45,8 @@ def _entries(root):
             entries[owner] += len(value)
         if isinstance(value, (*_CONTAINERS, tuple)):
             pending += [(owner, one) for one in (value.values() if isinstance(value, dict) else value)]
+        elif isinstance(value, MultiMap):
+            pending += [(owner, one) for one in vars(value).values()]
         elif isinstance(value, types.MethodType):
             pending.append((owner, value.__self__))
         elif type(value).__module__.startswith("spegel_gossip."):
