@@ -35,5 +35,6 @@ On a ring owner:
 
     owner     grants a blob's lease, and deals each reader its sources
     mesh      the graph from which the sources are dealt
+    pacing    spaces out the reports of a large herd
     turns     rations the trials of a repository
 """

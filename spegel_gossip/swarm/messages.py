@@ -17,6 +17,9 @@ TICK_INTERVAL: Final = 0.1
 REPORT_INTERVAL: Final = 0.5
 """Seconds between a node's reports on a download."""
 
+MAX_PAUSE: Final = 10.0
+"""The most seconds by which an owner can delay a node's next report."""
+
 SILENCE_TIMEOUT: Final = 3.0
 """Seconds of silence after which an owner forgets a download, and a reader gives up a link."""
 
@@ -115,6 +118,9 @@ class Deal(WireStruct, frozen=True, tag=41):
     wait_ms: Unsigned = 0
     """A lower bound on the time until one of `origins` has the whole blob, computed from `Report.limit`."""
 
+    pause_ms: Unsigned = 0
+    """How long the reader should send no routine report. See `pacing`."""
+
 
 Rate = Annotated[int, Meta(ge=1)]
 """Bytes per second."""
@@ -194,6 +200,9 @@ class Turn(WireStruct, frozen=True, tag=44):
 
     The owner may have given that turn to another pull. Release 0.5.0 omits this field.
     """
+
+    pause_ms: Unsigned = 0
+    """As in a `Deal`."""
 
 
 Message = Report | Deal | PullReport | Turn

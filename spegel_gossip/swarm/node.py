@@ -25,6 +25,7 @@ from spegel_gossip.swarm.messages import (
 )
 from spegel_gossip.swarm.owner import Owner
 from spegel_gossip.swarm.owner_choice import OwnerChoice
+from spegel_gossip.swarm.pacing import Pacer
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, PieceUpload, Supply, Want, Window
 from spegel_gossip.swarm.pulls import Pulls
 from spegel_gossip.swarm.schedule import SLACK
@@ -39,6 +40,8 @@ FORGET_TIMEOUT: Final = 60.0
 
 SILENT_PAUSE: Final = 10.0
 """Seconds for which an owner that did not respond is tried last, both as an owner and as a holder."""
+
+_DONE: Final = (NodeRole.COMMITTING, NodeRole.HOLDING)
 
 
 class SwarmNode:
@@ -76,11 +79,13 @@ class SwarmNode:
         self._run_bytes: BoundedTable[str, int] = BoundedTable(MAX_BLOBS)
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
         self._progress_at = self._reported_at = self._opened_at = -math.inf
-        self.owner = Owner(directory)
+        pacer = Pacer()
+        self.owner = Owner(directory, pacer)
         self.slots = Slots(can_yield=can_yield)
         self.pulls = Pulls(
             directory.name,
             self._ids,
+            pacer,
             choose_owner=self._choose_owner,
             was_silent=self._was_silent,
             send=self._send,
@@ -256,6 +261,8 @@ class SwarmNode:
         if (fetch := self.fetches.get(digest) or self._committing.get(digest)) is not None:
             if fetch.is_open and age is not None:
                 self.pulls.of(fetch).stored(fetch, offset, now - age)
+            if offset > fetch.stored:
+                fetch.owner.progressed(now)
             fetch.stored = offset
             self._move_window(fetch)
         lease = self.slots.leases.get(digest)
@@ -304,6 +311,8 @@ class SwarmNode:
                 response = self.owner.receive(sender, message, now)
             case Deal():
                 for fetch in self.fetches.values():
+                    if message.sources and not fetch.ending and fetch.owner.take_back(sender, message.id):
+                        fetch.report_id = message.id
                     if (fetch.report_id, fetch.owner.name, fetch.ending) == (message.id, sender, None):
                         self._dealt(fetch, message, now)
                         break
@@ -347,7 +356,7 @@ class SwarmNode:
         owner = fetch.owner
         while owner.name and (owner.is_silent or owner.name not in self._directory.members):
             self._silent_until[owner.name] = now + SILENT_PAUSE
-            owner.advance()
+            owner.leave_silent(fetch.report_id)
         if owner.name:
             owner.sent(now)
             fetch.report_id = fetch.report_id or next(self._ids)
@@ -360,6 +369,8 @@ class SwarmNode:
             self.searches.append(fetch)
 
     def _tell(self, fetch: Fetch, role: NodeRole, now: float, lease: Lease | None = None) -> None:
+        if lease is None and role in _DONE and now < fetch.owner.paused_until:
+            return  # the owner learns of the copy from its advertisement
         report = Report(
             fetch.report_id,
             fetch.key,
@@ -392,10 +403,11 @@ class SwarmNode:
             fetch.report_id = 0
             self._ask(fetch, now)
             return
-        fetch.owner.answered(now)
+        fetch.owner.answered(now, pause_ms=deal.pause_ms)
         if deal.verdict is Verdict.LEASE:
             self._offered_lease(fetch, now)
             return
+        self._directory.defer(fetch.key, fetch.owner.paused_until)
         if not fetch.has_deal:
             self.verdicts[
                 "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
@@ -500,6 +512,7 @@ class SwarmNode:
 
     def _take_lease(self, fetch: Fetch, now: float) -> Lease:
         self._finish(fetch, Ending.REGISTRY)
+        self._directory.defer(fetch.key, now)
         lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, is_announced=False)
         self.slots.leases[fetch.digest], self._progress_at = lease, now
         self._report_lease(lease, now)

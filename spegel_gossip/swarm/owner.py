@@ -26,6 +26,7 @@ from spegel_gossip.routing.directory.messages import (
 )
 from spegel_gossip.swarm.mesh import SOURCES, Mesh
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, NodeRole, Report, Verdict
+from spegel_gossip.swarm.pacing import Pacer
 from spegel_gossip.swarm.pieces import WINDOW, piece_size
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
@@ -36,7 +37,13 @@ MAX_ROLLOUTS: Final = 4_096
 MAX_DEALT_HOLDERS: Final = 32
 """Maximum number of earlier holders per zone that are dealt as sources. It bounds the cost of a lone pull."""
 
+MAX_STREAM_CHOICES: Final = 8
+"""Maximum number of holders among which a reader's stream is chosen. It bounds the cost of a report."""
+
 LEASE_TIMEOUT: Final = 10.0
+
+REPEAT_INTERVAL: Final = 1.0
+"""The most seconds for which an owner ignores a repeated report. Older readers give up after twice that."""
 
 _ASKING: Final = (NodeRole.READING, NodeRole.WAITING)
 
@@ -53,6 +60,9 @@ class Participant:
     """The reported role, or FETCHING from the moment at which a lease is granted."""
 
     leased_at: float = 0.0
+    paused_until: float = -math.inf
+    """Until when the node was told not to report."""
+
     is_gateway: bool = False
     """Whether the node reads from another zone on behalf of its own."""
 
@@ -75,7 +85,7 @@ class Participant:
         A lease holder that can serve bytes gets longer, because its readers decide how long they can wait.
         """
         has_readers = self.role is NodeRole.FETCHING and self.can_serve and self.report.offset > 0
-        return self.reported_at + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
+        return max(self.reported_at, self.paused_until) + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
 
     @property
     def wait_ms(self) -> int:
@@ -84,15 +94,21 @@ class Participant:
         is_known = self.role is NodeRole.FETCHING and report.limit
         return min(MAX_U64, max(0, report.size - report.offset) * 1000 // report.limit) if is_known else 0
 
+    def is_repeated_by(self, report: Report, now: float) -> bool:
+        """Return whether a report was sent again while its deal, which has a pause, was under way."""
+        return now < min(self.paused_until, self.reported_at + REPEAT_INTERVAL) and report == self.report
+
     def is_behind(self, reader: Participant) -> bool:
         """Return whether this node is too far behind to have a piece that `reader` lacks.
 
         Reports have different ages, so only an older offset of the reader is evidence.
         """
         offset, at = reader.earlier
-        lead = offset - self.report.offset
-        is_downloading = self.role in {NodeRole.READING, NodeRole.FETCHING}
-        return is_downloading and at <= self.reported_at and lead > WINDOW * piece_size(reader.report.size)
+        return (
+            at <= self.reported_at
+            and self.role in {NodeRole.READING, NodeRole.FETCHING}
+            and offset - self.report.offset > WINDOW * piece_size(reader.report.size)
+        )
 
 
 @dataclass(slots=True)
@@ -111,6 +127,12 @@ class Rollout:
     readers: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
     """The nodes that are asking for sources, by zone."""
 
+    holders: defaultdict[str, dict[int, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    """The holders by zone and hashed name. Those that were last dealt for a stream come last."""
+
+    streams: dict[int, str] = field(default_factory=dict)
+    """For a holder's hashed name, the last reader that was dealt no other source."""
+
     def put(self, node: Participant) -> None:
         known = self.nodes.get(node.name)
         if known is not None and (known.can_serve, known.zone) != (node.can_serve, node.zone):
@@ -118,9 +140,9 @@ class Rollout:
         if node.can_serve and node.name not in self.nodes:
             self.mesh(node.zone).add(node.name)
         self.nodes[node.name] = node
-        self.unserved.pop(node.name, None)
-        self.entry_points[node.zone].pop(node.name, None)
-        self.readers[node.zone].pop(node.name, None)
+        self._unlist(node)
+        if node.role is NodeRole.HOLDING:
+            self.holders[node.zone][name_hash(node.name)] = node
         if node.role is NodeRole.READING:
             self.readers[node.zone][node.name] = node
         if node.is_entry_point:
@@ -128,11 +150,31 @@ class Rollout:
 
     def remove(self, name: str) -> None:
         if (node := self.nodes.pop(name, None)) is not None:
-            self.unserved.pop(name, None)
-            self.entry_points[node.zone].pop(name, None)
-            self.readers[node.zone].pop(name, None)
+            self._unlist(node)
+            self.streams.pop(name_hash(name), None)
             if node.can_serve:
                 self.meshes[node.zone].remove(name)
+
+    def _unlist(self, node: Participant) -> None:
+        self.unserved.pop(node.name, None)
+        self.entry_points[node.zone].pop(node.name, None)
+        self.readers[node.zone].pop(node.name, None)
+        self.holders[node.zone].pop(name_hash(node.name), None)
+
+    def dealt(self, reader: Participant, sources: tuple[int, ...], zone: str) -> None:
+        """Record a reader's sources, which are in `zone`."""
+        reader.sources = sources
+        if not sources:
+            self.unserved[reader.name] = reader
+        elif len(sources) == 1:
+            self.streams[sources[0]] = reader.name
+            if (holder := self.holders[zone].pop(sources[0], None)) is not None:
+                self.holders[zone][sources[0]] = holder
+
+    def is_streaming(self, holder: int) -> bool:
+        """Return whether the holder with this hashed name is some reader's only source."""
+        reader = self.nodes.get(self.streams.get(holder, ""))
+        return reader is not None and reader.role is NodeRole.READING and reader.sources == (holder,)
 
     def mesh(self, zone: str) -> Mesh:
         if zone not in self.meshes:
@@ -146,8 +188,8 @@ class Rollout:
 class Owner:
     """Coordinates the downloads of the blobs that this node owns on the ring."""
 
-    def __init__(self, directory: Directory) -> None:
-        self._directory = directory
+    def __init__(self, directory: Directory, pacer: Pacer) -> None:
+        self._directory, self._pacer = directory, pacer
         self.rollouts: BoundedTable[PackedKey, Rollout] = BoundedTable(MAX_ROLLOUTS)
         self.counts: Counter[str] = Counter()
         """Events by name. `stood_in` counts the leases granted in place of the blob's first owner."""
@@ -159,9 +201,12 @@ class Owner:
         """Record a node's report. If the node is a reader, return its deal."""
         rollout = self._rollout(report.key, now)
         known = rollout.nodes.get(sender)
+        if known is not None and known.is_repeated_by(report, now):
+            return None
         if report.role is NodeRole.GONE:
             self._forget(rollout, sender, "ended")
-            self._serve_unserved(rollout, now)
+            if known is not None and known.is_entry_point:
+                self._serve_unserved(rollout, now)
             return None
         node = Participant(sender, self._directory.members[sender], report, now, report.role, leased_at=now)
         if known is not None:
@@ -171,7 +216,7 @@ class Owner:
             node.leased_at = known.leased_at
         deal = None
         if report.role in _ASKING:
-            deal = self._deal(rollout, node, now, had_lease=had_lease)
+            deal = self._paced(self._deal(rollout, node, now, had_lease=had_lease), node, now)
         else:
             rollout.put(node)
         is_new = known is None or (known.role, known.report.is_queued) != (node.role, report.is_queued)
@@ -188,9 +233,11 @@ class Owner:
     def expire(self, now: float) -> None:
         """Forget the downloads that are no longer reported, and the blobs that have none."""
         for rollout in list(self.rollouts.values()):
-            for node in rollout.downloading():
-                if node.expires_at <= now:
+            for node in list(rollout.nodes.values()):
+                if node.role is not NodeRole.HOLDING and node.expires_at <= now:
                     self._forget(rollout, node.name, "silent")
+                elif node.role is NodeRole.HOLDING and node.name not in self._directory.members:
+                    rollout.remove(node.name)
             if all(node.expires_at <= now for node in rollout.nodes.values()):
                 del self.rollouts[rollout.key]
 
@@ -216,10 +263,17 @@ class Owner:
         rollout.put(reader)
         deal = self._read_from(rollout, reader, upstream)
         self.counts["attached"] += len(set(deal.sources) - set(reader.sources))
-        reader.sources = deal.sources
-        if not deal.sources:
-            rollout.unserved[reader.name] = reader
+        rollout.dealt(reader, deal.sources, upstream.zone)
         return deal
+
+    def _paced(self, deal: Deal, reader: Participant, now: float) -> Deal:
+        """Add the reader's pause to a deal. Others depend on an entry point, so it never pauses."""
+        if deal.verdict is not Verdict.READ or reader.is_entry_point:
+            reader.paused_until = -math.inf
+            return deal
+        pause_ms = self._pacer.book(now)
+        reader.paused_until = now + pause_ms / 1000
+        return replace(deal, pause_ms=pause_ms)
 
     def _grant_lease(self, rollout: Rollout, reader: Participant, now: float, *, had_lease: bool) -> Deal:
         if not had_lease:
@@ -285,23 +339,22 @@ class Owner:
 
     def _own_copy(self, rollout: Rollout, reader: Participant, zone: str) -> list[str]:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""
-        readers, report = rollout.readers[reader.zone], reader.report
-        candidates = rollout.entry_points[zone]
-        if report.wants_pieces or reader.role is not NodeRole.READING or len(readers) > len(candidates):
+        holders, report = rollout.holders[zone], reader.report
+        if report.wants_pieces or reader.role is not NodeRole.READING:
             return []
-        holders = {
-            name_hash(node.name): node.name
-            for node in candidates.values()
-            if node.role is NodeRole.HOLDING and self._is_usable(node, reader)
-        }
-        if len(readers) > len(holders):
+        if len(rollout.readers[reader.zone]) > len(holders) - len(holders.keys() & report.failed):
             return []
-        if len(reader.sources) == 1 and reader.sources[0] in holders:
-            return [holders[reader.sources[0]]]
-        taken = {other.sources[0] for other in readers.values() if len(other.sources) == 1}
+        current = holders.get(reader.sources[0]) if len(reader.sources) == 1 else None
+        if current is not None and self._is_usable(current, reader):
+            return [current.name]
+        free = [
+            hashed
+            for hashed, holder in islice(holders.items(), MAX_STREAM_CHOICES)
+            if not rollout.is_streaming(hashed) and self._is_usable(holder, reader)
+        ]
         # Each blob's owner ranks the holders alike, so a reader's concurrent requests get different ones.
-        free = sorted(holders.keys() - taken, key=lambda holder: holder ^ name_hash(reader.name))
-        return [holders[free[report.slot % len(free)]]] if free else []
+        free.sort(key=name_hash(reader.name).__xor__)
+        return [holders[free[report.slot % len(free)]].name] if free else []
 
     def _is_usable(self, node: Participant, reader: Participant) -> bool:
         return (
@@ -331,7 +384,7 @@ class Owner:
         for reader in list(rollout.unserved.values()):
             deal = self._deal(rollout, reader, now)
             if reader.name not in rollout.unserved:
-                self.outbox.append((reader.name, deal))
+                self.outbox.append((reader.name, self._paced(deal, reader, now)))
 
     # Records.
 

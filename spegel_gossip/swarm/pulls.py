@@ -7,12 +7,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.history import History
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
+from spegel_gossip.swarm.pacing import Pacer
 from spegel_gossip.swarm.pull import LAST_RESORT_PATIENCE, PATIENCE, Conditions, Pull
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
@@ -42,6 +45,7 @@ class Pulls:
         self,
         name: str,
         ids: Iterator[int],
+        pacer: Pacer,
         *,
         choose_owner: Callable[[PackedKey, float], OwnerChoice],
         was_silent: Callable[[str, float], bool],
@@ -52,7 +56,7 @@ class Pulls:
     ) -> None:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
-        self._on_decision = on_decision
+        self._pacer, self._on_decision = pacer, on_decision
         self.history = History(name_hash(name), on_history_changed)
         self.bandwidth = Bandwidth()
         self.active: dict[int, _Entry] = {}
@@ -159,7 +163,8 @@ class Pulls:
         self.history.merge(report.registry, report.measurements, now)
         key = report.registry, report.repository
         turns = self._turns[key] = self._turns.get(key) or PullTurns()
-        return turns.receive(sender, report, self.history.of(report.registry, now), now)
+        turn = turns.receive(sender, report, self.history.of(report.registry, now), now)
+        return replace(turn, pause_ms=self._pacer.book(now))
 
     def answered(self, turn: Turn, sender: str, now: float) -> None:
         if (entry := self.active.get(turn.id)) is None:
@@ -169,7 +174,10 @@ class Pulls:
         owner, was_asking = entry.owner, pull.state is State.ASKING
         if sender != (owner.name or self._name):
             return
-        owner.answered(now, interval=REPORT_INTERVAL / 2 if was_asking else REPORT_INTERVAL)
+        interval = REPORT_INTERVAL / 2 if was_asking else REPORT_INTERVAL
+        # The owner would forget the turns and the tally of a pull that pauses.
+        may_pause = not (turn.is_granted or pull.has_used_registry)
+        owner.answered(now, pause_ms=turn.pause_ms if may_pause else 0, interval=interval)
         pull.answered(turn, now)
         if was_asking and pull.state is State.PROBING and pull.wanted:
             if self.is_starved:  # a probe would take a starved mirror longer than the whole slack
@@ -193,6 +201,8 @@ class Pulls:
                 share = max(1, downloads[pull]) / max(1, total)
                 node = Conditions(leased[pull], share, is_failing, self.is_stopping, self.is_starved)
                 pull.tick(now, seconds, node)
+            if pull.state is State.READING:
+                entry.owner.progressed(now)
             if now >= entry.active_at + PATIENCE:
                 del self.active[pull.id]
                 self._close(pull)

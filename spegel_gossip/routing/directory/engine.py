@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping
+from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.interfaces.routing import PurgeOf
@@ -31,6 +32,10 @@ from spegel_gossip.routing.directory.messages import (
     Resync,
     decode_note_untrusted,
 )
+from spegel_gossip.util.bounded import BoundedTable
+
+MAX_DEFERRED: Final = 1_024
+"""Maximum number of blobs whose advertisement can be delayed. The others are advertised at once."""
 
 
 class Directory:
@@ -56,6 +61,7 @@ class Directory:
         self._advertisement = Advertisement(
             name, boot, max_datagram=max_datagram, rng=rng, spread_interval=spread_interval
         )
+        self._deferred: BoundedTable[PackedKey, float] = BoundedTable(MAX_DEFERRED)
         self._rings = RingHistory()
         self._key_owner = KeyOwner(self._roster, self._rings, purge_of, rng=rng)
         self._shard = self._key_owner.shard
@@ -152,7 +158,12 @@ class Directory:
 
         For a tag, also pass its digest and the Unix time at which the upstream registry returned that digest.
         """
-        self._advertisement.put(key, now, size=size, digest=digest, observed_at_ms=observed_at_ms)
+        send_at = max(now, self._deferred.pop(key, now))
+        self._advertisement.put(key, send_at, size=size, digest=digest, observed_at_ms=observed_at_ms)
+
+    def defer(self, key: PackedKey, until: float) -> None:
+        """Delay the advertisement of a blob that is about to arrive, because a herd keeps its owners busy."""
+        self._deferred[key] = until
 
     def withdraw(self, key: PackedKey, now: float) -> None:
         self._advertisement.withdraw(key, now)

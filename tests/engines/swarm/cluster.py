@@ -32,6 +32,9 @@ class SimDirectory:
     def is_young(self, key, now):
         return self._swarm.is_young
 
+    def defer(self, key, until):
+        self._swarm.deferred[self.name, key] = until
+
     def holders_of(self, key):
         return [name for name in self._swarm.holders[key] if name in self.members]
 
@@ -70,6 +73,7 @@ class SimSwarm:
         self.members = {f"n{seed}-{number}": host.zone for number, host in enumerate(hosts)}
         self.names = {name_hash(name): name for name in self.members}
         self.holders = defaultdict(dict)
+        self.deferred = {}
         self.from_registry = Counter()
         self.between_peers = 0
         self.decisions = []
@@ -93,6 +97,9 @@ class SimSwarm:
         return self.nodes[self.owners_of(pack_key(blob.digest))[0]]
 
     def advertise(self, node, key):
+        if (wait := self.deferred.pop((node.name, key), 0.0) - self.clock.now) > 0:
+            self.clock.after(wait, self.advertise, node, key)
+            return
         self.holders[key][node.name] = None
         for name in self.owners_of(key):
             owner = self.nodes[name]

@@ -17,7 +17,7 @@ class CpuLimit:
     """The system call and the encryption, in either direction."""
 
     handling: float | None = 60e-6
-    """The engine's work for a message. None charges what it and each tick really take, so runs then vary."""
+    """The engine's work for a response. None charges what each call really takes, so runs then vary."""
 
 
 class Cpu:
@@ -53,11 +53,14 @@ class Cpu:
 
     def run(self, work, *arguments):
         """Call the engine and return its result."""
-        if self.limit is None or self.limit.handling is not None:
+        if self.limit is None:
             return work(*arguments)
         started_at = time.thread_time()
         result = work(*arguments)
-        self._charge(time.thread_time() - started_at)
+        if self.limit.handling is None:
+            self._charge(time.thread_time() - started_at)
+        elif result is not None:
+            self._charge(self.limit.handling)
         return result
 
     @property
@@ -70,7 +73,7 @@ class Cpu:
 
     def _handle_next(self):
         self.received += 1
-        self._charge(self.limit.datagram + (self.limit.handling or 0.0))
+        self._charge(self.limit.datagram)
         handle, arguments = self._queue.popleft()
         handle(*arguments)
         if self._queue:

@@ -126,8 +126,8 @@ class SimMirror:
             self._clock.after(ADVERTISE_AGAIN, self.holder_added, key, name)
 
     def _handle_advertisement(self, key, name):
-        self.cpu.run(self.engine.holder_added, key, name, self._clock.now)
-        self.cpu.send(lambda: None)  # the receipt
+        self.cpu.run(lambda: self.engine.holder_added(key, name, self._clock.now) or "a receipt")
+        self.cpu.send(lambda: None)
         self._flush()
 
     def _tick(self):

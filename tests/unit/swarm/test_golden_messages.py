@@ -46,6 +46,10 @@ MESSAGES = {
         "report": Report(1, KEY, NodeRole.FETCHING, 2, 3, True, (4,), False, False, True, True, 2, 5_000),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), True, False, 6_000),
     },
+    "0.9.0": {
+        "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), True, False, 6_000, 7_000),
+        "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000),
+    },
 }
 LATEST = {name: release for release in MESSAGES for name, message in MESSAGES[release].items() if message}
 
