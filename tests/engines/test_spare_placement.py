@@ -216,3 +216,20 @@ def test_kubelets_that_remove_each_new_spare_do_not_make_it_circle(collecting, m
         copied += targets
 
     assert (len(copied), bool(spare)) == (most_copies, collecting < most_copies)
+
+
+@pytest.mark.parametrize("zone_count", [0, 1, 3])
+def test_a_sample_of_many_holders_settles_and_their_loss_is_repaired(zone_count):
+    rng, zones = random.Random(1), {f"n{n}": f"z{n % zone_count}" if zone_count else "" for n in range(200)}
+    holders = list(zones)[1:150]
+    view = Placement(node="n0", key="image", wanted=2, delay=DELAY, created_at=0.0)
+    for now in range(0, 100, 5):
+        view.observe(Copies(own=frozenset(["n0", *rng.sample(holders, 64)])), zones, now)
+    assert view.is_settled(100)
+
+    survivors = {name: zone for name, zone in zones.items() if name not in holders}
+    targets = []
+    for now in (100, 100 + DELAY):
+        view.observe(Copies(own=frozenset(["n0"])), survivors, now)
+        targets.append(len(view.targets(survivors, now)))
+    assert targets == [0, 1]

@@ -107,7 +107,7 @@ class Placement:
 
     copies: Copies = field(default_factory=Copies, init=False)
     _holders: dict[str, str] = field(default_factory=dict, init=False)
-    """The zone of each node with a copy. A node whose copy disappears stays listed for `delay` seconds."""
+    """The zone of each node with a copy. A needed copy that disappears stays listed for `delay` seconds."""
 
     _missing_since: dict[str, float] = field(default_factory=dict, init=False)
     _surplus_since: float | None = field(default=None, init=False)
@@ -122,9 +122,11 @@ class Placement:
         missing = {
             name: self._missing_since.get(name, now) for name in self._holders.keys() - copies.complete
         }
-        self._missing_since = {name: at for name, at in missing.items() if now - at < self.delay}
-        self._holders = {name: self._holders[name] for name in self._missing_since}
-        self._holders |= {name: zones[name] for name in copies.complete}
+        before, self._holders = self._holders, {name: zones[name] for name in copies.complete}
+        # A lookup returns only a sample of many holders, so an absence counts only if the rest are too few.
+        is_short = len(own) < MAX_COUNTED_COPIES and not self._has_enough(zones)
+        self._missing_since = {name: at for name, at in missing.items() if is_short and now - at < self.delay}
+        self._holders |= {name: before[name] for name in self._missing_since}
         self._count_losses(missing, zones, now)
         # Only visible copies can make a spare surplus.
         needed = choose(self.wanted, {name: zones[name] for name in own}, ranked(self.key, spare), zones)
