@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.signals import Signal
@@ -38,6 +38,7 @@ class Warming:
             wall_clock=parts.machine.wall_clock,
             rng=parts.machine.rng,
             peers=lambda: {one.name for one in parts.gossip.members() if one.is_live} - {config.node_name},
+            holders=partial(_holders, parts),
             call=partial(_call, parts),
             on_heard=heard,
         )
@@ -68,6 +69,13 @@ class Warming:
             parts.diagnosis.add(warmer.findings)
             tasks.start_soon("warmer", warmer.run)
             tasks.subscribe("warmer", warmer.on_content)
+
+
+async def _holders(parts: Parts, digest: Digest) -> list[str]:
+    try:
+        return [peer.name for peer in (await parts.lookup.lookup(digest)).holders]
+    except RoutingError:
+        return []
 
 
 async def _call(parts: Parts, name: str, body: bytes | None) -> bytes | None:

@@ -4,6 +4,9 @@ Every node takes part, whatever its own settings. The first node to pull a new i
 members, provided that some member warms images. A warming node also asks members for their images: several
 when it starts, and then one at intervals, which repairs a lost announcement.
 
+A node that has just joined or restarted has missed the earlier announcements. So before it announces an
+image, a node asks some of its other holders whether they had it first.
+
 A message carries the sender's clock, and the receiver shifts the times in it to its own. So only ages travel,
 and clocks need not agree.
 
@@ -12,6 +15,7 @@ Only nodes of the same platform warm each other, because no other node has the l
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
@@ -44,6 +48,12 @@ MAX_IMAGE_NAMES: Final = 16_384
 
 MAX_CALLS: Final = 16
 """The number of members that a starting node asks, and of concurrent announcements."""
+
+MAX_HOLDERS_ASKED: Final = 4
+"""The number of an image's holders that are asked whether they had it first. Some may be pulling it, too."""
+
+HOLDER_TIMEOUT: Final = 2.0
+"""Seconds for which a silent holder can delay an announcement."""
 
 SYNC_INTERVAL: Final = 10.0
 JOIN_INTERVAL: Final = 0.25
@@ -89,6 +99,9 @@ class LatestImages:
     peers: Callable[[], Collection[str]]
     """Returns the names of the other live members."""
 
+    holders: Callable[[Digest], Awaitable[Collection[str]]]
+    """Returns the names of some other nodes that have a blob. It is empty if the lookup fails."""
+
     call: Callable[[str, bytes | None], Awaitable[bytes | None]]
     """Posts a body to the named member, or gets its latest images. Returns None if the request fails."""
 
@@ -97,10 +110,11 @@ class LatestImages:
     def __post_init__(self) -> None:
         self._started_at = self.wall_clock()
         self._warming = FactKey(FactKind.WARMING, "", self.platform)
-        self._digests: BoundedTable[Reference, Digest] = BoundedTable(MAX_IMAGE_NAMES)
+        self._versions: BoundedTable[Reference, ImageChanged] = BoundedTable(MAX_IMAGE_NAMES)
         """What each name refers to here. Pulling it again is news only if this changes."""
         self._announced: BoundedTable[Reference, Image] = BoundedTable(MAX_IMAGES)
-        self._pulled: set[tuple[Reference, Digest]] = set()
+        self._pulled: dict[tuple[Reference, Digest], float] = {}
+        """The pulls that may be news, each with the time of the version that it has replaced here."""
         self._has_pulled = trio.Event()
         self._asked: set[str] = set()
 
@@ -124,12 +138,15 @@ class LatestImages:
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageRemoved):
-            self._digests.pop(event.name, None)
+            self._versions.pop(event.name, None)
         elif isinstance(event, ImageChanged) and not event.is_spare:
-            if self._digests.get(event.name) != event.digest and event.updated_at > self._started_at:
-                self._pulled.add((event.name, event.digest))
+            before = self._versions.get(event.name)
+            if before is not None and before.digest == event.digest:
+                return
+            self._versions[event.name] = event
+            if event.updated_at > self._started_at:
+                self._pulled[event.name, event.digest] = -math.inf if before is None else before.updated_at
                 self._has_pulled.set()
-            self._digests[event.name] = event.digest
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         if request.method == "POST":
@@ -148,15 +165,14 @@ class LatestImages:
     async def run_announcer(self) -> NoReturn:
         while True:
             await self._has_pulled.wait()
-            pulled, self._pulled, self._has_pulled = self._pulled, set(), trio.Event()
+            pulled, self._pulled, self._has_pulled = self._pulled, {}, trio.Event()
             if await self.facts.lookup(self._warming) is None:
                 continue
             with suppress(ContentStoreError):
                 await self.store.refresh()
                 for release in await self.held(lambda local: local.is_used):
-                    if (release.image.name, release.image.root.digest) in pulled and self._claim(
-                        release.image
-                    ):
+                    replaced_at = pulled.get((release.image.name, release.image.root.digest))
+                    if replaced_at is not None and await self._is_news(release.image, replaced_at):
                         await self._announce(release)
 
     async def run_sync(self) -> NoReturn:
@@ -172,15 +188,41 @@ class LatestImages:
 
     async def _ask(self, peers: Collection[str], count: int) -> None:
         async def ask(peer: str) -> None:
-            if (body := await self.call(peer, None)) is not None:
-                with suppress(DecodeError):
-                    self._hear_untrusted(peer, body, is_complete=True)
+            await self._images_of(peer)
             if len(self._asked) < MAX_CALLS:
                 self._asked.add(peer)
 
         async with trio.open_nursery() as nursery:
             for peer in self.rng.sample(sorted(peers), min(count, len(peers))):
                 nursery.start_soon(ask, peer)
+
+    async def _is_news(self, image: Image, replaced_at: float) -> bool:
+        """Claim an image's announcement, unless another node has pulled the image first.
+
+        A pull from before the version that the image replaces does not count, because a rollback is news.
+        """
+        if (
+            announced := self._announced.get(image.name)
+        ) is not None and announced.manifest != image.manifest:
+            replaced_at = max(replaced_at, announced.updated_at)
+        if not self._claim(image):
+            return False
+        holders = sorted(await self.holders(image.manifest.digest))
+        for peer in self.rng.sample(holders, min(MAX_HOLDERS_ASKED, len(holders))):
+            with trio.move_on_after(HOLDER_TIMEOUT):
+                if any(
+                    (one.image.name, one.image.manifest) == (image.name, image.manifest)
+                    and replaced_at < one.image.updated_at < image.updated_at
+                    for one in await self._images_of(peer)
+                ):
+                    return False
+        return True
+
+    async def _images_of(self, peer: str) -> list[ImageRelease]:
+        if (body := await self.call(peer, None)) is not None:
+            with suppress(DecodeError):
+                return self._hear_untrusted(peer, body, is_complete=True)
+        return []
 
     def _claim(self, image: Image) -> bool:
         """Record an announcement, unless it is superseded. Of two for one image, the earlier continues."""

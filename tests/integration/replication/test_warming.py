@@ -54,6 +54,7 @@ class Node:
             wall_clock=self.clock,
             rng=random.Random(self.name),
             peers=lambda: self.cluster.nodes.keys() - {self.name},
+            holders=self.holders,
             call=partial(self.cluster.call, sender=self.name),
             on_heard=lambda report: self.config.warms_images and self.warmer.hear(report),
         )
@@ -108,6 +109,14 @@ class Node:
 
     async def lookup(self, key):
         return self.cluster.facts.get(key)
+
+    async def holders(self, digest):
+        others = (node for node in self.cluster.nodes.values() if node is not self)
+        return [
+            node.name
+            for node in others
+            if any(local.image.manifest.digest == digest for local in node.images.values())
+        ]
 
     async def refresh(self):
         pass
@@ -192,6 +201,47 @@ async def test_only_the_first_pull_of_an_image_is_announced_and_only_if_some_nod
         await node.pull("app:v2")
 
     assert cluster.requests.count("POST") == 5
+
+
+@pytest.mark.parametrize("newcomers", [1, 3])
+async def test_an_image_that_others_already_hold_is_not_announced(cluster, autojump_clock, newcomers):
+    nodes = [cluster.add(updates=True) for _ in range(6)]
+    for node in nodes:
+        await node.pull("app:v1")
+    for node in nodes:
+        node.restart()
+    cluster.requests.clear()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(newcomers):
+            nursery.start_soon(cluster.add().pull, "app:v1")
+
+    assert "POST" not in cluster.requests
+
+
+async def test_an_image_that_several_nodes_pull_at_once_is_announced(cluster, autojump_clock):
+    pullers, node = [cluster.add(skew=100 * number) for number in range(8)], cluster.add(warm=["."])
+    await trio.sleep(1)
+
+    async with trio.open_nursery() as nursery:
+        for puller in pullers:
+            nursery.start_soon(puller.pull, "app:v1")
+
+    assert node.warm() == ["app:v1"]
+
+
+async def test_a_rollback_is_announced_although_a_node_has_kept_that_version(cluster, autojump_clock):
+    idle, puller, _ = cluster.add(), cluster.add(), cluster.add(warm=["other"])
+    await idle.pull("app:stable", build="old")
+    await puller.pull("app:stable", build="new")
+    puller.restart()
+    (held,) = (local.image for local in puller.images.values())
+    await puller.latest.on_content(ImageChanged(held.name, held.root.digest, held.updated_at))
+    cluster.requests.clear()
+
+    await puller.pull("app:stable", build="old")
+
+    assert cluster.requests.count("POST") == 2
 
 
 async def test_a_starting_node_asks_a_bounded_number_of_members_and_then_settles(cluster, autojump_clock):
