@@ -87,12 +87,17 @@ class Ring:
         removed = sum(name not in zones for name in self._zones)
         return removed + sum(self._zones.get(name) != zone for name, zone in zones.items())
 
+    def needs_rebuild(self, zones: Mapping[str, str]) -> bool:
+        """Return whether `changed_to` builds its ring from scratch, which needs a worker thread."""
+        sizes = len(self._zones), len(self._zones.keys() & zones.keys()), len(zones)
+        return self.changes_to(zones) > REBUILD_CHANGES or len(set(map(virtual_nodes, sizes))) > 1
+
     def changed_to(self, zones: Mapping[str, str]) -> Self:
         """Return a new ring for `zones`, which maps member names to zones.
 
         If few members changed, a copy of this ring is updated. Otherwise the ring is built from scratch.
         """
-        if self.changes_to(zones) > REBUILD_CHANGES:
+        if self.needs_rebuild(zones):
             return self.of(zones)
         ring = self.copy()
         for name in [name for name in self._zones if name not in zones]:

@@ -17,7 +17,7 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import FIRST_SWARM_TAG, tag_of
 from spegel_gossip.net.wire.datagrams import Sender
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
+from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import Outgoing
 from spegel_gossip.routing.lookup import metrics
@@ -147,7 +147,7 @@ class DirectoryDriver:
     async def _change_ring(self) -> None:
         """Rebuild the hash ring from the current members, without blocking the event loop."""
         members = dict(self._directory.members)
-        if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
+        if self._directory.ring.needs_rebuild(members):
             # Building a ring of 1,000 members takes 0.3 s of CPU time.
             ring = await run_in_thread(Ring.of, members)
         else:
