@@ -151,10 +151,12 @@ def _back_off(failures: int, rng: random.Random) -> None:
 def _is_ready(status: Address) -> bool:
     # A mirror that has not found its peers yet passes /readyz, but sends every pull to the registry.
     try:
-        return bool(json.loads(_get(status, "/readyz"))["ready"]) and not any(
+        is_alone = any(
             finding["check"] == Check.SEEDS and finding["level"] == Level.FAIL
             for finding in json.loads(_get(status, "/api/findings.json"))["findings"]
         )
+        # Readiness comes second, because a mirror that has just found its peers is unready for a moment.
+        return not is_alone and bool(json.loads(_get(status, "/readyz"))["ready"])
     except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
         return False
 

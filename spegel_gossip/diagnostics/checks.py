@@ -69,10 +69,20 @@ class Readiness:
     _listening_at: float | None = field(default=None, init=False)
     _is_stopping: bool = field(default=False, init=False)
     _is_publishing: Callable[[], bool] | None = field(default=None, init=False)
+    _is_joining: Callable[[], bool] | None = field(default=None, init=False)
 
-    def listening(self, now: float, *, is_publishing: Callable[[], bool] | None = None) -> None:
-        """Record that all listeners are open. The node is first ready once `is_publishing` is False."""
-        self._is_publishing = is_publishing
+    def listening(
+        self,
+        now: float,
+        *,
+        is_publishing: Callable[[], bool] | None = None,
+        is_joining: Callable[[], bool] | None = None,
+    ) -> None:
+        """Record that all listeners are open.
+
+        The node is first ready once `is_publishing` is False, and is not ready while `is_joining` is True.
+        """
+        self._is_publishing, self._is_joining = is_publishing, is_joining
         self._listening_at = now
 
     def stopping(self) -> None:
@@ -95,6 +105,8 @@ class Readiness:
             if is_early and (is_listing or self._is_publishing()):
                 return Health(is_ready=False, reasons=("starting: announcing the images on this node",))
             self._is_publishing = None  # a later reconnection does not make the node unready
+        if self._is_joining is not None and self._is_joining():
+            return Health(is_ready=False, reasons=(*reasons, "starting: adding the members to the hash ring"))
         isolation = self._isolation()
         if isolation is not None:
             if trio.current_time() < self._listening_at + SEED_TIMEOUT:

@@ -4,6 +4,7 @@ lifecycle     startup, signals and graceful shutdown
 assembly      builds the components
 signals       connects components that call each other
 tasks         the table of long-lived tasks, and their supervisor
+first_join    keeps the node unready until its ring has the members
 watchdog      releases pulls when the event loop is stuck, from `watchdog_process`
 heap          returns freed memory to the kernel
 mounts        notices when the node replaces a mounted directory

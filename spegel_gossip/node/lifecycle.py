@@ -34,6 +34,7 @@ from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import add_registry_checks, make_ledger_feed, make_pull_log
+from spegel_gossip.node.first_join import FirstJoin
 from spegel_gossip.node.heap import trim_heap, use_one_heap
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
@@ -137,6 +138,8 @@ async def start(
     tasks.start_soon("store", parts.store.run, tasks.emit)
     tasks.start_soon("resolver", parts.resolver.run)
     await _join_cluster(parts, tasks)
+    first_join = FirstJoin(parts.gossip, parts.lookup.directory)
+    tasks.start_soon("first-join", first_join.run)
 
     status = StatusServers(parts, snapshots, stopping)
     await tasks.start("status", status.run)
@@ -161,7 +164,11 @@ async def start(
         parts.pause_changed.connect(keeper.update)
         await tasks.start("hosts", _keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
-    parts.readiness.listening(trio.current_time(), is_publishing=lambda: parts.resolver.is_publishing)
+    parts.readiness.listening(
+        trio.current_time(),
+        is_publishing=lambda: parts.resolver.is_publishing,
+        is_joining=first_join.is_pending,
+    )
     return status
 
 

@@ -73,6 +73,7 @@ TASKS: Final = {
     "ledger": Task("records pulls"),
     "verifier": Task("discards corrupt downloads"),
     "joiner": Task("contacts the seeds"),
+    "first-join": Task("keeps a starting node unready until its ring has the members"),
     "member-cache": Task("saves the members' addresses"),
     "facts-file": Task("saves how and when images entered the cluster"),
     "fact-sharing": Task("copies facts about images between nodes"),

@@ -199,6 +199,15 @@ class Gossip:
         return self._streams.open_count > 0
 
     @property
+    def awaits_members(self) -> bool:
+        """Whether a table exchange is about to add members."""
+        return self._streams.awaits_members
+
+    async def wait_for_peer(self) -> None:
+        """Wait until this node has known another member."""
+        await self._inbound.has_joined.wait()
+
+    @property
     def has_reached_seed(self) -> bool:
         """Whether this node has found a peer: another member is live, or a seed has responded."""
         return self._engine.has_company

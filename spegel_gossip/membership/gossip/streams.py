@@ -55,6 +55,13 @@ class Streams:
         self.seed_failures: BoundedTable[Address, SeedFailure] = BoundedTable(MAX_SEED_FAILURES)
         self.open_count = 0
         """Number of outgoing TCP exchanges in progress."""
+        self._merging = 0
+        self._has_merged = False
+
+    @property
+    def awaits_members(self) -> bool:
+        """Whether a peer's table is being merged, or the first one may be under way."""
+        return self._merging > 0 or (self.open_count > 0 and not self._has_merged)
 
     def open(self, stream: Stream, nursery: trio.Nursery) -> None:
         """Start a table exchange or TCP ping in the background. `Swim` limits how many run at once."""
@@ -67,6 +74,7 @@ class Streams:
             body = await self._run_in_steps(
                 self._engine.answer_push_pull_in_turns(request.body, request.sender)
             )
+            self._has_merged |= not body  # only a request with entries has an empty response
             await exchange.respond(200, body=body, sealed=True)
 
     async def serve_ping(self, request: PeerRequest, exchange: PeerExchange) -> None:
@@ -92,6 +100,7 @@ class Streams:
         try:
             response = await self._post(peer, engine.push_pull_hashes(trio.current_time()))
             claims = await self._run_in_steps(engine.push_pull_claims_in_turns(response, exchange))
+            self._has_merged |= engine.n > 1
             if claims is not None:
                 await self._post(peer, claims)
         except Exception as exc:  # noqa: BLE001 - a bug triggered by a response must not stop the node
@@ -114,15 +123,19 @@ class Streams:
     async def _run_in_steps(self, turns: Turns[T]) -> T:
         """Run the generator `turns` to completion, yielding to the event loop after each step."""
         next(turns)
-        while True:
-            try:
-                turns.send(trio.current_time())
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            finally:
-                self._flush()
-            await trio.lowlevel.checkpoint()
+        self._merging += 1
+        try:
+            while True:
+                try:
+                    turns.send(trio.current_time())
+                finally:
+                    self._flush()
+                await trio.lowlevel.checkpoint()
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            self._merging -= 1
 
     async def _post(self, peer: Peer, body: bytes) -> bytes:
         response = await self._client.call(peer, "POST", PUSH_PULL_PATH, body=body, timeout=PUSH_PULL_TIMEOUT)

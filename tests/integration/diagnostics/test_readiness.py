@@ -1,4 +1,6 @@
+import random
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -8,6 +10,9 @@ from fakes.memory_store import MemoryStore
 from spegel_gossip.diagnostics.checks import PUBLISH_TIMEOUT, SEED_TIMEOUT, Readiness
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.membership.gossip.joining import SeedFailure
+from spegel_gossip.node.first_join import FirstJoin
+from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.util.findings import Check, Level
 
 FAILURES = [
@@ -117,3 +122,32 @@ async def test_a_stopping_node_is_not_ready() -> None:
     node.listening(trio.current_time())
     node.stopping()
     assert not node.check().is_ready
+
+
+async def test_a_joining_node_is_ready_once_its_ring_has_the_members_that_it_found(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    directory = Directory("own", 1, "", max_datagram=1_000, rng=random.Random(1))
+    directory.start(0.0)
+    found = trio.Event()
+    gossip = SimpleNamespace(live_count=1, awaits_members=True, wait_for_peer=found.wait)
+    join, node = FirstJoin(gossip, directory), readiness()  # type: ignore[arg-type]
+    nursery.start_soon(join.run)
+    node.listening(trio.current_time(), is_joining=join.is_pending)
+
+    async def is_ready_after(joined: range, *, changes_ring: bool) -> bool:
+        for number in joined:
+            directory.member_alive(f"n{number}", 1, "", 0.0)
+            gossip.live_count += 1
+            found.set()
+        if changes_ring:
+            directory.change_ring(Ring.of(directory.members), 0.0)
+        await trio.sleep(1)
+        return node.check().is_ready
+
+    assert await is_ready_after(range(0), changes_ring=False), "alone"
+    assert not await is_ready_after(range(5), changes_ring=True), "more members are under way"
+    gossip.awaits_members = False
+    assert not await is_ready_after(range(5, 10), changes_ring=False)
+    assert await is_ready_after(range(0), changes_ring=True)
+    assert await is_ready_after(range(10, 15), changes_ring=False), "later members do not count"
