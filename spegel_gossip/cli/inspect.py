@@ -233,9 +233,25 @@ def holders(key: str, as_json: bool, socket: Path) -> None:
     named = f" ({response['digest']})" if "digest" in response else ""
     owners = ", ".join(response["owners"]) or "nobody"
     print_line(f"{response['key']}{named} is tracked by {owners}")
-    if not response["holders"]:
+    if response["holders"]:
+        _print_holders(response, image_size)
+    elif not response.get("partial"):  # a running mirror may be older than this command
         print_line("no node holds this content: a pull goes to the registry")
-        return
+    if response.get("partial"):
+        print_line(f"warning: this list is partial: {_omitted_holders(response)}", err=True)
+
+
+def _omitted_holders(response: HoldersShape) -> str:
+    listed, total = sum(holder["kind"] == "complete" for holder in response["holders"]), response["total"]
+    if not response["named_by"]:
+        return "no owner responded; try again, or run `spegel-gossip doctor`"
+    if total == listed:
+        return "it shows only some of the nodes that are still downloading"
+    among = "the" if total is None else f"the {total:,}"
+    return f"it shows {listed:,} of {among} nodes with a complete copy"
+
+
+def _print_holders(response: HoldersShape, image_size: int | None) -> None:
     print_table(
         ("HOLDER", "ZONE", "KIND", "MANIFEST SIZE" if "digest" in response and not image_size else "SIZE"),
         [

@@ -35,6 +35,7 @@ class KeyReport:
 
         swarms = [answer.swarm for answer in answers if answer.swarm is not None]
         self.waiting = max((swarm.waiting for swarm in swarms), default=0)
+        self._omits_downloads = any(swarm.receivers > len(swarm.arrivals) for swarm in swarms)
         self._downloads = {
             name: download
             for download in _merge_downloads(one for swarm in swarms for one in swarm.arrivals)
@@ -42,6 +43,11 @@ class KeyReport:
         }
         settled_first = (answer.swarm for answer in sorted(answers, key=lambda answer: answer.is_young))
         self.advice = next((swarm for swarm in settled_first if swarm and swarm.why), None)
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether `holders` may omit nodes."""
+        return self.survey.total != len(self.survey.holders) or self._omits_downloads
 
     def owners(self) -> list[ExplainedOwnerShape]:
         answers = {name: self.survey.answers.get(name, _NO_ANSWER) for name in self.survey.owners}

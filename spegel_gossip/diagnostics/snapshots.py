@@ -136,6 +136,8 @@ class Snapshots:
                 {"name": holder["name"], "zone": holder["zone"], "kind": holder["kind"], "size": survey.size}
                 for holder in report.holders()
             ],
+            "total": survey.total,
+            "partial": report.is_partial,
             "named_by": {owner: survey.names(answer.holders) for owner, answer in survey.answers.items()},
         }
         if report.digest is not None:

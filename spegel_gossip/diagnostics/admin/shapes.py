@@ -194,6 +194,12 @@ class HoldersShape(TypedDict):
 
     owners: list[str]
     holders: list[HolderShape]
+    total: int | None
+    """The number of nodes with a complete copy, listed or not. Null if the owners do not say."""
+
+    partial: bool
+    """Whether `holders` may omit nodes."""
+
     named_by: dict[str, list[str]]
     """For each ring owner that responded, the nodes that it lists as having a complete copy."""
 

@@ -50,6 +50,9 @@ ADVERTISE_OVERHEAD: Final = 80
 
 _FLAG_YOUNG = 1
 _FLAG_SAME_VIEW = 2
+_OMITTED_SHIFT = 8
+"""The bits of the flags from this one on count the omitted holders."""
+
 _HASH_BYTES = 8
 
 _Hashes = Annotated[bytes, Meta(max_length=MAX_HOLDERS_ANSWERED * _HASH_BYTES)]
@@ -145,6 +148,7 @@ def _truncate(answer: KeyResult, limit: int) -> KeyResult:
     return replace(
         answer,
         holders=answer.holders[:limit],
+        omitted=answer.omitted + len(answer.holders[limit:]),
         versions=tuple(
             replace(version, holders=version.holders[:limit]) for version in answer.versions[:limit]
         ),
@@ -160,7 +164,12 @@ def record_bytes(record: Record) -> int:
 def _result_fields(answer: KeyResult) -> list[object]:
     """Return the fields of a `_Result`, without the trailing groups of fields that are not in use."""
     flags = (_FLAG_YOUNG if answer.is_young else 0) | (_FLAG_SAME_VIEW if answer.has_same_view else 0)
-    fields: list[object] = [flags, _pack_hashes(answer.holders), b"", answer.size]
+    fields: list[object] = [
+        flags | answer.omitted << _OMITTED_SHIFT,
+        _pack_hashes(answer.holders),
+        b"",
+        answer.size,
+    ]
     is_explained = bool(answer.versions or answer.purged_at_ms or answer.swarm)
     if answer.digest is not None or is_explained:
         fields += [answer.digest, answer.observed_at_ms]
@@ -192,6 +201,7 @@ def _key_result(result: _Result) -> KeyResult:
         ),
         purged_at_ms=result.purged_at_ms,
         swarm=swarm,
+        omitted=result.flags >> _OMITTED_SHIFT,
     )
 
 

@@ -119,10 +119,12 @@ class KeyOwner:
             swarm = self.describe_swarm(key, requester, now)
         found = [(holder, record) for holder, record in found if holder.name != requester]
         zone = self._roster.zones.get(requester, "")
+        complete = [holder for holder, record in found if record.kind == RecordKind.COMPLETE]
         answer = KeyResult(
             is_young=self.is_young(key, now),
             has_same_view=self._roster.name in owners and view_of(owners) == queried.view,
-            holders=self._sample_holders(found, zone),
+            holders=self._sample_holders(complete, zone),
+            omitted=max(0, len(complete) - MAX_HOLDERS_ANSWERED),
             size=max((record.size for _, record in found), default=0),
             digest=digest,
             observed_at_ms=observed_at_ms,
@@ -145,10 +147,9 @@ class KeyOwner:
     def is_young(self, key: PackedKey, now: float) -> bool:
         return self._awaited.is_young(token_of(key), now)
 
-    def _sample_holders(self, found: HolderRecords, zone: str) -> tuple[int, ...]:
-        """Return the hashed names of a random sample of the nodes in `found`, those in `zone` first."""
+    def _sample_holders(self, holders: Sequence[Holder], zone: str) -> tuple[int, ...]:
+        """Return the hashed names of a random sample of `holders`, those in `zone` first."""
         # Sample at random, so that a thousand requesters do not all get the same 64 holders.
-        holders = [holder for holder, record in found if record.kind == RecordKind.COMPLETE]
         names = self._sample([holder.name for holder in holders if holder.zone == zone], MAX_HOLDERS_ANSWERED)
         far = [holder.name for holder in holders if holder.zone != zone]
         names += self._sample(far, MAX_HOLDERS_ANSWERED - len(names))

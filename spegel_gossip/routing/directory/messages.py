@@ -288,6 +288,8 @@ class KeyResult:
     """The Unix time in ms at which an operator purged the tag, or 0. Set only for `explain`."""
     swarm: SwarmState | None = None
     """The blob's current or recent downloads. Set only for `explain`."""
+    omitted: int = 0
+    """The number of further nodes that `holders` has no room for. Releases up to 0.8.0 always send 0."""
 
     @property
     def is_miss(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 import trio
@@ -12,7 +12,7 @@ from spegel_gossip.interfaces.keys import Key, PackedKey, pack_key, unpack_key_u
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import LookupOutcome
-from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose
+from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED, KeyResult, LookupPurpose
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
 
@@ -26,6 +26,9 @@ class Survey:
 
     holders: list[str]
     """The sorted names of the nodes with a complete copy, including this node."""
+
+    total: int | None
+    """The number of such nodes, which exceeds `holders` if the owners sent samples. None if it is unknown."""
 
     name_of: Callable[[int], str | None]
     """Maps the hash of a live member's name to the name."""
@@ -54,9 +57,20 @@ async def survey(key: Key, directory: Directory, directory_client: DirectoryClie
             nursery.start_soon(query, owner)
     answers = {owner: results[owner] for owner in owners if owner in results}
     holders = {directory.name_of(hashed) for answer in answers.values() for hashed in answer.holders}
-    if directory.has_advertised(packed):
-        holders.add(directory.name)  # owners omit the requester
-    return Survey(owners, answers, sorted(filter(None, holders)), directory.name_of)
+    others = sorted(filter(None, holders - {directory.name}))
+    own = [directory.name] * directory.has_advertised(packed)  # owners omit the requester
+    total = _count_holders(answers.values(), listed=len(others))
+    total = None if total is None else total + len(own)
+    return Survey(owners, answers, sorted(others + own), total, directory.name_of)
+
+
+def _count_holders(answers: Collection[KeyResult], *, listed: int) -> int | None:
+    """Return how many nodes hold a key, given that the answers name `listed` of them."""
+    if counts := [len(answer.holders) + answer.omitted for answer in answers if answer.omitted]:
+        return max(listed, *counts)
+    # An older owner does not say whether a full list is a sample. It is one if the owners' lists differ.
+    is_sampled = listed > MAX_HOLDERS_ANSWERED
+    return None if is_sampled or not answers else listed
 
 
 def digest_of(packed: PackedKey | None) -> Digest | None:

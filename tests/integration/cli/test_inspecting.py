@@ -161,12 +161,15 @@ async def holders(query: Mapping[str, str]) -> HoldersShape:
     if key == DIGEST:
         return {"key": key, "owners": ["node-a"], "holders": [], "named_by": {"node-a": []}}
     holder = {"name": "node-b", "zone": "", "kind": "complete", "size": 1536}
+    total = 80 if "popular" in key else 1
     named_by = {"node-a": ["node-b"]}
     return {
         "key": key,
         "digest": DIGEST,
         "owners": ["node-a"],
         "holders": [holder],  # type: ignore[list-item]
+        "total": total,
+        "partial": total > 1,
         "named_by": named_by,
     }
 
@@ -256,6 +259,16 @@ async def test_holders_are_shown_with_kind_and_size(run: Run) -> None:
 
     assert DIGEST in output.splitlines()[0]
     assert words(output)[2] == ["node-b", "-", "complete", "1.5", "kB"]
+
+
+async def test_holders_says_when_its_list_is_partial(
+    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for image in ("rare", "popular"):
+        await trio.to_thread.run_sync(run_cli, ["holders", image, "--state-dir", str(tmp_path)])
+
+    warning = "warning: this list is partial: it shows 1 of the 80 nodes with a complete copy\n"
+    assert capsys.readouterr().err == warning
 
 
 async def test_leases_are_shown_with_their_progress(run: Run) -> None:

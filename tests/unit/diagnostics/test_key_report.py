@@ -21,7 +21,7 @@ def answer(*, is_young: bool = False, **fields) -> KeyResult:
 
 def report_of(*answers: KeyResult, holders: tuple[str, ...] = ()) -> KeyReport:
     owners = ("x", "y", "z")
-    survey = Survey(owners, dict(zip(owners, answers, strict=False)), list(holders), NAMES.get)
+    survey = Survey(owners, dict(zip(owners, answers, strict=False)), list(holders), len(holders), NAMES.get)
     return KeyReport(survey, SimpleNamespace(get=lambda _name: None, tcp_failure=lambda _name: None))
 
 
