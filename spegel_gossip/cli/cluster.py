@@ -139,7 +139,11 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, socket: Path) -> N
         )
     if catalog["missing"]:
         missing = format_names([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
-        print_line(f"warning: images on these members are not counted: {missing}", err=True)
+        print_line(
+            "warning: this list is partial, so images may be missing or have more copies; images on these "
+            f"members are not counted: {missing}",
+            err=True,
+        )
     if catalog["truncated"]:
         print_line(
             "warning: the cluster has too many images to list them all; look up a single image with "

@@ -87,7 +87,7 @@ def _warn_if_unused(socket: Path, scope: str) -> None:
         return
     names = (image["name"].partition("@")[0].partition("/") for image in catalog["images"])
     held = {one for host, _, path in names for one in scopes_covering(f"{host}/{path.partition(':')[0]}")}
-    if scope in held or catalog["truncated"]:
+    if scope in held or catalog["truncated"] or catalog["missing"]:
         return
     # A suggestion is never wider than what was asked for. `nginx` and `redis:7` parse as registries.
     alike = sorted(one for one in held if one.count("/") == scope.count("/"))

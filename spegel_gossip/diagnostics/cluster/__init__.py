@@ -8,8 +8,10 @@ early_pulls counts what a new node pulled before its mirror ran
 collector   serves this node's reports and requests those of other members
 health      merges the members' health checks into one result
 catalog     merges the members' image lists
+recent_pulls groups the members' pulls by image
 rollouts    lists the nodes that pull each image, with their bytes by source
 speed       times this node's pulls, and compares the cluster's by source
+shared_poll lets callers share a poll, and bounds their wait
 view        builds the data for `doctor --cluster`, `images` and the status page
 shapes      the JSON types of that data
 """

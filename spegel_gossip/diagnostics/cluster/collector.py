@@ -34,16 +34,17 @@ release.
 REPORT_TIMEOUT: Final = 3.0
 IDENTIFY_TIMEOUT: Final = 2.0
 
-PREPARATION_TIMEOUT: Final = 25.0
-"""Seconds to keep polling a member that responds that its report is not ready yet."""
-
 RETRY_INTERVAL: Final = 0.05
+"""Seconds between requests to a member that responds that its report is not ready yet."""
 
 STARTS_PER_TURN: Final = 4
-"""Number of requests to start before yielding to the event loop, so that pulls are not delayed.
+"""Number of requests to start before yielding to the event loop, so that pulls are not delayed."""
 
-The number of concurrent requests is not limited. Unreachable members would use up such a limit, and delay the
-requests to healthy members.
+MAX_REQUESTS: Final = 512
+MAX_LIST_REQUESTS: Final = 128
+"""The most requests that all polls together keep open: for short responses, and for image lists.
+
+They bound the memory. They are high, because an unreachable member holds its place for `REPORT_TIMEOUT`.
 """
 
 ReportSource = Callable[[], Awaitable[bytes | None]]
@@ -62,6 +63,13 @@ class MissingReports:
     unsupported: list[str] = field(default_factory=list)
     """The members that run a release too old to provide the report."""
 
+    unchecked: list[str] = field(default_factory=list)
+    """The members for which the poll had no time left. Nothing is known against them."""
+
+    @property
+    def count(self) -> int:
+        return len(self.failed) + len(self.unsupported) + len(self.unchecked)
+
 
 class Collector:
     def __init__(
@@ -70,35 +78,44 @@ class Collector:
         self._own_name = own_name
         self._client = client
         self._sources = sources
+        self._requests, self._list_requests = trio.Semaphore(MAX_REQUESTS), trio.Semaphore(MAX_LIST_REQUESTS)
         for path in sources:
             server.route(path, partial(self._serve, path))
 
     async def collect(
-        self, peers: Sequence[Peer], path: str, accept: Callable[[Peer, bytes], None]
+        self, peers: Sequence[Peer], path: str, accept: Callable[[Peer, bytes], None], *, deadline: float
     ) -> MissingReports:
-        """Request the report at `path` from all `peers`, and return the peers that supplied none.
+        """Request the report at `path` from `peers` until `deadline`, and return those that supplied none.
 
         `accept` is called with each report as it arrives, and may reject it by raising `DecodeError`.
         """
-        gaps = MissingReports()
+        gaps, pending = MissingReports(), dict.fromkeys(peer.name for peer in peers)
 
         async def collect_from(peer: Peer) -> None:
             try:
-                status, body = await self._request_until_ready(peer, path)
+                while (response := await self._request(peer, path))[0] == HTTPStatus.ACCEPTED:
+                    gaps.failed[peer.name] = "the node is still preparing its report; try again"
+                    await trio.sleep(RETRY_INTERVAL)
+                gaps.failed.pop(peer.name, None)
+                status, body = response
                 if status == HTTPStatus.OK:
                     accept(peer, body)
                 elif status == HTTPStatus.NOT_FOUND:
                     gaps.unsupported.append(peer.name)
                 else:
                     gaps.failed[peer.name] = f"the report request failed with HTTP status {status}"
-            except trio.TooSlowError:
-                gaps.failed[peer.name] = "the node is still preparing its report; try again"
             except WireError as exc:
                 gaps.failed[peer.name] = exc.reason
             except DecodeError as exc:
                 gaps.failed[peer.name] = str(exc)
+            del pending[peer.name]
 
-        await _fan_out(peers, collect_from)
+        with trio.move_on_at(deadline):
+            own_first = sorted(peers, key=lambda peer: peer.name != self._own_name)
+            await _fan_out(
+                own_first, collect_from, self._list_requests if path == IMAGES_PATH else self._requests
+            )
+        gaps.unchecked = [name for name in pending if name not in gaps.failed]
         return gaps
 
     async def find_non_members(
@@ -119,16 +136,8 @@ class Collector:
                         f"{response.sender or 'a server'} responds but is not a member of this cluster"
                     )
 
-        await _fan_out(addresses, identify)
+        await _fan_out(addresses, identify, self._requests)
         return non_members
-
-    async def _request_until_ready(self, peer: Peer, path: str) -> tuple[int, bytes]:
-        with trio.fail_after(PREPARATION_TIMEOUT):
-            while True:
-                status, body = await self._request(peer, path)
-                if status != HTTPStatus.ACCEPTED:
-                    return status, body
-                await trio.sleep(RETRY_INTERVAL)
 
     async def _request(self, peer: Peer, path: str) -> tuple[int, bytes]:
         if peer.name == self._own_name:
@@ -145,9 +154,21 @@ class Collector:
         await exchange.respond(status, body=body, sealed=True)
 
 
-async def _fan_out(items: Iterable[_Item], work: Callable[[_Item], Awaitable[None]]) -> None:
+async def _fan_out(
+    items: Iterable[_Item], work: Callable[[_Item], Awaitable[None]], places: trio.Semaphore
+) -> None:
+    async def work_and_release(item: _Item) -> None:
+        try:
+            await work(item)
+        finally:
+            places.release()
+
     async with trio.open_nursery() as nursery:
         for started, item in enumerate(items, start=1):
-            nursery.start_soon(work, item)
+            try:
+                places.acquire_nowait()
+            except trio.WouldBlock:
+                await places.acquire()
+            nursery.start_soon(work_and_release, item)
             if started % STARTS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()

@@ -91,12 +91,17 @@ class HealthSummary:
         have been scaled down, so their absence is a warning.
         """
         newest = max(versions.values(), key=natural_order, default="")
-        unreachable = [(name, _responding(gaps.failed.get(name), node)) for name in versions]
+        unchecked = set(gaps.unchecked)
+        unreachable = [
+            (name, _responding(gaps.failed.get(name), node)) for name in versions if name not in unchecked
+        ]
         absences = [
             (name, replace(one, level="warn") if one.level == "fail" and name in departing else one)
             for name, one in (*unreachable, *_not_joined(seed_check, node))
         ]
         self._add_absences(absences, seed_check.removed)
+        if unchecked:
+            self.add(node, [_out_of_time(len(unchecked), len(versions))])
         for name, version in versions.items():
             self.add(name, [_version(version, newest, is_supported=name not in gaps.unsupported)])
             self.add(name, [ReportedFinding("joined", "ok")])
@@ -114,7 +119,9 @@ class HealthSummary:
             "members": len(versions),
             "nodes": total,
             "failing": len({*failed, *seed_check.absent, *dead}),
-            "responded": len(versions) - len(gaps.failed) - len(gaps.unsupported),
+            "responded": len(versions) - gaps.count,
+            "unchecked": len(unchecked),
+            "partial": gaps.count > 0,
             "versions": dict(Counter(versions.values()).most_common()),
             "checks": [_count(check, levels.values()) for check, levels in sorted(self._levels.items())],
             "findings": problems,
@@ -189,6 +196,12 @@ def _responding(failure: str | None, own_name: str) -> ReportedFinding:
         "port over TCP"
     )
     return ReportedFinding("responding", "fail", "the mirror did not respond", failure, remedy)
+
+
+def _out_of_time(unchecked: int, members: int) -> ReportedFinding:
+    summary = f"this report is partial: there was no time to check {unchecked:,} of {members:,} members"
+    remedy = "try again on a node with more idle CPU, or fix the members that do not respond"
+    return ReportedFinding("responding", "warn", "", summary, remedy)
 
 
 def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFinding:

@@ -69,6 +69,12 @@ class HealthShape(TypedDict):
     """Number of these nodes that are not members, or fail a check."""
 
     responded: int
+    unchecked: int
+    """Number of live members for which the poll had no time left. They do not count as failing."""
+
+    partial: bool
+    """Whether the report of any live member is missing, for whatever reason."""
+
     versions: dict[str, int]
     """Number of members by release."""
 
@@ -110,6 +116,8 @@ class CatalogShape(TypedDict):
     """For each member that is not counted, the reason."""
 
     truncated: bool
+    partial: bool
+    """Whether members are `missing` or the list is `truncated`. Images may then have more copies."""
 
 
 class LinkShape(TypedDict):

@@ -11,7 +11,7 @@ import heapq
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 import trio
@@ -31,6 +31,10 @@ MAX_TIMED_PULLS: Final = 64
 MAX_PAIRS_PER_IMAGE: Final = 8
 MAX_CANDIDATES_PER_IMAGE: Final = 64
 PULLS_PER_TURN: Final = 2_000
+
+MAX_KEPT_PULLS: Final = 20_000
+"""The most pulls that a poll keeps for pairing. Beyond it, the older ones count only in the totals."""
+
 TIMED_PULL_TTL: Final = 7 * 86_400.0
 
 TOLERANCE: Final = 0.1
@@ -101,19 +105,37 @@ class Pair(NamedTuple):
 
 
 class ClusterPulls:
-    """The pulls of all members. There can be 300,000, so no step handles them all without yielding."""
+    """The pulls of all members. There can be 300,000, which would take 100 MB."""
 
     def __init__(self, pulls: Iterable[TimedPulls] = ()) -> None:
         self._by_image: defaultdict[str, list[TimedPulls]] = defaultdict(list)
         self._totals: dict[str, list[int]] = {source: [0, 0, 0] for source in MainSource}
+        self._kept = 0
         self.add(pulls)
 
     def add(self, pulls: Iterable[TimedPulls]) -> None:
         for pull in pulls:
             if pull.image:
                 self._by_image[pull.image].append(pull)
+                self._kept += 1
+                if self._kept > MAX_KEPT_PULLS:
+                    self._thin_out()
             if total := self._totals.get(pull.source):
                 total[:] = total[0] + pull.pulls, total[1] + pull.received, total[2] + pull.duration_ms
+
+    def _thin_out(self) -> None:
+        """Keep at most half of the limit: the latest pulls from each source, of the latest images."""
+        for pulls in self._by_image.values():
+            pulls.sort(key=lambda pull: -pull.ended_ms)
+        by_age = sorted(self._by_image.items(), key=lambda item: -item[1][0].ended_ms)
+        self._by_image.clear()
+        self._kept = 0
+        for image, pulls in takewhile(lambda _: self._kept < MAX_KEPT_PULLS // 2, by_age):
+            upstream = [pull for pull in pulls if pull.source == MainSource.REGISTRY][:MAX_PAIRS_PER_IMAGE]
+            peers = [pull for pull in pulls if pull.source == MainSource.PEERS][:MAX_CANDIDATES_PER_IMAGE]
+            if kept := upstream + peers:
+                self._by_image[image] = kept
+                self._kept += len(kept)
 
     def total(self, source: MainSource) -> TimedPullsShape:
         count, received, duration_ms = self._totals[source]

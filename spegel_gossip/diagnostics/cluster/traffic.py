@@ -56,14 +56,23 @@ CROSS_ZONE_BYTES = Counter(
 )
 
 
-def cluster_totals(copies: Iterable[NodeTraffic]) -> tuple[int, int, int]:
-    """Return the bytes from registries, from peers and across zones, by each node's newest totals."""
-    newest = {(one.node, one.since_ms): one for one in sorted(copies, key=lambda one: one.version)}.values()
-    return (
-        sum(one.upstream for one in newest),
-        sum(one.peers for one in newest),
-        sum(one.cross_zone for one in newest),
-    )
+class ClusterTraffic:
+    """The newest totals of each node that the members report."""
+
+    def __init__(self, copies: Iterable[NodeTraffic] = ()) -> None:
+        # A months-old cluster of thousands remembers 80,000 nodes, so an entry is kept small.
+        self._newest: dict[int, tuple[int, int, int]] = {}
+        self.add(copies)
+
+    def add(self, copies: Iterable[NodeTraffic]) -> None:
+        for copy in copies:
+            if copy.version > sum(self._newest.get(key := hash((copy.node, copy.since_ms)), ())):
+                self._newest[key] = copy.upstream, copy.peers, copy.cross_zone
+
+    def totals(self) -> tuple[int, int, int]:
+        """Return the bytes from registries, from peers and across zones."""
+        upstream, peers, cross_zone = (sum(one[at] for one in self._newest.values()) for at in range(3))
+        return upstream, peers, cross_zone
 
 
 @dataclass(slots=True)

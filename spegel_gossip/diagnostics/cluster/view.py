@@ -1,42 +1,39 @@
 """Polls all members for the data shown by `doctor --cluster`, `images` and the status page.
 
-A command on the admin socket always starts a new poll. Requests on the unauthenticated status port share one
-rate-limited poll. Without such demand, only the first member by name polls, to export the verdict on speed.
+A command on the admin socket starts a new poll, or joins one that is running. Requests on the unauthenticated
+status port share one rate-limited poll. Without such demand, only the first member by name polls, to export
+the verdict on speed. A poll that runs out of time returns what it has, and says so.
 """
 
 from __future__ import annotations
 
 import heapq
-import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from functools import partial
+from typing import Final
 
-import structlog
 import trio
-from msgspec.structs import replace
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
+from spegel_gossip.diagnostics.cluster.recent_pulls import RecentPulls
 from spegel_gossip.diagnostics.cluster.reports import (
-    PullProgress,
     StatusReport,
     decode_images_untrusted,
     decode_status_untrusted,
 )
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
+from spegel_gossip.diagnostics.cluster.shared_poll import BACKGROUND_TIMEOUT, SharedPoll
 from spegel_gossip.diagnostics.cluster.speed import ClusterPulls, export_time_ratios, speed
-from spegel_gossip.diagnostics.cluster.traffic import cluster_totals
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.diagnostics.cluster.traffic import ClusterTraffic
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import Member, MemberState
-
-log = structlog.get_logger(__name__)
 
 MIN_POLL_INTERVAL: Final = 1.0
 
@@ -45,6 +42,10 @@ POLL_RATE: Final = 200
 
 SLOW_POLL_FACTOR: Final = 10
 """How many times less often the status page refreshes its image list and seed addresses than its overview."""
+
+PAGE_TIMEOUT: Final = 5.0
+COMMAND_TIMEOUT: Final = 20.0
+"""Seconds that a caller waits for the members. The rest of a request's own timeout is left for merging."""
 
 SPEED_POLL_INTERVAL: Final = 900.0
 DISCOVERY_TIMEOUT: Final = 1.5
@@ -59,43 +60,6 @@ MAX_ROLLOUTS_SHOWN: Final = 6
 MAX_PAGE_IMAGES: Final = 25
 MAX_PATTERN_LENGTH: Final = 512
 ROWS_PER_TURN: Final = 256
-
-_Value = TypeVar("_Value")
-
-
-class SharedPoll(Generic[_Value]):
-    """Caches the result of polling the cluster, and refreshes it on demand at most once per interval.
-
-    The poll runs in its own task, so it completes even if the browser that triggered it disconnects.
-    """
-
-    def __init__(self, poll: Callable[[], Awaitable[_Value]], interval: Callable[[], float]) -> None:
-        self._poll = poll
-        self._interval = interval
-        self._value: _Value | None = None
-        self._expires_at = -math.inf
-        self._wanted = trio.Event()
-        self._refreshed = trio.Event()
-
-    async def get(self) -> _Value:
-        if trio.current_time() >= self._expires_at:
-            self._wanted.set()
-            await self._refreshed.wait()
-        if self._value is None:
-            raise SpegelGossipError("polling the cluster failed; see the node's log")
-        return self._value
-
-    async def run(self) -> None:
-        while True:
-            await self._wanted.wait()
-            try:
-                self._value = await self._poll()
-            except Exception:  # A bug in diagnostics must not stop the mirror.
-                log.exception("unhandled exception while polling the cluster")
-                self._value = None
-            self._expires_at = trio.current_time() + self._interval()
-            self._refreshed.set()
-            self._wanted, self._refreshed = trio.Event(), trio.Event()
 
 
 class ClusterView:
@@ -113,13 +77,15 @@ class ClusterView:
         self._members = members
         self._find_seeds = find_seeds
         self._is_removed = is_removed
-        self._overview = SharedPoll(self._poll_overview, self._interval)
-        self._catalog = SharedPoll(self._poll_images, lambda: SLOW_POLL_FACTOR * self._interval())
-        self._seed_check = SharedPoll(self._check_seeds, lambda: SLOW_POLL_FACTOR * self._interval())
+        self._overview = SharedPoll(self._poll_overview, timeout=PAGE_TIMEOUT, interval=self._interval)
+        self._catalog = SharedPoll(self._poll_images, timeout=PAGE_TIMEOUT, interval=self._slow_interval)
+        self._seed_check = SharedPoll(self._check_seeds, timeout=PAGE_TIMEOUT, interval=self._slow_interval)
+        self._checkup = SharedPoll(self._poll_checkup, timeout=COMMAND_TIMEOUT)
+        self._listing = SharedPoll(self._poll_images, timeout=COMMAND_TIMEOUT)
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            for poll in (self._overview, self._catalog, self._seed_check):
+            for poll in (self._overview, self._catalog, self._seed_check, self._checkup, self._listing):
                 nursery.start_soon(poll.run)
 
     async def export_speed(self, wall_clock: Callable[[], float]) -> None:
@@ -132,12 +98,14 @@ class ClusterView:
 
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
         """Make every member rerun its health checks, and return the merged results."""
-        health, _ = await self._poll_status(CHECKUP_PATH, self._check_seeds)
-        return health
+        return await self._checkup.get()
 
     async def images(self, query: Mapping[str, str]) -> CatalogShape:
         """List the cluster's images, filtered by the query parameters `node`, `pattern` and `at_risk`."""
-        catalog = await self._poll_images(query.get("node"))
+        if "node" in query:
+            catalog = await self._poll_images(trio.current_time() + COMMAND_TIMEOUT, query["node"])
+        else:
+            catalog = await self._listing.get()
         return select(catalog, query.get("pattern", ""), only_at_risk="at_risk" in query)
 
     async def page_overview(self, _query: Mapping[str, str]) -> OverviewShape:
@@ -162,17 +130,34 @@ class ClusterView:
     def _interval(self) -> float:
         return max(MIN_POLL_INTERVAL, len(self._live()) / POLL_RATE)
 
+    def _slow_interval(self) -> float:
+        return SLOW_POLL_FACTOR * self._interval()
+
+    async def _poll_checkup(self, deadline: float) -> HealthShape:
+        health, _ = await self._poll_status(CHECKUP_PATH, deadline, partial(self._check_seeds, deadline))
+        return health
+
     async def _poll_status(
-        self, path: str, check_seeds: Callable[[], Awaitable[SeedCheck]]
-    ) -> tuple[HealthShape, dict[str, StatusReport]]:
+        self,
+        path: str,
+        deadline: float,
+        check_seeds: Callable[[], Awaitable[SeedCheck]],
+        on_report: Callable[[str, StatusReport], None] = lambda _node, _report: None,
+    ) -> tuple[HealthShape, ClusterTraffic]:
+        """Merge each report as it arrives, because all of them together would not fit in memory."""
         live, summary, seed_check = self._live(), HealthSummary(), SeedCheck()
-        reports, timed = {}, ClusterPulls()
+        new_nodes, timed, traffic = {}, ClusterPulls(), ClusterTraffic()
 
         def accept(peer: Peer, data: bytes) -> None:
             report = decode_status_untrusted(data)
             summary.add(peer.name, report.findings)
             timed.add(report.timed_pulls)
-            reports[peer.name] = replace(report, findings=(), timed_pulls=())
+            traffic.add(report.traffic)
+            if report.early_bytes:
+                new_nodes[peer.name] = StatusReport(
+                    peer_bytes=report.peer_bytes, early_bytes=report.early_bytes
+                )
+            on_report(peer.name, report)
 
         async def compare_seeds() -> None:
             nonlocal seed_check
@@ -180,9 +165,9 @@ class ClusterView:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(compare_seeds)
-            gaps = await self._collector.collect(list(map(Peer.of, live)), path, accept)
-        summary.add_new_nodes(reports)
-        _, saved, _ = _traffic(reports)
+            gaps = await self._collector.collect(list(map(Peer.of, live)), path, accept, deadline=deadline)
+        summary.add_new_nodes(new_nodes)
+        _, saved, _ = traffic.totals()
         health = summary.finish(
             cluster=self._config.cluster_name,
             node=self._config.node_name,
@@ -196,7 +181,7 @@ class ClusterView:
             },
             speed=await speed(timed, saved=saved),
         )
-        return health, reports
+        return health, traffic
 
     async def _poll_timed_pulls(self) -> ClusterPulls:
         pulls = ClusterPulls()
@@ -204,26 +189,26 @@ class ClusterView:
         def accept(_peer: Peer, data: bytes) -> None:
             pulls.add(decode_status_untrusted(data).timed_pulls)
 
-        await self._collector.collect(list(map(Peer.of, self._live())), STATUS_PATH, accept)
+        peers, deadline = list(map(Peer.of, self._live())), trio.current_time() + BACKGROUND_TIMEOUT
+        await self._collector.collect(peers, STATUS_PATH, accept, deadline=deadline)
         return pulls
 
-    async def _poll_overview(self) -> OverviewShape:
-        health, reports = await self._poll_status(STATUS_PATH, self._seed_check.get)
-        pulls = _pulls_by_image(reports)
+    async def _poll_overview(self, deadline: float) -> OverviewShape:
+        pulls, down, probe_ages = RecentPulls(), Counter[str](), []
+
+        def on_report(node: str, report: StatusReport) -> None:
+            pulls.add(node, report)
+            down.update(report.registries_down)
+            if report.probe_age_ms is not None:
+                probe_ages.append(report.probe_age_ms / 1000)
+
+        health, traffic = await self._poll_status(STATUS_PATH, deadline, self._seed_check.get, on_report)
         zones = {detail.member.name: detail.member.record.zone for detail in self._live()}
-
-        def priority(image: str) -> tuple[bool, bool, int, str]:
-            states = [pull.state for pull in pulls[image].values()]
-            ages = [pull.age_ms for pull in pulls[image].values() if pull.state != "warm"]
-            return "pulling" not in states, "stalled" not in states, min(ages), image
-
         rollouts = []
-        for image in heapq.nsmallest(MAX_ROLLOUTS_SHOWN, pulls, key=priority):
+        for image in pulls.images()[:MAX_ROLLOUTS_SHOWN]:
             await trio.lowlevel.checkpoint()
-            rollouts.append(rollout(image, pulls[image], live=zones))
-        down = Counter(registry for report in reports.values() for registry in report.registries_down)
-        probe_ages = [one.probe_age_ms / 1000 for one in reports.values() if one.probe_age_ms is not None]
-        upstream, peers, cross_zone = _traffic(reports)
+            rollouts.append(rollout(image, pulls.of(image), live=zones))
+        upstream, peers, cross_zone = traffic.totals()
         return {
             "health": health,
             "upstream": upstream,
@@ -233,17 +218,17 @@ class ClusterView:
             "registries_down": dict(sorted(down.items())),
             "probe_age_s": min(probe_ages, default=None),
             "rollouts": rollouts,
-            "more": len(pulls) - len(rollouts),
+            "more": pulls.count - len(rollouts),
         }
 
-    async def _poll_images(self, node: str | None = None) -> CatalogShape:
+    async def _poll_images(self, deadline: float, node: str | None = None) -> CatalogShape:
         peers = [Peer.of(detail) for detail in self._live() if node in {None, detail.member.name}]
         catalog = ClusterCatalog()
 
         def accept(peer: Peer, data: bytes) -> None:
             catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)
 
-        gaps = await self._collector.collect(peers, IMAGES_PATH, accept)
+        gaps = await self._collector.collect(peers, IMAGES_PATH, accept, deadline=deadline)
         rows = []
         for row in catalog.rows(self._config.content_filter, self._config.copies_wanted):
             rows.append(row)
@@ -252,6 +237,7 @@ class ClusterView:
         missing = gaps.failed | dict.fromkeys(
             gaps.unsupported, "the node's release is too old to list images"
         )
+        missing |= dict.fromkeys(gaps.unchecked, "the poll ran out of time")
         return {
             "images": sorted(rows, key=lambda row: (row["name"], row["digest"])),
             "total": len(rows),
@@ -259,9 +245,10 @@ class ClusterView:
             "members": len(peers),
             "missing": dict(sorted(missing.items())),
             "truncated": catalog.is_truncated,
+            "partial": bool(missing) or catalog.is_truncated,
         }
 
-    async def _check_seeds(self) -> SeedCheck:
+    async def _check_seeds(self, deadline: float) -> SeedCheck:
         """Find the seed addresses that belong to no live member."""
         try:
             with trio.fail_after(DISCOVERY_TIMEOUT):
@@ -284,28 +271,15 @@ class ClusterView:
         unknown = [seed for seed in seeds if seed not in known and (":" in seed.host) in families]
         # A member may be listed under an address that it does not advertise, so ask each address for its
         # name.
-        non_members = await self._collector.find_non_members(
-            unknown, {member.name for member in present}.__contains__
-        )
+        try:
+            with trio.fail_at(deadline):
+                non_members = await self._collector.find_non_members(
+                    unknown, {member.name for member in present}.__contains__
+                )
+        except trio.TooSlowError:
+            return SeedCheck(is_complete=False)
         return SeedCheck(
             absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
             lists_all_nodes=self._config.discovers_all_nodes,
             removed=frozenset(detail.member.name for detail in members if self._is_removed(detail.member)),
         )
-
-
-def _traffic(reports: Mapping[str, StatusReport]) -> tuple[int, int, int]:
-    return cluster_totals(copy for report in reports.values() for copy in report.traffic)
-
-
-def _pulls_by_image(reports: Mapping[str, StatusReport]) -> dict[str, dict[str, PullProgress]]:
-    """Return each node's pull of each image that some node has pulled. A node's own report comes first."""
-    witnessed = [pair for report in reports.values() for pair in report.witnessed_pulls]
-    witnessed.sort(key=lambda pair: (pair[1].received, pair[1].state == "done"))
-    own = [(node, pull) for node, report in reports.items() for pull in report.pulls]
-    pulls: defaultdict[str, dict[str, PullProgress]] = defaultdict(dict)
-    for node, pull in witnessed + own:
-        pulls[pull.image][node] = pull
-    return {
-        image: nodes for image, nodes in pulls.items() if any(one.state != "warm" for one in nodes.values())
-    }

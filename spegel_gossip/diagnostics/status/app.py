@@ -39,32 +39,42 @@ class EventStreams:
         self._snapshots = {name: snapshots[name] for name in INTERVALS if name in snapshots}
         self._stopping = stopping
         self._viewers = 0
+        self._latest: dict[str, tuple[float, bytes]] = {}
+        """Each type's latest event and its expiry. Viewers share it, because it can take megabytes."""
 
     async def events(self, names: Container[str] = INTERVALS) -> AsyncGenerator[bytes]:
         """Yield the server-sent events of the types in `names` for one browser."""
         if self._viewers >= MAX_VIEWERS:
             return
         self._viewers += 1
-        sent: dict[str, str] = {}
-        snapshots = {name: snapshot for name, snapshot in self._snapshots.items() if name in names}
-        due_at = dict.fromkeys(snapshots, trio.current_time())
+        sent: dict[str, bytes] = {}
+        due_at = {name: trio.current_time() for name in self._snapshots if name in names}
         try:
-            while snapshots and not self._stopping.is_set():
-                for name, snapshot in snapshots.items():
-                    if due_at[name] > trio.current_time():
+            while due_at and not self._stopping.is_set():
+                for name, at in due_at.items():
+                    if at > trio.current_time():
                         continue
                     due_at[name] = trio.current_time() + INTERVALS[name]
                     try:
-                        text = json.dumps(await snapshot({}), separators=(",", ":"))
+                        due_at[name], event = await self._event(name)
                     except SpegelGossipError:
                         continue  # The page keeps its previous data.
-                    if sent.get(name) != text:
-                        sent[name] = text
-                        yield f"event: {name}\ndata: {text}\n\n".encode()
+                    if sent.get(name) != event:
+                        sent[name] = event
+                        yield event
                 with trio.move_on_at(min(due_at.values())):
                     await self._stopping.wait()
         finally:
             self._viewers -= 1
+            if not self._viewers:
+                self._latest.clear()
+
+    async def _event(self, name: str) -> tuple[float, bytes]:
+        now = trio.current_time()
+        if name not in self._latest or now >= self._latest[name][0]:
+            text = json.dumps(await self._snapshots[name]({}), separators=(",", ":"))
+            self._latest[name] = now + INTERVALS[name], f"event: {name}\ndata: {text}\n\n".encode()
+        return self._latest[name]
 
 
 _INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)

@@ -11,7 +11,8 @@ from fakes.timed_pulls import exported_ratio, slower_from_peers
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, ReportedFinding, StatusReport
-from spegel_gossip.diagnostics.cluster.view import DEPARTURE_GRACE, SharedPoll
+from spegel_gossip.diagnostics.cluster.shared_poll import STALE_INTERVAL, SharedPoll
+from spegel_gossip.diagnostics.cluster.view import DEPARTURE_GRACE
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.net.wire.keyring import Keyring
@@ -244,12 +245,12 @@ async def test_concurrent_viewers_share_one_request_per_member_and_report(cluste
 async def test_polling_is_rate_limited_and_stops_without_viewers(nursery, autojump_clock):
     polls = []
 
-    async def poll():
+    async def poll(_deadline):
         polls.append(trio.current_time())
         await trio.sleep(1)
         return len(polls)
 
-    shared = SharedPoll(poll, lambda: 9)
+    shared = SharedPoll(poll, timeout=5, interval=lambda: 9)
     nursery.start_soon(shared.run)
     await trio.sleep(1000)
     while trio.current_time() < 1025:
@@ -264,13 +265,56 @@ async def test_polling_is_rate_limited_and_stops_without_viewers(nursery, autoju
 async def test_a_failed_poll_fails_only_its_viewers(nursery):
     results = []
 
-    async def poll():
+    async def poll(_deadline):
         return results.pop()
 
-    shared = SharedPoll(poll, lambda: 0)
+    shared = SharedPoll(poll, timeout=5, interval=lambda: 0)
     nursery.start_soon(shared.run)
     with pytest.raises(SpegelGossipError):
         await shared.get()
     results.append("recovered")
 
     assert await shared.get() == "recovered"
+
+
+async def test_a_slow_poll_is_cut_short_only_if_there_is_no_earlier_result_to_show(nursery, autojump_clock):
+    async def poll(deadline):
+        with trio.move_on_at(deadline):
+            await trio.sleep(8)
+            return "whole"
+        return "partial"
+
+    shared = SharedPoll(poll, timeout=5, interval=lambda: 20)
+    nursery.start_soon(shared.run)
+
+    assert [await shared.get() for _ in range(3)] == ["partial", "partial", "whole"]
+    await trio.sleep(20 + STALE_INTERVAL + 1)
+    assert await shared.get() == "partial"
+
+
+@pytest.fixture
+async def stuck_poll(monkeypatch):
+    """One silent member takes the only place for a request, until the poll's time is over."""
+    for name in ("collector.MAX_REQUESTS", "collector.MAX_LIST_REQUESTS", "view.COMMAND_TIMEOUT"):
+        monkeypatch.setattr(f"spegel_gossip.diagnostics.cluster.{name}", 1)
+    with ExitStack() as stack:
+        async with trio.open_nursery() as nursery:
+            members = ReportingMembers(nursery, stack)
+            await members.add("n1", images=encode([held_image(1)]))
+            await members.add("n2", is_frozen=True)
+            await members.add("n3")
+            yield members
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_poll_that_runs_out_of_time_shows_what_it_has_and_blames_nobody(stuck_poll):
+    view = stuck_poll.view()
+
+    health, catalog = await view.findings({}), await view.images({})
+
+    assert stuck_poll.members[2].requests == 0
+    assert (health["partial"], health["responded"], health["unchecked"], health["failing"]) == (True, 1, 2, 0)
+    assert [one["title"].partition(" (")[0] for one in health["findings"]] == [
+        "this report is partial: there was no time to check 2 of 3 members"
+    ]
+    assert (catalog["partial"], catalog["total"], list(catalog["missing"])) == (True, 1, ["n2", "n3"])

@@ -1,5 +1,7 @@
 """The durations of pulls: the histogram, and the cluster's verdict."""
 
+import sys
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -10,6 +12,7 @@ from fakes.timed_pulls import MB, exported_ratio, slower_from_peers, timed
 from lab import images
 from spegel_gossip.diagnostics.cluster.reports import TimedPulls
 from spegel_gossip.diagnostics.cluster.speed import (
+    MAX_KEPT_PULLS,
     RATIO_WINDOW,
     TIMED_PULL_TTL,
     ClusterPulls,
@@ -17,7 +20,7 @@ from spegel_gossip.diagnostics.cluster.speed import (
     export_time_ratios,
     speed,
 )
-from spegel_gossip.ledger.pulls import STALL_TIMEOUT
+from spegel_gossip.ledger.pulls import STALL_TIMEOUT, MainSource
 
 IMAGE = images.image(1, [100_000, 200_000])
 SIZE = sum(blob.size for blob in IMAGE.blobs)
@@ -167,4 +170,15 @@ async def test_other_tasks_run_while_a_large_clusters_pulls_are_paired():
             turns += 1
             await trio.lowlevel.checkpoint()
 
-    assert turns >= 10
+    assert turns >= 2
+
+
+async def test_a_large_clusters_pulls_are_thinned_out_and_still_paired_and_counted():
+    peers = next(pull for pull in slower_from_peers("a") if pull.source == "peers")
+    references = sys.getrefcount(peers)
+
+    cluster = ClusterPulls([*slower_from_peers("a"), *[peers] * 3 * MAX_KEPT_PULLS])
+
+    assert sys.getrefcount(peers) - references <= MAX_KEPT_PULLS
+    assert cluster.total(MainSource.PEERS)["pulls"] > 3 * MAX_KEPT_PULLS
+    assert await cluster.pairs()

@@ -11,7 +11,7 @@ from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import until_true
 from lab import images
 from spegel_gossip.diagnostics.cluster.progress import pull_progress
-from spegel_gossip.diagnostics.cluster.traffic import FILE_NAME, TRAFFIC_PATH, Traffic, cluster_totals
+from spegel_gossip.diagnostics.cluster.traffic import FILE_NAME, TRAFFIC_PATH, ClusterTraffic, Traffic
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.ledger.pulls import PULL_TTL
 from spegel_gossip.net.wire.client import PeerClient
@@ -57,7 +57,7 @@ async def test_totals_continue_after_a_restart(tmp_path):
     after = await pull_and_stop("a", tmp_path, now_ms=2)
 
     assert after.own.since_ms == 1
-    assert cluster_totals([after.own, before.own]) == tuple(2 * count for count in PULL)
+    assert ClusterTraffic([after.own, before.own]).totals() == tuple(2 * count for count in PULL)
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b'[["a", 1, -5, 0]]', b"[" * 100_000], ids=len)
@@ -66,8 +66,8 @@ async def test_a_damaged_file_begins_a_new_count_that_adds_to_the_old(tmp_path, 
     (tmp_path / FILE_NAME).write_bytes(content)
     after = await pull_and_stop("a", tmp_path, now_ms=2)
 
-    assert cluster_totals([after.own]) == PULL
-    assert cluster_totals([after.own, before.own]) == tuple(2 * count for count in PULL)
+    assert ClusterTraffic([after.own]).totals() == PULL
+    assert ClusterTraffic([after.own, before.own]).totals() == tuple(2 * count for count in PULL)
 
 
 async def test_the_file_of_release_0_4_0_is_continued(tmp_path):
@@ -75,7 +75,7 @@ async def test_the_file_of_release_0_4_0_is_continued(tmp_path):
 
     traffic = await pull_and_stop("a", tmp_path)
 
-    assert cluster_totals(traffic.copies()) == (PULL[0] + 11, SIZE + 22, SIZE)
+    assert ClusterTraffic(traffic.copies()).totals() == (PULL[0] + 11, SIZE + 22, SIZE)
 
 
 async def test_copies_cross_zones_too_but_save_nothing_before_a_pull(tmp_path):
@@ -85,14 +85,14 @@ async def test_copies_cross_zones_too_but_save_nothing_before_a_pull(tmp_path):
     for peer in "bc":
         runtime.ledger.background.received(digest_of(IMAGE.blobs[1]), peer, 500, 0.0, is_partial=False)
 
-    assert cluster_totals(traffic.copies()) == (0, 0, 500)
+    assert ClusterTraffic(traffic.copies()).totals() == (0, 0, 500)
 
 
 async def test_a_cloned_state_directory_counts_once(tmp_path):
     original = await pull_and_stop("a", tmp_path)
     clones = [traffic_of(name, Runtime(), tmp_path, now_ms=2) for name in "bc"]
 
-    assert cluster_totals(copy for node in (original, *clones) for copy in node.copies()) == PULL
+    assert ClusterTraffic(copy for node in (original, *clones) for copy in node.copies()).totals() == PULL
 
 
 async def test_a_witness_reports_a_node_that_is_gone(nursery, tmp_path):
@@ -110,7 +110,7 @@ async def test_a_witness_reports_a_node_that_is_gone(nursery, tmp_path):
         await pull_and_stop("a", tmp_path, client=client, members=members, until=lambda: witness.copies()[1:])
         nursery.cancel_scope.cancel()
 
-    assert cluster_totals(witness.copies()) == PULL
+    assert ClusterTraffic(witness.copies()).totals() == PULL
     now = trio.current_time()
     assert witness.orphaned_pulls({"a"}, now) == ()
     assert [(node, pull.state, pull.received) for node, pull in witness.orphaned_pulls((), now)] == [
