@@ -43,6 +43,7 @@ COPIES = [
     ("peers with a measured rate", "swarm", "MAX_TIMED_SOURCES", "The least recent is measured again."),
     ("pieces of one blob in memory", "swarm.pieces", "WINDOW", "The download waits for containerd."),
     ("bytes of pieces in memory", "swarm", "MEMORY_BUDGET", "The windows shrink."),
+    ("delayed advertisements", "routing.directory", "MAX_DEFERRED", "The oldest is sent at once."),
     ("holders in a lookup's result", "routing.directory", "MAX_HOLDERS_ANSWERED", "A random sample is returned."),
     ("unreachable holders", "routing.lookup", "MAX_SKIPPED", "The oldest is tried again."),
     ("directory messages that wait for TCP", "routing.lookup", "MAX_WAITING", "The oldest is dropped, and times out."),
@@ -84,5 +85,9 @@ OTHERS = [
     ("sources with a rate in reports", "ledger.downloads", "MAX_SOURCES", "Reports omit the oldest."),
     ("other nodes' traffic totals", "diagnostics.cluster", "MAX_WITNESSED", "The cluster's total may lose a departed node."),
     ("other nodes' pulls", "diagnostics.cluster", "MAX_WITNESSED_PULLS", "The status page may lose a departed node's pull."),
+    ("open requests for status reports", "diagnostics.cluster.collector", "MAX_REQUESTS", "Further ones wait."),
+    ("open requests for image lists", "diagnostics.cluster", "MAX_LIST_REQUESTS", "Further ones wait."),
+    ("bytes of roll-outs in a poll", "diagnostics.cluster.recent_pulls", "MAX_BYTES", "Older roll-outs are only counted."),
+    ("timed pulls in a poll", "diagnostics.cluster", "MAX_KEPT_PULLS", "Only the latest are compared."),
     ("images listed by `images`", "diagnostics.cluster", "MAX_IMAGES", "The list is truncated, and says so."),
 ]
