@@ -35,8 +35,8 @@ NODES, HERD_NODES = 4, 8
 NODE_MEGABITS = 1000.0
 HERD_LAYERS = [25_000_000] * 4
 IMAGES = {
-    "programs": (shapes.SHAPES["runtime"], shapes.PROGRAMS),
-    "small_files": ([size // 3 for size in shapes.SHAPES["runtime"]], shapes.SMALL_FILES),
+    "programs": (shapes.LAYERS, shapes.PROGRAMS),
+    "small_files": ([size // 3 for size in shapes.LAYERS], shapes.SMALL_FILES),
 }
 SAMPLE = [25_000_000]
 CHART_REQUEST = 100

@@ -20,7 +20,7 @@ from lab.containerd import NEWEST
 
 NODES = 3
 NODE_MEGABITS = 1000.0
-LAYERS = [2 * size for size in shapes.SHAPES["runtime"]]
+LAYERS = [2 * size for size in shapes.LAYERS]
 CASES = ("cold", "held")
 PULLERS = {"cold": NODES, "held": NODES - 1}
 CPU = "CPU seconds per GB"

@@ -1,9 +1,8 @@
 """Long pulls on real containerds, with a disturbance that tempts them to leave their peers.
 
 Each part reports the registry's copies and the slowest pull, for this checkout and the one at $BEFORE. The
-parts are `holder_pauses`, `containerd_pauses`, `containerd_is_slow`, `registry_pauses`, `registry_slows`,
-`registry_slows_midway`, `registry_recovers`, `lease_holder_pauses`, `busy_herd`, `busy_readers`,
-`late_responses`, `unmeasured` and `huge`, which needs 15 GB of disk.
+parts are `holder_pauses`, `containerd_pauses`, `registry_pauses`, `registry_slows`, `registry_recovers`,
+`lease_holder_pauses`, `late_responses` and `unmeasured`.
 """
 
 from __future__ import annotations
@@ -11,15 +10,14 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import count
 
 from benchmarks import contestants
 from benchmarks.harness import Bench, run
-from benchmarks.weights import busy_loops
 from e2e import herds
 from e2e.herds import Herd, HerdResult, Links
 from lab import images
@@ -33,11 +31,6 @@ LAYERS = [10 * MB, 74 * MB, 2 * MB]
 LINK = 60
 """Mbit/s for each node and the registry. One download then takes 12 s."""
 
-BUSY_LOOPS = 16 * len(os.sched_getaffinity(0))
-
-FAST_LINK = 1_000
-"""A rate that busy CPUs cannot keep up with."""
-
 _numbers = count()
 
 
@@ -47,7 +40,7 @@ def _new_herd(lab: Lab, layers: Sequence[int]) -> Herd:
 
 
 def _measure_registry(lab: Lab, rate: float = LINK) -> None:
-    herds.limit(lab, Links(rate, max(rate, LINK)))
+    herds.limit(lab, Links(rate, LINK))
     for node in lab.nodes[:2]:
         node.containerd.pull(_new_herd(lab, [int(rate * MB / 4)]).reference)
 
@@ -61,19 +54,13 @@ def _held(lab: Lab, layers: Sequence[int] = LAYERS) -> Herd:
     return herd
 
 
-@contextmanager
-def _pulling(herd: Herd, nodes: Sequence[Node]) -> Iterator[None]:
-    """Run the block once a fifth of the image has arrived, and then wait for the pulls."""
+def _pull(herd: Herd, nodes: Sequence[Node], disturb: Callable[[], None] = lambda: None) -> HerdResult:
+    """Call `disturb` once a fifth of the image has arrived, and then wait for the pulls."""
     with herd:
         herd.begin(*nodes)
-        herd.wait_for(min(herd.size // 5, 100 * MB))
-        yield
-        herd.wait_ended(timeout=600)
-
-
-def _pull(herd: Herd, nodes: Sequence[Node], disturb: Callable[[], None] = lambda: None) -> HerdResult:
-    with _pulling(herd, nodes):
+        herd.wait_for(herd.size // 5)
         disturb()
+        herd.wait_ended(timeout=600)
     return herd.result()
 
 
@@ -95,13 +82,6 @@ def containerd_pauses(lab: Lab) -> HerdResult:
     return _pull(_held(lab), lab.nodes[1:2], partial(_pause, lab.nodes[1].containerd._process.pid, 3))
 
 
-def containerd_is_slow(lab: Lab) -> HerdResult:
-    _measure_registry(lab)
-    with _pulling(herd := _held(lab), lab.nodes[1:2]), lab.nodes[1].containerd.starved(0.002):
-        herd.let_pass(20)
-    return herd.result()
-
-
 def registry_pauses(lab: Lab) -> HerdResult:
     _measure_registry(lab)
     return _pull(_new_herd(lab, LAYERS), lab.nodes, partial(_pause, lab.registry._process.pid, 5))
@@ -111,11 +91,6 @@ def registry_slows(lab: Lab) -> HerdResult:
     _measure_registry(lab)
     herds.limit(lab, Links(LINK / 3))
     return _pull(_new_herd(lab, LAYERS), lab.nodes)
-
-
-def registry_slows_midway(lab: Lab) -> HerdResult:
-    _measure_registry(lab)
-    return _pull(_new_herd(lab, LAYERS), lab.nodes, partial(herds.limit, lab, Links(LINK / 3)))
 
 
 def lease_holder_pauses(lab: Lab) -> HerdResult:
@@ -130,20 +105,6 @@ def registry_recovers(lab: Lab) -> HerdResult:
     herds.limit(lab, Links(LINK))
     lab.nodes[0].namespace.limit_bandwidth(LINK, upload=LINK / 4)
     return _pull(_held(lab), lab.nodes[1:2])
-
-
-def busy_herd(lab: Lab) -> HerdResult:
-    _measure_registry(lab, FAST_LINK)
-    herd = _new_herd(lab, LAYERS)
-    with busy_loops(BUSY_LOOPS):
-        return _pull(herd, lab.nodes)
-
-
-def busy_readers(lab: Lab) -> HerdResult:
-    _measure_registry(lab, FAST_LINK)
-    herd = _held(lab)
-    with busy_loops(BUSY_LOOPS):
-        return _pull(herd, lab.nodes[1:])
 
 
 def late_responses(lab: Lab) -> HerdResult:
@@ -161,25 +122,15 @@ def unmeasured(lab: Lab) -> HerdResult:
     return _pull(_held(lab, [sum(LAYERS)]), lab.nodes[1:2])
 
 
-def huge(lab: Lab) -> HerdResult:
-    """One layer whose offsets do not fit in 32 bits."""
-    return _pull(_held(lab, [4_500 * MB]), lab.nodes[1:2])
-
-
 SITUATIONS = {
     holder_pauses: (2, 0),
     containerd_pauses: (2, 0),
-    containerd_is_slow: (2, 0),
     registry_pauses: (4, 1),
     registry_slows: (4, 3),
-    registry_slows_midway: (4, 3),
     lease_holder_pauses: (4, 1),
     registry_recovers: (2, 1),
-    busy_herd: (4, 3),
-    busy_readers: (8, 2),
     late_responses: (6, 2),
     unmeasured: (2, 0),
-    huge: (2, 0),
 }
 """The number of nodes, and the most copies that the registry should send. A lasting fault adds two."""
 

@@ -61,7 +61,7 @@ def measure(bench: Bench) -> None:
     every_part = map(Part._make, product(("slow", "fast"), names))
     parts = [part for part in every_part if bench.wants(str(part))]
     divisor = 20 if bench.is_short else 1
-    layers = [size // divisor for size in shapes.SHAPES["runtime"]]
+    layers = [size // divisor for size in shapes.LAYERS]
     for size in layers:
         shapes.archive(size)  # once, before the workers fork
     results: dict[Part, Samples] = defaultdict(lambda: defaultdict(list))

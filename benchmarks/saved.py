@@ -13,13 +13,13 @@ from benchmarks.harness import RESULTS
 
 class Results:
     def __init__(self, directory: Path = RESULTS) -> None:
-        self._saved = {path.stem: json.loads(path.read_text()) for path in directory.glob("*.json")}
+        self._directory = directory
         self._runs: dict[tuple[str, str], set[str]] = defaultdict(set)
         """The benchmarks that have been read, by release and processor."""
 
     def values(self, benchmark: str, part: str, name: str) -> list[float]:
-        """Return a figure's value in each round, or a target's value. Raises KeyError if none is saved."""
-        saved = self._saved[benchmark][part]
+        """Return a figure's value in each round, or a target's value."""
+        saved = json.loads((self._directory / f"{benchmark}.json").read_text())[part]
         value = saved["figures"][name] if name in saved["figures"] else saved["targets"][name]["value"]
         self._runs[saved["release"], saved["machine"].partition(",")[0]].add(benchmark)
         return value if isinstance(value, list) else [value]

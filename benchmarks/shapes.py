@@ -1,4 +1,4 @@
-"""Images with the layer sizes of well-known ones, made of this machine's files."""
+"""Images with given layer sizes, made of this machine's files."""
 
 from __future__ import annotations
 
@@ -13,12 +13,8 @@ from pathlib import Path
 
 from lab.images import LAYER_GZIP, Artifact, Blob, image_of
 
-SHAPES = {
-    "web": (29_800_000, 33_300_000, 626, 955, 403, 1_200, 1_400),
-    "runtime": (28_200_000, 3_300, 49_900_000, 1_700_000, 448),
-    "dominant": (894_000, 472_000, 107_200_000, 32, 99),
-}
-"""Compressed layer sizes: nginx 1.31, node:22-slim, and 1/32 of PyTorch 2.1's CUDA runtime."""
+LAYERS = (28_200_000, 3_300, 49_900_000, 1_700_000, 448)
+"""The compressed layer sizes of node:22-slim."""
 
 PROGRAMS = (Path("/usr/bin"), Path("/usr/lib"))
 SMALL_FILES = (Path("/usr/include"), Path("/usr/share"))

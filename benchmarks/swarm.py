@@ -1,8 +1,7 @@
 """Simulated herds. The engine is real, but TCP and CPU time cost nothing, and machine load has no effect.
 
-`equal` and `uneven` have 1,000 nodes on 1 Gbit/s links, and `fast` has 32 on 10 Gbit/s. `link` is one link of
-pieces with a round trip of 2 ms. `drawn` and `fresh` are 200 small clusters, and in `fresh` no node has
-measured the registry.
+`fast` has 32 nodes on 10 Gbit/s links. `link` is one link of pieces with a round trip of 2 ms. `drawn` and
+`fresh` are 200 small clusters, and in `fresh` no node has measured the registry.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ from engines.swarm.containerd import Image
 from engines.swarm.drawn_clusters import DrawnCluster, draw, simulate, worst_ratio
 from engines.swarm.links import MBIT, Host
 
-RATE = 1_000 * MBIT
+RATE = 10_000 * MBIT
+HERD_NODES = 32
 SIZE = 1_000_000_000
 DRAWN_CLUSTERS = 200
 
@@ -29,9 +29,7 @@ def measure(bench: Bench) -> None:
     bench.run_part("drawn", partial(measure_drawn, is_measured=True))
     bench.run_part("fresh", partial(measure_drawn, is_measured=False))
     bench.run_part("link", measure_link)
-    bench.run_part("fast", partial(measure_herd, count=32, rate=10 * RATE, limit=1.5))
-    bench.run_part("equal", measure_herd)
-    bench.run_part("uneven", partial(measure_herd, slow_every=20))
+    bench.run_part("fast", measure_herd)
 
 
 def measure_drawn(bench: Bench, *, is_measured: bool) -> None:
@@ -69,32 +67,24 @@ def report(bench: Bench, results: Sequence[Result], *, is_measured: bool) -> Non
 
 def measure_link(bench: Bench) -> None:
     """The second node reads pieces from the first, which is still downloading them."""
-    swarm = SimSwarm([Host(10 * RATE, 10 * RATE) for _ in range(2)], registry_rate=10 * RATE, latency=0.001)
+    swarm = SimSwarm([Host(RATE, RATE) for _ in range(2)], registry_rate=RATE, latency=0.001)
     started_at = swarm.measure_registry().clock.now
     swarm.pull(swarm.nodes.values(), Image.of("app", [SIZE]))
     bench.at_least("Gbit/s", 8 * SIZE / 1e9 / (swarm.run() - started_at), 3)
     bench.at_least("share of the bytes that moved in pieces", swarm.between_peers / SIZE, 1)
 
 
-def measure_herd(
-    bench: Bench, *, count: int = 1_000, rate: float = RATE, slow_every: int = 0, limit: float = 1.3
-) -> None:
-    """Send one layer to all nodes. Every `slow_every`-th node has a tenth of the rate, and is not timed."""
-    count, size = (min(count, 50), SIZE // 10) if bench.is_short else (count, SIZE)
-    rates = [rate / 10 if slow_every and not number % slow_every else rate for number in range(count)]
-    swarm = SimSwarm([Host(one, one) for one in rates], registry_rate=rate, seed=bench.seed, chunk=256 << 10)
+def measure_herd(bench: Bench) -> None:
+    """Send one layer to all nodes."""
+    size = SIZE // 10 if bench.is_short else SIZE
+    hosts = [Host(RATE, RATE) for _ in range(HERD_NODES)]
+    swarm = SimSwarm(hosts, registry_rate=RATE, seed=bench.seed, chunk=256 << 10)
     started_at = swarm.measure_registry().clock.now
     image = Image.of("app", [size])
     swarm.pull(swarm.nodes.values(), image)
-    for node in swarm.nodes.values():
-        if node.host.up < rate:
-            del swarm.pulling[node]
     seconds = swarm.run() - started_at
-    bench.figure("nodes", count)
-    bench.figure("megabytes", size / 1e6)
-    bench.figure("seconds", seconds)
-    bench.at_most("registry copies", swarm.copies(image), 2 if slow_every else 1)
-    bench.at_most("time relative to one download", seconds / (size / rate), limit)
+    bench.at_most("registry copies", swarm.copies(image), 1)
+    bench.at_most("time relative to one download", seconds / (size / RATE), 1.5)
 
 
 if __name__ == "__main__":

@@ -136,6 +136,34 @@ def updates(saved: Results) -> Rows:
 
 
 @table
+def busy(saved: Results) -> Rows:
+    yield "the image, and the mirror's CPU request", "copies", "time relative to no mirror"
+    for part, title in {
+        "programs_100m": "80 MB of programs, with the chart's 100m",
+        "small_files_100m": "27 MB of small files, with 100m",
+        "programs_500m": "80 MB of programs, with 500m",
+    }.items():
+        names = "copies", "time relative to no mirror"
+        yield title, *(spread(saved.values("busy", f"{part}-ours", name)) for name in names)
+    copies = spread(saved.values("busy", "first_herd-ours", "copies"))
+    yield "no busy pods, but eight new mirrors pull 100 MB on the same cores", copies, ""
+
+
+@table
+def distance(saved: Results) -> Rows:
+    def row(title: str, part: str, pull: str) -> list[str]:
+        names = "seconds with no mirror", "seconds", "copies"
+        return [title, *(spread(saved.values("distance", f"{part}-ours", f"{pull}, {one}")) for one in names)]
+
+    yield "case", "seconds with no mirror", "with spegel-gossip", "copies"
+    for pull, title in {"herd": "all four pull", "lone pull": "one pulls what the other zone holds"}.items():
+        for milliseconds in (2, 80, 160, 280):
+            yield row(f"{title}, {milliseconds} ms apart", f"regions_{milliseconds}", pull)
+    share = max(saved.values("distance", "tunnel-ours", "share through the tunnel"))
+    yield row(f"a neighbour and a far node hold it; the far one sends at most {share:.0%}", "tunnel", "pull")
+
+
+@table
 def uneven(saved: Results) -> Rows:
     yield "case", *COLUMNS
     for case, title, prefix in (
@@ -208,6 +236,14 @@ def new_nodes(saved: Results) -> Rows:
         "systemd_outage": "the same, and the registry is down",
     }.items():
         yield title, *(spread(saved.values("new_nodes", f"{part}-1", name), names[name]) for name in names)
+
+
+@table
+def idle(saved: Results) -> Rows:
+    names = {"cpu_percent": 1, "sent_bytes_per_s": 0, "sent_packets_per_s": 1}
+    yield "members", "% of one core", "bytes sent each second", "packets"
+    for part in ("8", "1000"):
+        yield f"{int(part):,}", *(spread(saved.values("idle", part, name), names[name]) for name in names)
 
 
 @table
@@ -286,7 +322,10 @@ def membership(saved: Results) -> Rows:
 def render(name: str) -> str:
     """Return a table in Markdown, and below it the release and machine of its figures."""
     saved = Results()
-    header, *rows = TABLES[name](saved)
+    try:
+        header, *rows = TABLES[name](saved)
+    except FileNotFoundError as error:
+        return f"*This table has no saved result yet. Run `scripts/bench {Path(error.filename).stem}`.*"
     lines = [" ".join(["|", *(f"{cell} |".lstrip() for cell in row)]) for row in (header, *rows)]
     lines.insert(1, "|---" * len(header) + "|")
     return "\n".join([*lines, "", fill(f"*{saved.origin()}*", PAGE_WIDTH)])

@@ -33,7 +33,7 @@ from lab.images import Artifact, image_of
 from lab.node import Node
 from lab.process import wait_until
 
-BASE_LAYER = shapes.SHAPES["runtime"][0]
+BASE_LAYER = shapes.LAYERS[0]
 NEW_LAYERS = (30_000_000, 15_000_000, 8_000_000, 5_000_000, 2_000_000)
 CONTESTANTS = (*BASELINES, "ours")
 CASES = ("paced", "hurried")
