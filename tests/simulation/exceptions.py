@@ -10,9 +10,13 @@ HEADINGS = {
     "own mirror frozen": "The node's own mirror is starved or frozen",
     "own mirror starved": "The node's own mirror is starved or frozen",
     "containerd's queue": "A download waits in containerd's queue",
+    "another pull's trial on its node": "A download waits in containerd's queue",
     "two faults at once": "Two faults occur at once",
     "a fault that it escapes without mirrors": "A short delay exposes a pull to something else",
     "a pull that it escapes without mirrors": "A short delay exposes a pull to something else",
+    "a retry without mirrors gets a newer image": "A short delay exposes a pull to something else",
     "finding out the registry's rate": "The registry is unmeasured",
+    "pulls leave for an unmeasured registry": "The registry is unmeasured",
+    "a fault costs each zone a copy": "Zones cost extra copies",
     "zones share one uplink": "Zones cost extra copies",
 }
