@@ -20,6 +20,9 @@ OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) 
 MAX_CLOCK_LEAD_MS: Final = 5_000
 """The furthest that a published time may be in the future and still say how old something is."""
 
+SITE_RADIUS: Final = 0.01
+"""Seconds of round-trip time within which members count as one site, because none is clearly nearer."""
+
 _DIGEST_PREFIXES = ("sha256:", "sha512:")
 
 

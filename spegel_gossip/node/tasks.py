@@ -79,6 +79,7 @@ TASKS: Final = {
     "fact-sharing": Task("copies facts about images between nodes"),
     "rates-file": Task("saves the measured rates of registries"),
     "tcp-watch": Task("probes members over TCP"),
+    "distances": Task("measures how far away the members are"),
     "keyring": Task("reloads the cluster key"),
     "startup-taint": Task("removes overdue startup taints"),
     # Content that is held for later.

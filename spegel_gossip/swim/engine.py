@@ -242,6 +242,11 @@ class Swim:
         """Drain the queue of membership events, oldest first."""
         return self._outbox.take_events()
 
+    def take_round_trip(self) -> tuple[str, float] | None:
+        """Return the member and the seconds of the latest direct ack, unless they have been taken."""
+        taken, self._prober.round_trip = self._prober.round_trip, None
+        return taken
+
     # Queries.
 
     @property

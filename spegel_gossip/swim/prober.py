@@ -71,6 +71,8 @@ class Prober:
         self._ex_member_at: float | None = None
         self._ex_member_turn = 0
         self._ex_member_cursor = ""
+        self.round_trip: tuple[str, float] | None = None
+        """The member and the seconds of the latest direct ack."""
 
     def start(self, now: float) -> None:
         """Start probing after a random delay, so that members do not all probe at the same moment."""
@@ -110,6 +112,7 @@ class Prober:
         is_direct = sender_name == probe.target
         if is_direct and (entry := self._view.table.get(sender_name)) is not None:
             entry.acked_directly(now - probe.sent_at)
+            self.round_trip = sender_name, now - probe.sent_at
             if time_ms and self._courier.clock_ahead is not None:
                 # Assume that the peer read its clock halfway through the round trip.
                 half_way_at = (probe.sent_at + now) / 2 + self._courier.clock_ahead

@@ -17,6 +17,7 @@ import trio
 from prometheus_client import REGISTRY
 
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.membership.gossip.distances import Distances
 from spegel_gossip.membership.gossip.event_log import EventLog
 from spegel_gossip.membership.gossip.findings import membership_findings, rejection_findings
 from spegel_gossip.membership.gossip.inbound import (
@@ -40,6 +41,7 @@ from spegel_gossip.membership.gossip.tcp_watch import (
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams, Sender
+from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
@@ -126,6 +128,7 @@ class Gossip:
             on_blocked=self._event_log.tcp_blocked,
             on_recovered=self._event_log.tcp_recovered,
         )
+        self.distances = Distances(record.name, self._time_connection, rng)
         self._inbound = InboundCheck(partial(request_connect_back, client), self._sample_peers)
         self._source_hosts: BoundedTable[str, str] = BoundedTable(MAX_WATCHED)
         server.route(CONNECT_BACK_PATH, partial(serve_connect_back, client, self._known_peer))
@@ -157,6 +160,7 @@ class Gossip:
                     supervise, "member-cache", self._member_cache.run, self.addresses_of_others, self._rng
                 )
                 nursery.start_soon(supervise, "tcp-watch", self._tcp_watch.run)
+                nursery.start_soon(supervise, "distances", self.distances.run)
                 nursery.start_soon(supervise, "inbound-check", self._inbound.run, self._rng)
                 nursery.start_soon(supervise, "joiner", self.joiner.run)
                 task_status.started()
@@ -302,6 +306,8 @@ class Gossip:
             # The wall clock may have been stepped since the last datagram.
             self._engine.set_clock(self._clock(), now)
             self._engine.receive_datagram(body, sender.address, sender.name, now)
+            if (round_trip := self._engine.take_round_trip()) is not None:
+                self.distances.acked(*round_trip)
         finally:
             self._flush()
 
@@ -343,13 +349,16 @@ class Gossip:
             case MemberJoined(member):
                 self._member_cache.changed()
                 self._tcp_watch.joined(member.name)
+                self.distances.put(_peer_of(member))
                 self._inbound.has_joined.set()
                 self._credentials.rejected_peers.joined(member.name)
             case MemberUpdated(member):
                 self._tcp_watch.forget(member.name)  # its addresses may have changed
+                self.distances.put(_peer_of(member))
             case MemberDied(member) | MemberLeft(member):
                 self._member_cache.changed()
                 self._tcp_watch.forget(member.name)
+                self.distances.remove(member.name)
             case _:
                 pass
         self._event_log.record(event)
@@ -372,6 +381,12 @@ class Gossip:
             return failure
         return replace(failure, source_host=source)
 
+    async def _time_connection(self, peer: Peer) -> float | None:
+        try:
+            return await self._client.time_connection(peer, PING_PATH)
+        except WireError:
+            return None
+
     def _sample_peers(self, count: int) -> list[Peer]:
         alive = [member.name for member in self.members() if member.state is MemberState.ALIVE]
         names = [name for name in alive if name != self._credentials.name]
@@ -379,10 +394,14 @@ class Gossip:
 
     def _known_peer(self, name: str) -> Peer | None:
         member = self.get(name)
-        return None if member is None else Peer(name, member.record.zone, member.record.addresses)
+        return None if member is None else _peer_of(member)
 
     def _alive_peer(self, name: str) -> Peer | None:
         detail = self._engine.detail(name, trio.current_time())
         if detail is None or detail.member.state is not MemberState.ALIVE:
             return None
         return Peer.of(detail)
+
+
+def _peer_of(member: Member) -> Peer:
+    return Peer(member.name, member.record.zone, member.record.addresses)
