@@ -366,6 +366,7 @@ def _make_routing(
         is_udp_blocked=gossip.is_udp_blocked,
         on_unreachable=gossip.probe_soon,
         fails_over_tcp=gossip.fails_over_tcp,
+        distance=gossip.distances.of,
         may_advertise=config.content_filter.allows_image,
         purge_of=declarations.purge_of,
         rng=machine.rng,

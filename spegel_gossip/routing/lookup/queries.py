@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.interfaces.keys import Key, PackedKey, is_tag, pack_key
-from spegel_gossip.interfaces.routing import NoHolderError, OwnersUnreachableError
+from spegel_gossip.interfaces.routing import SITE_RADIUS, NoHolderError, OwnersUnreachableError
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, query_order
 from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, Outgoing
@@ -22,7 +22,7 @@ MAX_PENDING_LOOKUPS: Final = 1_024
 """Maximum number of concurrent lookups. Further ones wait, since a dropped one could hide a tag's move."""
 
 FALLBACK_TIMEOUT: Final = 0.25
-"""Timeout in seconds of the fallback lookup, which queries random members if no ring owner responds."""
+"""Seconds beyond their distance for which the fallback lookup waits for random members."""
 
 MAX_FALLBACK_MEMBERS: Final = 16
 """Maximum number of random members to query directly when none of a key's ring owners responds."""
@@ -52,8 +52,10 @@ class _Query:
 
 
 class DirectoryClient:
-    def __init__(self, directory: Directory, transport: Transport, rng: random.Random) -> None:
-        self._directory, self._transport, self._rng = directory, transport, rng
+    def __init__(
+        self, directory: Directory, transport: Transport, rng: random.Random, distance: Callable[[str], float]
+    ) -> None:
+        self._directory, self._transport, self._rng, self._distance = directory, transport, rng, distance
         self._in_flight: dict[int, tuple[_Query, Outgoing]] = {}
         self._turns = trio.Semaphore(MAX_PENDING_LOOKUPS)
 
@@ -90,7 +92,8 @@ class DirectoryClient:
         self, key: PackedKey, purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyResult, LookupOutcome]:
         order = query_order(self._directory.live_owners(key), self._directory.name)
-        return await self.query_owners(key, order, purpose)
+        nearest_first = sorted(order, key=lambda name: self._distance(name) // SITE_RADIUS)
+        return await self.query_owners(key, nearest_first, purpose)
 
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
@@ -137,9 +140,10 @@ class DirectoryClient:
             if answer is not None and not answer.is_miss:
                 found.append(answer)
 
+        timeout = FALLBACK_TIMEOUT + max(map(self._distance, members), default=0.0)
         query = _Query(key, LookupPurpose.READ, receive)
         async with self._turns:
-            with query.sent, trio.move_on_after(FALLBACK_TIMEOUT):
+            with query.sent, trio.move_on_after(timeout):
                 self._send(query, members)
                 while silent and (is_tag(key) or not found):
                     await query.wakeup.park()

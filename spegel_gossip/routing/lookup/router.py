@@ -87,6 +87,7 @@ class Lookup:
         is_udp_blocked: Callable[[str], bool],
         on_unreachable: Callable[[str], None] = lambda _member: None,
         fails_over_tcp: Callable[[str], bool] = lambda _member: False,
+        distance: Callable[[str], float] = lambda _member: 0.0,
         may_advertise: Callable[[TagName], bool],
         purge_of: PurgeOf,
         rng: random.Random,
@@ -106,6 +107,7 @@ class Lookup:
             is_udp_blocked: returns whether a member is reachable over TCP only
             on_unreachable: called when a transfer from a member fails to connect or stalls
             fails_over_tcp: returns whether a member is reachable over UDP only
+            distance: returns the round-trip time to a member, in seconds
             may_advertise: returns whether the configured filters allow a tag
             purge_of: returns the purge in effect for a tag; report each new one to `on_purged`
             rng: the random generator; seed it for reproducible runs
@@ -135,8 +137,11 @@ class Lookup:
             wake_driver=lambda: self._driver.wake(),
         )
         self._on_unreachable = on_unreachable
-        self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
-        self._finder = DirectoryClient(self.directory, self._transport, rng)
+        self.distance = distance
+        self._choice = HolderChoice(
+            zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp, distance=distance
+        )
+        self._finder = DirectoryClient(self.directory, self._transport, rng, distance)
         self._driver: DirectoryDriver = DirectoryDriver(
             self.directory, self._transport, self._finder, set_note
         )

@@ -50,3 +50,11 @@ def test_a_member_that_answers_over_udp_only_is_not_named(choice: HolderChoice) 
 def test_every_holder_is_first_at_times(choice: HolderChoice) -> None:
     peers = [peer(f"p{number}") for number in range(10)]
     assert len({first(choice, *peers) for _ in range(200)}) == len(peers)
+
+
+def test_a_nearer_site_goes_before_the_own_zone() -> None:
+    distances = {"tunnel": 0.04, "neighbour": 0.001}
+    choice = HolderChoice(
+        zone="", rng=random.Random(1), fails_over_tcp=lambda _name: False, distance=distances.__getitem__
+    )
+    assert first(choice, peer("tunnel"), peer("neighbour", "there")) == "neighbour"
