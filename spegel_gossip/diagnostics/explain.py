@@ -292,13 +292,28 @@ class Explainer:
             sources = report.survey.names(advice.sources)
             if all(map(parts.lookup.can_reach, sources)):
                 source = "peer" if sources else "wait" if advice.must_wait else "upstream"
-                return {"source": source, "members": sources, "why": advice.why}
+                return {
+                    "source": source,
+                    "members": sources,
+                    "why": advice.why + self._if_far(sources, reference),
+                }
         try:
             holders = (await parts.lookup.lookup(digest)).holders
         except RoutingError as exc:
             return self._not_found(exc, report)
-        why = "these peers have the blob, and would be tried in turn"
-        return {"source": "peer", "members": [peer.name for peer in holders], "why": why}
+        names = [peer.name for peer in holders]
+        why = "these peers have the blob, and would be tried in turn" + self._if_far(names, reference)
+        return {"source": "peer", "members": names, "why": why}
+
+    def _if_far(self, sources: list[str], reference: Reference | None) -> str:
+        """Return a remark if the sources are in another region."""
+        parts = self._parts
+        distance = min(map(parts.lookup.distance, sources), default=0.0)
+        if not (reference and parts.config.bypass_slow_peers) or distance <= parts.swarm.engine.reach(
+            reference.registry
+        ):
+            return ""
+        return f", but {distance * 1000:.0f} ms away, so a pull prefers the registry while that works"
 
     def _exclusion(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:
         """Return why the mirror's settings forbid serving this blob or tag, or None if they allow it."""

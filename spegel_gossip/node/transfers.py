@@ -62,6 +62,8 @@ def make_transfers(
         machine.rng,
         can_yield=config.store is Store.CONTAINERD,  # `pull` treats an empty response as a failure
         can_reach=lookup.can_reach,
+        distance=lookup.distance,
+        registry_distance=resolver.upstreams.distance,
         reports=config.swarm,
         on_decision=peers.decided,
         on_history_changed=history_changed,

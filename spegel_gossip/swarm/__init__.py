@@ -22,6 +22,7 @@ On every node:
 On a node that downloads a blob:
 
     state     requests and leases, and `owner_choice`, the owner that each asks
+    regions   which owners and holders are near enough to use
     pieces    which piece moves on which link
     slots     this node's leases, and containerd's download queue
     pulls     groups the requests into pulls, and reports them to their registry's owner

@@ -85,6 +85,15 @@ class Report(WireStruct, frozen=True, tag=40):
     limit: Unsigned = 0
     """The most bytes per second that a lease holder can download, or 0 if it does not know."""
 
+    reach_ms: Unsigned = 0
+    """The round-trip time beyond which the reader prefers the registry to a peer, or 0 for no limit."""
+
+    holders: Names = ()
+    """Holders that the reader has looked up, because the recipient may lack their records."""
+
+    is_impatient: bool = False
+    """Whether the reader's pull has been slow, so that it also wants holders at farther sites."""
+
 
 class Verdict(IntEnum):
     READ = 0

@@ -10,6 +10,7 @@ from itertools import count
 from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
+from spegel_gossip.interfaces.routing import SITE_RADIUS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.swarm.messages import (
@@ -28,6 +29,7 @@ from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pacing import Pacer
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, PieceUpload, Supply, Want, Window
 from spegel_gossip.swarm.pulls import Pulls
+from spegel_gossip.swarm.regions import DETOUR, LOOKUP_TTL, Region
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, Slots
 from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Failure, Fallback, Fetch, Lease, Upstream
@@ -48,7 +50,7 @@ class SwarmNode:
     """Coordinates this node's downloads, and those of the blobs that it owns on the ring.
 
     After each call, the driver sends `outbox`, acts on the requests in `changed`, and starts the work in
-    `searches` and `pulls.checks`.
+    `region.searches` and `pulls.checks`.
     """
 
     def __init__(
@@ -58,6 +60,8 @@ class SwarmNode:
         *,
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
+        distance: Callable[[str], float] = lambda _name: 0.0,
+        registry_distance: Callable[[str], float] = lambda _registry: 0.0,
         reports: bool = True,
         on_decision: Callable[[Decision], None] = lambda _decision: None,
         on_history_changed: Callable[[], None] = lambda: None,
@@ -69,24 +73,27 @@ class SwarmNode:
             rng: picks message ids
             can_yield: see `Slots`
             can_reach: returns False for a member to which connections have recently failed
+            distance: returns the round-trip time to a member, in seconds
+            registry_distance: returns the same for a registry
             reports: if False, the node asks no owner for a lease, and streams only complete copies
             on_decision: called with each transition of a pull
             on_history_changed: called when the known rates of a registry change
         """
         self._directory, self._can_reach, self._reports = directory, can_reach, reports
+        self._distance, self._registry_distance = distance, registry_distance
         self._ids = count(rng.getrandbits(62))
         self._silent_until: BoundedTable[str, float] = BoundedTable(MAX_BLOBS)
         self._run_bytes: BoundedTable[str, int] = BoundedTable(MAX_BLOBS)
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
         self._progress_at = self._reported_at = self._opened_at = -math.inf
         pacer = Pacer()
-        self.owner = Owner(directory, pacer)
+        self.owner = Owner(directory, pacer, distance)
         self.slots = Slots(can_yield=can_yield)
         self.pulls = Pulls(
             directory.name,
             self._ids,
             pacer,
-            choose_owner=self._choose_owner,
+            choose_owner=lambda key, now: OwnerChoice(self._owners_of(key, now)),
             was_silent=self._was_silent,
             send=self._send,
             take_lease=self._start_trial,
@@ -97,9 +104,7 @@ class SwarmNode:
         self.supplies: dict[Digest, Supply] = {}
         self.outbox: list[tuple[str, Message]] = []
         self.changed: dict[Fetch, None] = {}
-        self.searches: list[Fetch] = []
-        """The requests whose holders the driver must look up. It passes each result to `found`."""
-
+        self.region = Region(directory, distance)
         self.verdicts: Counter[str] = Counter()
         """How many requests were told to `read` a complete copy, `attach` to partial ones, and so on."""
 
@@ -109,6 +114,10 @@ class SwarmNode:
 
     def leases(self) -> list[Lease]:
         return [lease for lease in self.slots.leases.values() if lease.is_active]
+
+    def reach(self, registry: str) -> float:
+        """Return the distance beyond which this node prefers a working registry to a peer."""
+        return self._registry_distance(registry) + DETOUR
 
     # Requests.
 
@@ -131,6 +140,8 @@ class SwarmNode:
         layers that the pull needs.
         """
         key, pull = pack_key(digest), self.pulls.join(upstream, now, is_manifest=is_manifest)
+        has_choice = pull.fallback is Fallback.WHEN_LATE and not self.pulls.has_failed_lately(upstream, now)
+        reach = self.reach(upstream.registry) if has_choice else math.inf
         taken = {other.slot for other in self.fetches.values()}
         fetch = self.fetches[digest] = Fetch(
             digest=digest,
@@ -141,11 +152,13 @@ class SwarmNode:
             stored=offset,
             started_at=now,
             pull_id=pull.id,
-            owner=self._choose_owner(key, now) if self._reports else OwnerChoice(()),
+            owner=self._choose_owner(key, reach, now) if self._reports else OwnerChoice(()),
+            reach=reach,
             slot=next(slot for slot in count() if slot not in taken),
             can_serve=can_serve,
             is_manifest=is_manifest,
             wants_pieces=pull.is_impatient,
+            is_impatient=pull.is_impatient,
         )
         pull.opened(fetch, upcoming or {}, now)
         fetch.failed = dict.fromkeys([*avoid, *pull.slow_holders], Failure.FINAL)
@@ -161,6 +174,7 @@ class SwarmNode:
         if pull.prefers_registry(fetch):
             self._take_lease(fetch, now)
         else:
+            self.region.look_ahead(fetch, upcoming or (), now)
             self._ask(fetch, now)
         return fetch
 
@@ -199,12 +213,12 @@ class SwarmNode:
                 fetch.owner.hurry()
             self._ask(fetch, now)
 
-    def found(self, fetch: Fetch, holders: Iterable[str], now: float) -> None:
-        """Use the holders that a directory lookup found as sources, because no owner has responded."""
-        fetch.is_searching = False
-        if fetch.ending is None and fetch.is_open:
-            first = tuple(name_hash(name) for name in holders if name not in fetch.failed)[:1]
-            self._dealt(fetch, Deal(0, Verdict.READ if first else Verdict.LEASE, first, holders=first), now)
+    def found(self, digest: Digest, holders: Iterable[str], now: float) -> None:
+        """Record the result of a directory lookup, which lists the nearest holders first."""
+        self.region.found(digest, holders := tuple(holders))
+        fetch = self.fetches.get(digest)
+        if fetch is not None and fetch.is_searching and fetch.ending is None:
+            self._use_holders(fetch, holders, now)
 
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
         """Record bytes from a peer as they arrive. Those of a stream go straight on to containerd."""
@@ -244,7 +258,9 @@ class SwarmNode:
         return supply
 
     def upload_to(self, reader: str) -> PieceUpload:
-        return PieceUpload(reader, self._directory.members.get(reader, ""))
+        return PieceUpload(
+            reader, (self._directory.members.get(reader, ""), self._distance(reader) // SITE_RADIUS)
+        )
 
     def release(self, digest: Digest, upload: PieceUpload) -> None:
         supply = self.supplies[digest]
@@ -344,29 +360,49 @@ class SwarmNode:
 
     # A reader's conversation with the owner.
 
-    def _choose_owner(self, key: PackedKey, now: float) -> OwnerChoice:
+    def _owners_of(self, key: PackedKey, now: float, reach: float = math.inf) -> list[str]:
         owners = list(self._directory.live_owners(key))
         former = self._directory.former_owner(key, now)
         if former is not None and former not in owners:
             owners.append(former)
-        responsive = [name for name in owners if not self._was_silent(name, now)]
-        return OwnerChoice(responsive or owners)
+        owners = self.region.owners(owners, key, reach)
+        return [name for name in owners if not self._was_silent(name, now)] or owners
+
+    def _choose_owner(self, key: PackedKey, reach: float, now: float) -> OwnerChoice:
+        owners = self._owners_of(key, now, reach)
+        return OwnerChoice(owners, is_neighbour=lambda name: self._distance(name) <= SITE_RADIUS)
 
     def _ask(self, fetch: Fetch, now: float) -> None:
         owner = fetch.owner
         while owner.name and (owner.is_silent or owner.name not in self._directory.members):
             self._silent_until[owner.name] = now + SILENT_PAUSE
             owner.leave_silent(fetch.report_id)
-        if owner.name:
+        if owner.name and owner.must_decide and fetch.found is None:
+            self._search(fetch, now, ttl=LOOKUP_TTL)
+        elif owner.name:
             owner.sent(now)
             fetch.report_id = fetch.report_id or next(self._ids)
             self._tell(fetch, NodeRole.WAITING if fetch.is_small else NodeRole.READING, now)
         elif fetch.sources and self._reports:
-            fetch.owner = self._choose_owner(fetch.key, now)
+            fetch.owner = self._choose_owner(fetch.key, fetch.reach, now)
         elif not (fetch.sources or fetch.is_searching):
             self.verdicts["silent"] += self._reports
-            fetch.is_searching = True
-            self.searches.append(fetch)
+            self._search(fetch, now, ttl=0.0)
+
+    def _search(self, fetch: Fetch, now: float, *, ttl: float) -> None:
+        holders = self.region.look_up(fetch.digest, now, ttl=ttl)
+        fetch.is_searching = True
+        if holders is not None:
+            self._use_holders(fetch, holders, now)
+
+    def _use_holders(self, fetch: Fetch, holders: Iterable[str], now: float) -> None:
+        """Name the holders to the owner. If no owner has responded, read from the first."""
+        fetch.is_searching, fetch.found = False, self.region.usable(fetch, holders)
+        if fetch.owner.name:
+            self._ask(fetch, now)
+        else:
+            first = tuple(map(name_hash, fetch.found[:1]))
+            self._dealt(fetch, Deal(0, Verdict.READ if first else Verdict.LEASE, first, holders=first), now)
 
     def _tell(self, fetch: Fetch, role: NodeRole, now: float, lease: Lease | None = None) -> None:
         if lease is None and role in _DONE and now < fetch.owner.paused_until:
@@ -384,12 +420,15 @@ class SwarmNode:
             wants_pieces=fetch.wants_pieces,
             slot=fetch.slot,
             limit=self.pulls.limit_of(fetch, now) if role is NodeRole.FETCHING else 0,
+            reach_ms=math.ceil(fetch.reach * 1000) if fetch.reach < math.inf else 0,
+            holders=tuple(map(name_hash, fetch.found or ())),
+            is_impatient=fetch.is_impatient,
         )
         # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
         # A second lease for a small layer costs less than these reports. Manifests count against quotas.
         is_costly = fetch.is_manifest or not fetch.is_small
         is_for_all = lease is not None and is_costly and role is not NodeRole.HOLDING and self._reports
-        others = self._directory.live_owners(fetch.key) if is_for_all else ()
+        others = (*self._directory.live_owners(fetch.key), *fetch.owner.owners) if is_for_all else ()
         for owner in filter(None, dict.fromkeys([fetch.owner.name, *others])):
             self._send(owner, report, now)
 
@@ -456,7 +495,9 @@ class SwarmNode:
             fetch.wants_pieces = True
             if fetch.window is None:
                 on_run = self.pulls.bandwidth.run_timed
-                fetch.window = Window(Layout(fetch.size), fetch.offset, self._run_bytes, on_run)
+                fetch.window = Window(
+                    Layout(fetch.size), fetch.offset, self._run_bytes, on_run, self._distance
+                )
                 self._move_window(fetch)
                 if (supply := self.supplies.get(fetch.digest)) and supply.layout.size == fetch.size:
                     supply.window = fetch.window
@@ -468,6 +509,7 @@ class SwarmNode:
             return
         self._move_window(fetch)
         pull, slots = self.pulls.of(fetch), self.slots
+        fetch.is_impatient = pull.is_impatient
         fetch.has_early_headers |= slots.needs_headers(fetch, now)
         can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
         is_full = self.pulls.is_full

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from spegel_gossip.interfaces.keys import PackedKey, token_of
+from spegel_gossip.interfaces.routing import SITE_RADIUS
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
@@ -40,6 +41,9 @@ MAX_DEALT_HOLDERS: Final = 32
 MAX_STREAM_CHOICES: Final = 8
 """Maximum number of holders among which a reader's stream is chosen. It bounds the cost of a report."""
 
+FARTHER_SOURCES: Final = 2
+"""How many holders at other sites a reader gets once the nearest sources have been too slow."""
+
 LEASE_TIMEOUT: Final = 10.0
 
 REPEAT_INTERVAL: Final = 1.0
@@ -48,12 +52,23 @@ REPEAT_INTERVAL: Final = 1.0
 _ASKING: Final = (NodeRole.READING, NodeRole.WAITING)
 
 
+class Zone(NamedTuple):
+    """Nodes that share a zone label and a site. The owner tells sites apart by their distance from itself."""
+
+    label: str
+    distance: float
+
+    def rank(self, other: Zone) -> tuple[float, bool]:
+        """Return a sort key, nearest first. The difference is a lower bound on the sites' distance."""
+        return abs(other.distance - self.distance), other.label != self.label
+
+
 @dataclass(slots=True)
 class Participant:
     """A node that holds or downloads a blob, as the owner knows it."""
 
     name: str
-    zone: str
+    zone: Zone
     report: Report
     reported_at: float
     role: NodeRole
@@ -98,6 +113,11 @@ class Participant:
         """Return whether a report was sent again while its deal, which has a pause, was under way."""
         return now < min(self.paused_until, self.reported_at + REPEAT_INTERVAL) and report == self.report
 
+    def can_reach(self, zone: Zone) -> bool:
+        """Return whether this reader prefers a zone to the registry. The owner is inside its reach."""
+        reach = (self.report.reach_ms or math.inf) / 1000
+        return zone.distance <= reach or zone.distance == self.zone.distance
+
     def is_behind(self, reader: Participant) -> bool:
         """Return whether this node is too far behind to have a piece that `reader` lacks.
 
@@ -117,21 +137,30 @@ class Rollout:
 
     key: PackedKey
     nodes: dict[str, Participant] = field(default_factory=dict)
-    entry_points: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    entry_points: defaultdict[Zone, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
     """The entry points by zone."""
 
-    meshes: dict[str, Mesh] = field(default_factory=dict)
+    meshes: dict[Zone, Mesh] = field(default_factory=dict)
     unserved: dict[str, Participant] = field(default_factory=dict)
     """The readers that were dealt no source. They get a new deal as soon as an entry point appears."""
 
-    readers: defaultdict[str, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    readers: defaultdict[Zone, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
     """The nodes that are asking for sources, by zone."""
 
-    holders: defaultdict[str, dict[int, Participant]] = field(default_factory=lambda: defaultdict(dict))
+    holders: defaultdict[Zone, dict[int, Participant]] = field(default_factory=lambda: defaultdict(dict))
     """The holders by zone and hashed name. Those that were last dealt for a stream come last."""
 
     streams: dict[int, str] = field(default_factory=dict)
     """For a holder's hashed name, the last reader that was dealt no other source."""
+
+    sites: list[float] = field(default_factory=lambda: [0.0])
+    """The distance of each site."""
+
+    def zone_at(self, label: str, distance: float) -> Zone:
+        site = next((site for site in self.sites if abs(site - distance) <= SITE_RADIUS), None)
+        if site is None:
+            self.sites.append(site := distance)
+        return Zone(label, site)
 
     def put(self, node: Participant) -> None:
         known = self.nodes.get(node.name)
@@ -161,7 +190,7 @@ class Rollout:
         self.readers[node.zone].pop(node.name, None)
         self.holders[node.zone].pop(name_hash(node.name), None)
 
-    def dealt(self, reader: Participant, sources: tuple[int, ...], zone: str) -> None:
+    def dealt(self, reader: Participant, sources: tuple[int, ...], zone: Zone) -> None:
         """Record a reader's sources, which are in `zone`."""
         reader.sources = sources
         if not sources:
@@ -176,7 +205,7 @@ class Rollout:
         reader = self.nodes.get(self.streams.get(holder, ""))
         return reader is not None and reader.role is NodeRole.READING and reader.sources == (holder,)
 
-    def mesh(self, zone: str) -> Mesh:
+    def mesh(self, zone: Zone) -> Mesh:
         if zone not in self.meshes:
             self.meshes[zone] = Mesh(token_of(self.key))
         return self.meshes[zone]
@@ -188,8 +217,8 @@ class Rollout:
 class Owner:
     """Coordinates the downloads of the blobs that this node owns on the ring."""
 
-    def __init__(self, directory: Directory, pacer: Pacer) -> None:
-        self._directory, self._pacer = directory, pacer
+    def __init__(self, directory: Directory, pacer: Pacer, distance: Callable[[str], float]) -> None:
+        self._directory, self._pacer, self._distance = directory, pacer, distance
         self.rollouts: BoundedTable[PackedKey, Rollout] = BoundedTable(MAX_ROLLOUTS)
         self.counts: Counter[str] = Counter()
         """Events by name. `stood_in` counts the leases granted in place of the blob's first owner."""
@@ -208,7 +237,10 @@ class Owner:
             if known is not None and known.is_entry_point:
                 self._serve_unserved(rollout, now)
             return None
-        node = Participant(sender, self._directory.members[sender], report, now, report.role, leased_at=now)
+        for name in filter(None, map(self._directory.name_of, report.holders)):
+            if name not in rollout.nodes:
+                rollout.put(self._holder(rollout, name, now))
+        node = Participant(sender, self._zone_of(rollout, sender), report, now, report.role, leased_at=now)
         if known is not None:
             node.earlier, node.sources = (known.report.offset, known.reported_at), known.sources
         had_lease = known is not None and known.role is NodeRole.FETCHING
@@ -227,7 +259,7 @@ class Owner:
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
         """Record that a member has advertised a complete copy."""
         if (rollout := self.rollouts.get(key)) is not None and name in self._directory.members:
-            rollout.put(self._holder(key, name, now))
+            rollout.put(self._holder(rollout, name, now))
             self._serve_unserved(rollout, now)
 
     def expire(self, now: float) -> None:
@@ -252,7 +284,7 @@ class Owner:
             self._add_holders(rollout, now, without=reader)
             entry_point = self._entry_point_for(rollout, reader)
         may_grant = report.must_decide or self._is_in_charge(rollout.key, now)
-        if not may_grant and (entry_point is None or entry_point.role is not NodeRole.HOLDING):
+        if not (may_grant or (entry_point is not None and _any_owner_may_deal(entry_point, reader))):
             rollout.remove(reader.name)
             return Deal(report.id, Verdict.DECLINED)
         # Without an entry point, the reader that is furthest ahead resumes from the registry.
@@ -284,11 +316,11 @@ class Owner:
         return Deal(reader.report.id, Verdict.LEASE)
 
     def _entry_point_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
-        """Return an entry point that the reader can use, in its own zone if there is one.
+        """Return an entry point that the reader can use, in the nearest zone that has one.
 
         A reader that cannot share a partial copy gains the cluster nothing by a lease, so it waits for any.
         """
-        for zone in sorted(rollout.entry_points, key=lambda zone: zone != reader.zone):
+        for zone in sorted(filter(reader.can_reach, rollout.entry_points), key=reader.zone.rank):
             usable = (
                 node
                 for node in rollout.entry_points[zone].values()
@@ -306,7 +338,8 @@ class Owner:
 
     def _ahead_of(self, rollout: Rollout, reader: Participant) -> Iterator[Participant]:
         for node in rollout.nodes.values() if reader.role is NodeRole.READING else ():
-            if node.report.offset > reader.report.offset and node.can_serve and self._is_usable(node, reader):
+            is_ahead = node.report.offset > reader.report.offset and node.can_serve
+            if is_ahead and reader.can_reach(node.zone) and self._is_usable(node, reader):
                 yield node
 
     def _read_from(self, rollout: Rollout, reader: Participant, upstream: Participant) -> Deal:
@@ -329,15 +362,25 @@ class Owner:
             return replace(deal, is_queued=True)  # links would carry nothing yet
         names = self._own_copy(rollout, reader, upstream.zone)
         names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
+        if reader.report.is_impatient and not upstream.is_gateway:
+            names += islice(self._holders_elsewhere(rollout, reader, upstream.zone), FARTHER_SOURCES)
         holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is NodeRole.HOLDING)
         return replace(deal, sources=tuple(map(name_hash, names)), holders=holders)
 
-    def _origins(self, rollout: Rollout, reader: Participant, zone: str) -> list[Participant]:
+    def _holders_elsewhere(self, rollout: Rollout, reader: Participant, slow: Zone) -> Iterator[str]:
+        """Yield the holders at other sites that have the same zone label, the nearest first."""
+        for zone in sorted(filter(reader.can_reach, rollout.entry_points), key=reader.zone.rank):
+            if zone != slow and zone.label == slow.label:
+                yield from (
+                    one.name for one in rollout.holders[zone].values() if self._is_usable(one, reader)
+                )
+
+    def _origins(self, rollout: Rollout, reader: Participant, zone: Zone) -> list[Participant]:
         usable = (node for node in rollout.entry_points[zone].values() if self._is_usable(node, reader))
         origins = list(islice(usable, SOURCES + 1))
         return origins if len(origins) <= SOURCES else []
 
-    def _own_copy(self, rollout: Rollout, reader: Participant, zone: str) -> list[str]:
+    def _own_copy(self, rollout: Rollout, reader: Participant, zone: Zone) -> list[str]:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""
         holders, report = rollout.holders[zone], reader.report
         if report.wants_pieces or reader.role is not NodeRole.READING:
@@ -398,21 +441,23 @@ class Owner:
 
     def _add_holders(self, rollout: Rollout, now: float, *, without: Participant | None = None) -> None:
         failed = () if without is None else without.report.failed
-        added: Counter[str] = Counter()
+        added: Counter[Zone] = Counter()
         for name in self._directory.holders_of(rollout.key):
-            zone = self._directory.members[name]
+            zone = self._zone_of(rollout, name)
             if (
                 name not in rollout.nodes
                 and name_hash(name) not in failed
                 and added[zone] < MAX_DEALT_HOLDERS
             ):
                 added[zone] += 1
-                rollout.put(self._holder(rollout.key, name, now))
+                rollout.put(self._holder(rollout, name, now))
 
-    def _holder(self, key: PackedKey, name: str, now: float) -> Participant:
-        return Participant(
-            name, self._directory.members[name], Report(0, key, NodeRole.HOLDING), now, NodeRole.HOLDING
-        )
+    def _holder(self, rollout: Rollout, name: str, now: float) -> Participant:
+        report = Report(0, rollout.key, NodeRole.HOLDING)
+        return Participant(name, self._zone_of(rollout, name), report, now, NodeRole.HOLDING)
+
+    def _zone_of(self, rollout: Rollout, name: str) -> Zone:
+        return rollout.zone_at(self._directory.members.get(name, ""), self._distance(name))
 
     def _forget(self, rollout: Rollout, name: str, why: str) -> None:
         node = rollout.nodes.get(name)
@@ -452,7 +497,7 @@ class Owner:
             )
             for node in nodes[:MAX_DOWNLOADS_LISTED]
         )
-        zone = self._directory.members.get(requester, "")
+        zone = self._zone_of(rollout, requester)
         reader = Participant(
             requester, zone, Report(0, key, NodeRole.READING, can_serve=True), now, NodeRole.READING
         )
@@ -465,3 +510,9 @@ class Owner:
             if deal.holders == deal.sources:
                 why = "a peer has a complete copy"
         return SwarmState(downloads, len(nodes), len(rollout.unserved), sources, why=why)
+
+
+def _any_owner_may_deal(entry_point: Participant, reader: Participant) -> bool:
+    """A complete copy needs no lease. But a site's own owner leaves its gateway to the owner in charge."""
+    needs_gateway = reader.zone.distance == 0 < entry_point.zone.distance
+    return entry_point.role is NodeRole.HOLDING and not needs_gateway

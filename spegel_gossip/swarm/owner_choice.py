@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from spegel_gossip.swarm.messages import MAX_PAUSE, REPORT_INTERVAL
@@ -32,11 +32,15 @@ class OwnerChoice:
     """Asks a key's owners one after another, because two owners at once could grant two leases.
 
     Every owner declines, except the one that is in charge of the key. If all of them decline or stay silent,
-    the first that responded is asked again and must decide.
+    the first on the ring that responded is asked again and must decide.
     """
 
-    def __init__(self, owners: Sequence[str]) -> None:
-        self._untried = list(owners)
+    def __init__(
+        self, owners: Sequence[str], *, is_neighbour: Callable[[str], bool] = lambda _: True
+    ) -> None:
+        """Owners at this node's site are asked first, because they can tell which holders are there too."""
+        self.owners = owners
+        self._untried = sorted(owners, key=lambda name: not is_neighbour(name))
         self._declined: list[str] = []
         self._silent: dict[str, int] = {}
         self.name = ""
@@ -48,7 +52,7 @@ class OwnerChoice:
     def advance(self, *, has_declined: bool = False) -> None:
         """Move on to the next owner."""
         if has_declined and not self.must_decide:
-            self._declined.append(self.name)
+            self._declined = [name for name in self.owners if name in {*self._declined, self.name}]
         self.must_decide = not self._untried
         remaining = self._untried or self._declined
         self.name = remaining.pop(0) if remaining else ""

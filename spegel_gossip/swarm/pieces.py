@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import struct
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -34,6 +34,9 @@ MEMORY_BUDGET: Final = 32 << 20
 
 RUN_SECONDS: Final = 0.1
 """The time that a run of several pieces should take. Each run costs a round trip and a wake-up."""
+
+ROUND_TRIPS_PER_RUN: Final = 4
+"""A run on a long link takes this many round trips instead, so that the link idles for only one of them."""
 
 FIRST_RUN_SECONDS: Final = 0.05
 """The time that a source assumes for a reader's runs until it has timed one."""
@@ -164,7 +167,7 @@ class Link:
     """The pieces that were requested on this link, and have not arrived yet."""
 
     longest: int = 1
-    """The number of pieces that the link has shown it can move in `RUN_SECONDS`."""
+    """The number of pieces that the link has shown it can move in the time that a run should take."""
 
     is_asking: bool = False
     """Whether a `Want` is unanswered."""
@@ -185,13 +188,14 @@ class Window:
         offset: int,
         run_bytes: dict[str, int] | None = None,
         on_run: Callable[[str, int, float, float], None] = lambda *_: None,
+        distance: Callable[[str], float] = lambda _source: 0.0,
     ) -> None:
         """A node's windows share `run_bytes`, the size of each source's runs, so that links start warm.
 
         `on_run` gets the source, the bytes and the seconds of each run that arrives, and the time.
         """
         self.layout, self._run_bytes = layout, {} if run_bytes is None else run_bytes
-        self._on_run = on_run
+        self._on_run, self._distance = on_run, distance
         self.links: dict[str, Link] = {}
         self.pieces: dict[int, bytes] = {}
         self.have = 0
@@ -268,7 +272,8 @@ class Window:
         if offer.sent.length:
             seconds = max(now - link.asked_at, 1e-6)
             self._on_run(link.source, self.layout.length_of(*offer.sent), seconds, now)
-            fitting = int(offer.sent.length * RUN_SECONDS / seconds)
+            target = max(RUN_SECONDS, ROUND_TRIPS_PER_RUN * self._distance(link.source))
+            fitting = int(offer.sent.length * target / seconds)
             link.longest = self._limited(min(fitting, 2 * link.longest))
             self._run_bytes[link.source] = min(fitting, link.longest) * self.layout.piece_size
 
@@ -306,7 +311,9 @@ class PieceUpload:
     """A source's view of one reader."""
 
     reader: str = ""
-    zone: str = ""
+    zone: Hashable = ""
+    """Equal for readers that pass pieces on to each other."""
+
     want: Want = Want(NONE, 0)  # noqa: RUF009 - immutable
     suggested: Run = NONE
     run_began_at: float | None = None

@@ -28,6 +28,9 @@ from spegel_gossip.util.bounded import BoundedTable
 STARVED_INTERVAL: Final = 2 * TICK_INTERVAL
 """The average seconds between ticks above which the mirror counts as short of CPU."""
 
+FAILURE_MEMORY: Final = 600.0
+"""Seconds for which a failed download is remembered: twice the kubelet's longest wait before a retry."""
+
 
 @dataclass(slots=True)
 class _Entry:
@@ -68,6 +71,7 @@ class Pulls:
 
         self._latest: dict[Upstream, Pull] = {}
         self._failing_until: BoundedTable[tuple[str, str], float] = BoundedTable(MAX_BLOBS)
+        self._failed_at: BoundedTable[tuple[str, str], float] = BoundedTable(MAX_BLOBS)
         self._turns: BoundedTable[tuple[str, str], PullTurns] = BoundedTable(MAX_BLOBS)
         self._ingested = 0
         self._ticked_at = -math.inf
@@ -146,6 +150,12 @@ class Pulls:
         if entry := self.active.get(lease.fetch.pull_id):
             self._close(entry.pull)  # a retry starts afresh
             entry.pull.lease_failed(lease, now)
+            if not lease.has_bytes:
+                self._failed_at[entry.pull.upstream[:2]] = now
+
+    def has_failed_lately(self, upstream: Upstream, now: float) -> bool:
+        """Return whether the registry has failed to begin one of the repository's downloads."""
+        return now < self._failed_at.get(upstream[:2], -math.inf) + FAILURE_MEMORY
 
     def check_last_resort(self, fetch: Fetch) -> None:
         """Find out, once for each pull, whether the registry could replace the sources that have failed."""

@@ -65,8 +65,14 @@ class Fetch:
     is_manifest: bool = False
     ending: Ending | None = None
     has_deal: bool = False
+    reach: float = math.inf
+    """The distance up to which the request uses peers. See `regions`."""
+
     is_searching: bool = False
-    """Whether the driver is looking for holders, because no owner responds."""
+    """Whether the request waits for a directory lookup."""
+
+    found: tuple[str, ...] | None = ()
+    """The nearest holders according to a lookup, or None if the request needs one before it gets a lease."""
 
     sources: tuple[str, ...] = ()
     holders: tuple[str, ...] = ()
@@ -75,6 +81,7 @@ class Fetch:
 
     is_queued: bool = False
     wants_pieces: bool = False
+    is_impatient: bool = False
     failed: dict[str, Failure] = field(default_factory=dict)
     forgiven: set[str] = field(default_factory=set)
     """The sources that are tried even if they seem unreachable, because no other was left."""

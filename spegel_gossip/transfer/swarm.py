@@ -188,8 +188,8 @@ class Swarm:
         outbox, engine.outbox = engine.outbox, []
         for name, message in outbox:
             self._send(name, wire.encode(message))
-        while engine.searches:
-            self.start_soon(self._search, engine.searches.pop())
+        while engine.region.searches:
+            self.start_soon(self._search, engine.region.searches.pop(0))
         while engine.pulls.checks:
             self.start_soon(self._check_registry, engine.pulls.checks.pop())
         if not engine.is_idle:
@@ -206,11 +206,11 @@ class Swarm:
             self._exported_at = now
             self._export_metrics()
 
-    async def _search(self, fetch: Fetch) -> None:
+    async def _search(self, digest: Digest) -> None:
         holders: tuple[Peer, ...] = ()
         with suppress(RoutingError):
-            holders = (await self.peers.router.lookup(fetch.digest)).holders
-        self.engine.found(fetch, (peer.name for peer in holders), trio.current_time())
+            holders = (await self.peers.router.lookup(digest)).holders
+        self.engine.found(digest, (peer.name for peer in holders), trio.current_time())
         self.flush()
 
     async def _check_registry(self, check: tuple[Pull, Digest]) -> None:

@@ -64,7 +64,7 @@ class SimSwarm:
         self.rng = random.Random(seed)
         self.net = Net(latency=latency, chunk=chunk)
         self.clock = self.net.clock
-        self.registry = Host(registry_rate, registry_rate)
+        self.registry = Host(registry_rate, registry_rate, site=None)
         self.registry_latency, self.per_connection = 0.02, math.inf
         self.has_mirrors, self.serves_blobs, self.is_young = has_mirrors, True, False
         self.fallback = Fallback.WHEN_LATE
@@ -86,6 +86,9 @@ class SimSwarm:
 
     def directory_of(self, name):
         return SimDirectory(self, name)
+
+    def distance(self, one, other):
+        return 2 * self.net.delay(self.nodes[one].host, self.nodes[other].host)
 
     def owners_of(self, key):
         if key not in self._owners:

@@ -2,7 +2,7 @@
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from engines.swarm.cluster import SimSwarm
 from engines.swarm.containerd import Image
@@ -23,6 +23,9 @@ class DrawnCluster:
     starts: tuple[float, ...]
     holder: int | None
     """The node that has the image already."""
+
+    sites: tuple[float, ...] = ()
+    """Each node's `Host.site`, unless all are at one."""
 
     @property
     def is_uniform(self):
@@ -63,9 +66,18 @@ def draw(seed):
     )
 
 
+def draw_with_sites(seed):
+    """Spread a drawn cluster over two or three sites, with 2 to 280 ms between neighbouring ones."""
+    cluster, rng = draw(seed), random.Random(f"sites {seed}")
+    step, count = rng.choice([0.002, 0.03, 0.08, 0.16, 0.28]), rng.choice([2, 2, 3])
+    return replace(cluster, sites=tuple(step * rng.randrange(count) for _ in cluster.links))
+
+
 def simulate(cluster, *, has_mirrors=True, is_measured=False):
     """Return each pulling node's seconds, and the registry's copies."""
     hosts = [Host(down * MBIT, up * MBIT) for down, up in cluster.links]
+    for host, site in zip(hosts, cluster.sites, strict=False):
+        host.site = site
     swarm = SimSwarm(hosts, registry_rate=cluster.registry * MBIT, seed=cluster.seed, has_mirrors=has_mirrors)
     if is_measured:
         swarm.measure_registry()

@@ -36,6 +36,9 @@ class Host:
     down: float
     up: float
     zone: str = ""
+    site: float | None = 0.0
+    """The round-trip time from the first site. All sites lie on one line, and None is near all of them."""
+
     is_cut: bool = False
     """Whether all of its packets are lost."""
 
@@ -53,7 +56,7 @@ class Flow:
         self.is_open = True
         self._net, self._source, self._target = net, source, target
         self._left, self._on_chunk = length, on_chunk
-        net.clock.after(net.latency, self._send)
+        net.clock.after(net.delay(source, target), self._send)
 
     def _send(self):
         source, clock = self._source, self._net.clock
@@ -68,6 +71,7 @@ class Flow:
         target, clock = self._target, self._net.clock
         self._source.sent += size
         self._net.between_zones += size * (self._source.zone != target.zone and bool(self._source.zone))
+        self._net.between_sites += size * (self._source.site not in {None, target.site})
         seconds = size / target.down
         target.down_free_at = max(target.down_free_at, clock.now - seconds) + seconds
         if target.down_free_at > clock.now:
@@ -91,9 +95,14 @@ class Net:
     def __init__(self, *, latency, chunk):
         self.clock = Clock()
         self.latency, self.chunk = latency, chunk
-        self.between_zones = 0
+        self.between_zones = self.between_sites = 0
+
+    def delay(self, source, target):
+        return self.latency + (
+            0 if None in {source.site, target.site} else abs(source.site - target.site) / 2
+        )
 
     def send(self, source, target, action, *arguments):
         """Deliver a small message, which takes no bandwidth."""
         if not (source.is_cut or target.is_cut):
-            self.clock.after(self.latency, action, *arguments)
+            self.clock.after(self.delay(source, target), action, *arguments)

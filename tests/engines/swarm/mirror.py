@@ -50,7 +50,13 @@ class SimMirror:
     def __init__(self, swarm, node):
         self._swarm, self._clock, self._net = swarm, swarm.clock, swarm.net
         self.node, self.name, self.host = node, node.name, node.host
-        self.engine = SwarmNode(swarm.directory_of(node.name), swarm.rng, on_decision=swarm.decisions.append)
+        self.engine = SwarmNode(
+            swarm.directory_of(node.name),
+            swarm.rng,
+            distance=partial(swarm.distance, node.name),
+            registry_distance=lambda _registry: swarm.registry_latency,
+            on_decision=swarm.decisions.append,
+        )
         self.cpu = Cpu(swarm.clock)
         self.is_running = swarm.has_mirrors
         self.responses = {}
@@ -151,7 +157,9 @@ class SimMirror:
 
     def _flush(self):
         engine, swarm = self.engine, self._swarm
-        while self.is_running and (engine.changed or engine.outbox or engine.searches or engine.pulls.checks):
+        while self.is_running and (
+            engine.changed or engine.outbox or engine.region.searches or engine.pulls.checks
+        ):
             if engine.changed:
                 fetch, _ = engine.changed.popitem()
                 self._follow(self.responses[fetch.digest])
@@ -160,14 +168,22 @@ class SimMirror:
                 target = swarm.nodes[name].mirror
                 if not swarm.loss or swarm.rng.random() >= swarm.loss:
                     self.cpu.send(self._net.send, self.host, target.host, target.receive, message, self.name)
-            while engine.searches:
-                fetch = engine.searches.pop()
-                engine.found(fetch, swarm.directory_of(self.name).holders_of(fetch.key), self._clock.now)
+            while engine.region.searches:
+                self._look_up(engine.region.searches.pop())
             while engine.pulls.checks:
                 self._clock.after(2 * swarm.registry_latency, self._checked, engine.pulls.checks.pop()[0])
         if self.is_running and not self._is_ticking and (self.uploads or not engine.is_idle):
             self._is_ticking = True
             self._clock.after(TICK_INTERVAL, self._tick)
+
+    def _look_up(self, digest):
+        key, distance = pack_key(digest), partial(self._swarm.distance, self.name)
+        holders = sorted(self._swarm.directory_of(self.name).holders_of(key), key=distance)
+        self._clock.after(min(map(distance, self._swarm.owners_of(key))), self._found, digest, holders)
+
+    def _found(self, digest, holders):
+        self.engine.found(digest, holders, self._clock.now)
+        self._flush()
 
     def _checked(self, pull):
         self.engine.pulls.checked(pull, self._clock.now, is_serving=self._swarm.serves_blobs)

@@ -131,7 +131,11 @@ RULES = {
     ),
     "five sources": (seconds_with_a_slow_relay, lambda patch: patch.setattr(mesh, "SOURCES", 1), 1.5),
     "window": (seconds_for_one_layer, lambda patch: patch.setattr(pieces, "WINDOW", 4), 1.3),
-    "runs": (seconds_over_a_long_link, lambda patch: patch.setattr(pieces, "RUN_SECONDS", 0), 1.5),
+    "runs": (
+        seconds_over_a_long_link,
+        lambda patch: patch.setattr(pieces.Window, "_limited", lambda *_: 1),
+        1.5,
+    ),
     "least sent": (
         seconds_for_one_layer,
         lambda patch: patch.setattr(pieces.Supply, "_withdraw_suggestion", suggest_the_lowest),

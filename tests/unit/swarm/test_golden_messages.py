@@ -47,6 +47,9 @@ MESSAGES = {
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), True, False, 6_000),
     },
     "0.9.0": {
+        "report": Report(
+            1, KEY, NodeRole.READING, 2, 3, True, reach_ms=70, holders=(4, 5), is_impatient=True
+        ),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), True, False, 6_000, 7_000),
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000),
     },
