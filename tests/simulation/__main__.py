@@ -17,7 +17,7 @@ from pathlib import Path
 from simulation import scenario as values
 from simulation.aged_oracle import judge_aged
 from simulation.aged_story import draw_aged
-from simulation.draw import draw
+from simulation.draw import SITES_CHANCE, draw
 from simulation.faults import slow_nodes
 from simulation.mutations import MUTATIONS
 from simulation.oracle import judge
@@ -34,8 +34,16 @@ def main():
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and log line")
     parser.add_argument("--mutate", choices=MUTATIONS, help="put a deliberate bug into the product")
     parser.add_argument("--aged", action="store_true", help="draw the story of a cluster that grows old")
+    parser.add_argument(
+        "--sites",
+        type=float,
+        default=SITES_CHANCE,
+        metavar="SHARE",
+        help="the share of seeds that span sites",
+    )
     options = parser.parse_args()
-    options.draw, options.judge = (draw_aged, judge_aged) if options.aged else (draw, judge)
+    with_sites = partial(draw, sites_chance=options.sites)
+    options.draw, options.judge = (draw_aged, judge_aged) if options.aged else (with_sites, judge)
     if options.mutate:
         MUTATIONS[options.mutate]().start()
     if len(options.cases) == 1 and options.cases[0].isdigit():
@@ -107,6 +115,8 @@ def _try(options, seed):
 
 
 def _cluster(scenario):
+    if len({one.site for one in scenario.nodes}) > 1:
+        return "several sites"
     if not all(isinstance(one, values.Pull | values.Push | values.Import) for one in scenario.events):
         return "faults"
     return "uneven nodes" if slow_nodes(scenario) else "alike nodes"

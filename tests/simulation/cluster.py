@@ -22,7 +22,7 @@ from simulation.containerd_api import Channel
 from simulation.content import Containerd
 from simulation.footprint import observe
 from simulation.messages import serve
-from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, Udp
+from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, SiteLink, Udp
 from simulation.pulls import Log, Puller, PullError
 from simulation.registry import RegistryModel
 from spegel_gossip.cli.settings import load_settings
@@ -68,6 +68,7 @@ class Run:
     footprints: list = field(default_factory=list)
     """The result of each `Observe`."""
     registry_bytes: int = 0
+    bytes_between_sites: int = 0
     needed_bytes: int = 0
     """The size of one copy of each blob that a pull began to download."""
     fetched: Counter = field(default_factory=Counter)
@@ -99,6 +100,7 @@ class Cluster:
         self.network = Network(self.clock)
         self.began_at = scenario.age if directory else 0
         self.nodes, self._registries, self.caches = [], {}, {}
+        self.sites = {node.site: SiteLink(node.site) for node in scenario.nodes}
         self._patience, self._is_over = patience, False
 
     def now(self):
@@ -138,6 +140,7 @@ class Cluster:
 
     def _count_bytes(self):
         self.result.registry_bytes = sum(host.sent for host in self.network.names.values())
+        self.result.bytes_between_sites = sum(node.host.sent_to_other_sites for node in self.nodes)
         started = set().union(*(node.puller.started for node in self.nodes))
         self.result.needed_bytes = sum(len(self.catalog.blobs[digest]) for digest in started)
         for layer, part in self.catalog.layers.items():
@@ -262,6 +265,7 @@ class SimulatedNode:
         down, up = Link(settings.down), Link(settings.up or settings.down)
         route = settings.route and Link(settings.route)
         self.host = Host(f"10.0.0.{number + 1}", down, up, settings.latency, settings.zone, route)
+        self.host.site = cluster.sites[settings.site]
         cluster.network.hosts[self.host.ip] = self.host
         self.containerd = Containerd(
             settings.containerd,

@@ -1,15 +1,15 @@
 """Judges how often the registries send each image.
 
-A layer costs one copy, or none if a node holds it from the start. Each lasting fault may cost two more. A
-pause that the bound can absorb costs nothing, and neither do CPUs that are busy on all nodes, if unpacking
-takes most of the time.
+A layer costs one copy for each region, or none if a node there holds it from the start. Each lasting fault
+may cost two more. A pause that the bound can absorb costs nothing, and neither do CPUs that are busy on all
+nodes, if unpacking takes most of the time.
 """
 
 import math
 from dataclasses import replace
 
 from simulation.faults import faults_between, name_of, slow_nodes, trials
-from simulation.network import MBIT
+from simulation.network import MBIT, ZONE_LATENCY
 from simulation.rollouts import SAMPLES, measuring_pulls
 from simulation.scenario import MB, ChangeRate, Corrupt, Push, Remove
 from simulation.timing import TRIAL_BYTES
@@ -24,6 +24,9 @@ RECOVERY_SECONDS = 10
 
 BOUND_BY_UNPACKING = 3
 """How many times longer than the download unpacking must take, so that a busy node can afford its peers."""
+
+DETOUR = 0.05
+"""A peer is in another region if a round trip to it takes this much longer than one to the registry."""
 
 MAX_PAUSE = 10
 """A longer pause counts as a lasting fault, whatever the pull could afford."""
@@ -55,7 +58,7 @@ class _Rollout:
     def findings(self, judge):
         image, causes = self._image, self._lasting_faults()
         copies = self._verdict.copies_of(image)
-        limit = self._missing_share() + COPIES_PER_FAULT * len(causes) + TOLERANCE
+        limit = sum(map(self._missing_share, self._regions())) + COPIES_PER_FAULT * len(causes) + TOLERANCE
         text = f"{image.name} costs {copies:.2f} copies, against a limit of {limit:.2f}"
         if copies <= limit:
             return
@@ -73,12 +76,30 @@ class _Rollout:
             pauses = [f"{name_of(one, None)} briefly" for one in self._faults]
             yield Finding(COSTLY, [*causes, *pauses, "no fault"][0], text)
 
-    def _missing_share(self):
+    def _regions(self):
+        """Return the sets of nodes that must share a copy, if one of them pulls."""
+        nodes, regions = dict(enumerate(self._scenario.nodes)), []
+        near = {at: {to for to in nodes if to == at or self._are_near(nodes[at], nodes[to])} for at in nodes}
+        for at in sorted({one.node for one in self._pulls.values()}):
+            # A site between two others may be near both, although those are far from each other.
+            region = near[at] if all(near[to] == near[at] for to in near[at]) else self._same_place(at)
+            regions += [region] * (region not in regions)
+        return regions
+
+    def _same_place(self, number):
+        places = [(one.site, one.latency) for one in self._scenario.nodes]
+        return {at for at, place in enumerate(places) if place == places[number]}
+
+    def _are_near(self, one, other):
+        between = (one.site.latency + other.site.latency + ZONE_LATENCY) * (one.site != other.site)
+        return 2 * (max(one.latency, other.latency) + between - self._registry.latency) <= DETOUR
+
+    def _missing_share(self, region):
         held = {
             layer
             for image in self._scenario.images
             for layer in image.layers
-            if any(not self._scenario.nodes[number].discards_layers for number in image.held_by)
+            if any(not self._scenario.nodes[number].discards_layers for number in region & {*image.held_by})
         }
         return sum(one.size for one in set(self._image.layers) - held) / self._image.size
 
@@ -95,9 +116,21 @@ class _Rollout:
             *(name_of(one, None) for one in self._faults if one not in (*pauses, *busy)),
             *(losses[type(one)] for one in scenario.all(*losses) if one.at < self._end),
             *("slow node" for _ in slow_nodes(scenario)),
+            *["slow link between sites"] * self._has_slow_site(),
             *("cancelled pull" for one in self._pulls.values() if one.cancel_after < math.inf),
             *(["dead cache"] if cache and cache.kind == "dead" else []),
         ]
+
+    def _has_slow_site(self):
+        nodes = self._scenario.nodes
+        rates = [
+            node.site.rate
+            for node in nodes
+            if any(self._are_near(node, one) for one in nodes if one.site != node.site)
+        ]
+        return min(rates, default=math.inf) < min(
+            self._registry_rate(), max(one.route or math.inf for one in nodes)
+        )
 
     def _is_bound_by_unpacking(self, node):
         return BOUND_BY_UNPACKING * node.unpack <= min(self._registry_rate(), node.ingest)

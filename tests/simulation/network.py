@@ -9,6 +9,7 @@ import errno
 import math
 import os
 import socket
+import struct
 from collections import deque
 from dataclasses import dataclass, field
 
@@ -29,12 +30,20 @@ ARP_TIMEOUT = 3
 PACKET, MAX_TURN = 1500, 1 << 20
 SEND_BUFFER, RECEIVE_WINDOW = 256 << 10, 2 << 20
 
+TCP_INFO = struct.Struct("68xI76xI")
+"""The fields `tcpi_rtt` and `tcpi_min_rtt`, in microseconds."""
+
 
 class Link:
     def __init__(self, mbit):
         self.rate = mbit * MBIT
         self.free_at = 0.0
         self.flows = 0
+
+
+class SiteLink:
+    def __init__(self, site):
+        self.latency, self.down, self.up = site.latency, Link(site.rate), Link(site.rate)
 
 
 @dataclass(eq=False)
@@ -45,6 +54,7 @@ class Host:
     latency: float
     zone: str = ""
     route: Link | None = None
+    site: SiteLink | None = None
     per_connection: float | None = None
     is_registry: bool = False
     is_absent: bool = False
@@ -53,6 +63,10 @@ class Host:
     udp: "Udp | None" = None
     sent: int = 0
     """Bytes sent over TCP."""
+    sent_to_other_sites: int = 0
+
+    def is_apart_from(self, other):
+        return bool(self.site and other.site) and self.site is not other.site
 
 
 class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
@@ -85,7 +99,8 @@ class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
     def delay(self, source, target):
         if source is target:
             return 0.0
-        return source.latency + target.latency + ZONE_LATENCY * (source.zone != target.zone)
+        between_sites = source.site.latency + target.site.latency if source.is_apart_from(target) else 0
+        return source.latency + target.latency + ZONE_LATENCY * (source.zone != target.zone) + between_sites
 
     def look_up(self, name):
         target = self.names.get(name) or self.hosts.get(name)
@@ -137,6 +152,8 @@ class Flow:
         self._source, self._target, self._sender, self._receiver = source, target, sender, receiver
         self._delay = network.delay(source, target)
         links = [source.up, target.down] if source is not target else []
+        if source.is_apart_from(target):
+            links += [source.site.up, target.site.down]
         if source.is_registry:
             links.append(target.route)
         if source.per_connection:
@@ -201,6 +218,7 @@ class Flow:
         self.queued -= size
         self._unread += size
         self._source.sent += size
+        self._source.sent_to_other_sites += size * self._source.is_apart_from(self._target)
         now = sent_at = self._clock.now
         for link in self._links:
             link.free_at = max(link.free_at, now) + size / link.rate
@@ -352,6 +370,7 @@ class NodeSocket(_SocketType):
         own, self._far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         super().__init__(own)
         self._network, self._process = network, process
+        self._round_trip = 0.0
         network._sockets[self._far] = network._sockets[own] = None
 
     def end(self):
@@ -359,6 +378,12 @@ class NodeSocket(_SocketType):
 
     async def connect(self, address):
         await self._network.connect(address[0], address[1], self.end)
+        self._round_trip = 2 * self._network.delay(HOST.get(), self._network.look_up(address[0]))
+
+    def getsockopt(self, level, option, *size):
+        if (level, option) != (socket.IPPROTO_TCP, socket.TCP_INFO):
+            return super().getsockopt(level, option, *size)
+        return TCP_INFO.pack(*[round(self._round_trip * 1e6)] * 2)[: size[0]]
 
     def setsockopt(self, *_arguments):
         pass

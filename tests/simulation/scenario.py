@@ -32,6 +32,16 @@ value = dataclass(frozen=True, repr=False)
 
 
 @value
+class Site(_Value):
+    """A place with one link to all other sites. Registries are equally near every site, as behind a CDN."""
+
+    name: str
+    latency: float = 0
+    """Seconds from this site to the backbone. A round trip between two sites takes twice the sum."""
+    rate: float = inf
+
+
+@value
 class Node(_Value):
     down: float = 1000
     up: float | None = None
@@ -41,6 +51,7 @@ class Node(_Value):
     latency: float = 0.0001
     """Seconds from this node to the switch."""
     zone: str = ""
+    site: Site = Site("home")
     cpu: float | None = None
     """The mirror's CPU limit in cores."""
     clock: float = 0
