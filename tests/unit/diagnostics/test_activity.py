@@ -26,7 +26,7 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     answer = KeyResult(is_young=False, has_same_view=True, holders=tuple(names), size=10)
 
     async def survey(_key):
-        return Survey(("o",), {"o": answer}, sorted(names.values()), names.get)
+        return Survey(("o",), {"o": answer}, sorted(names.values()), len(names), names.get)
 
     # The image was collected a moment ago, so its size is not known.
     empty = MemoryStore()
@@ -50,7 +50,7 @@ async def test_an_image_size_recovers_from_a_failed_read(autojump_clock) -> None
         raise ContentStoreUnavailableError("containerd is restarting")
 
     async def survey(_key):
-        return Survey((), {}, [], {}.get)
+        return Survey((), {}, [], None, {}.get)
 
     store = SimpleNamespace(tags=lambda: {NAME: tag}, blobs=memory.blobs, open=fail)
     config = SimpleNamespace(node_name="node-0")
