@@ -97,9 +97,10 @@ class Participant:
     def expires_at(self) -> float:
         """When the owner forgets this node, unless it reports again.
 
-        A lease holder that can serve bytes gets longer, because its readers decide how long they can wait.
+        A lease holder that has confirmed its lease and can serve bytes gets longer, because its readers
+        decide how long they can wait.
         """
-        has_readers = self.role is NodeRole.FETCHING and self.can_serve and self.report.offset > 0
+        has_readers = self.report.role is NodeRole.FETCHING and self.can_serve
         return max(self.reported_at, self.paused_until) + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
 
     @property

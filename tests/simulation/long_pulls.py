@@ -249,3 +249,11 @@ slow_node_leads_the_first_herd = Scenario(
 slow_registry_in_the_first_herd = replace(
     slow_node_leads_the_first_herd, nodes=(Node(down=200),) * 3, registries=(Registry(rate=20),)
 )
+PAIR = Image("registry.test/pair:v1", layers("pair", 9 * MB, 16 * MB))
+lease_holder_pauses_before_its_first_write = measured(
+    [Node(down=20)] * 2,
+    PAIR,
+    *herd(PAIR, [0]),
+    NodeFault(5.3, 0, "mirror hangs", 3),
+    *herd(PAIR, [1], at=6.2),
+)

@@ -21,6 +21,7 @@ from spegel_gossip.swarm.pull import PATIENCE
         pytest.param("busy_readers", 2, marks=pytest.mark.slow),
         ("busy_cold_herd", 3),
         ("lease_holder_pauses", 1),
+        ("lease_holder_pauses_before_its_first_write", 1),
         ("lease_holder_is_lost", 1.2),
         ("first_trial_gets_most_of_the_link", 0.4),  # the budget for measuring
         ("two_slow_nodes", 3),
