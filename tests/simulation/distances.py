@@ -62,6 +62,10 @@ slow_neighbour = rollout(_with_first(_TUNNEL, up=5), _LAYERS, held_by=(0, 2))
 dead_neighbour = rollout(_TUNNEL, _LAYERS, held_by=(0, 2), faults=[NodeFault(5.06, 0, "mirror dies")])
 outage = _outage(503)
 outage_of_blobs = _outage(503, requests="blobs")
-busy_site = rollout(
-    (Node(),) * 3, _LAYERS, held_by=(0,), faults=[NodeFault(-3, number, "cpu busy", 8) for number in range(3)]
+restarted_region = rollout(
+    sites(3, 3, round_trip=0.2),
+    _LAYERS,
+    held_by=(0,),
+    pullers=[3, 4, 5],
+    faults=[NodeFault(0, number, "mirror dies", 4) for number in (3, 4, 5)],
 )

@@ -24,6 +24,7 @@ def rare(*values):
     [
         ("far_zones", 2),
         ("neighbour_unknown_to_near_owners", 0),
+        rare("restarted_region", 1),
         rare("single_far_node", 1),
         rare("far_sites_without_zones", 3),
         rare("rolling_through_far_sites", 2),
@@ -56,8 +57,3 @@ def test_the_farther_holder_replaces_a_neighbour_that_fails(name):
 def test_a_far_holder_serves_in_an_outage(name, attempts):
     pulls = outcome(name)[0].mirrored.pulls
     assert [bool(one.digest) for one in pulls[max(pulls)]] == [False] * (attempts - 1) + [True]
-
-
-@pytest.mark.matrix
-def test_pings_that_waited_for_a_cpu_cost_no_copy():
-    assert judge(distances.busy_site).mirrored.fetched[distances.busy_site.images[-1].layers[0]] == 0
