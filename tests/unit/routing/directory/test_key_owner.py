@@ -2,11 +2,14 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.interfaces.routing import Purge
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.codec import decode_untrusted, encode_response_within
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.key_owner import KeyOwner
 from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
@@ -16,6 +19,7 @@ from spegel_gossip.routing.directory.messages import (
     KeyResult,
     LookupKey,
     LookupPurpose,
+    LookupResponse,
     Record,
     RecordKind,
 )
@@ -104,3 +108,13 @@ def test_a_purge_hides_the_tag_records_up_to_its_time() -> None:
 
     assert ask(owner_with(held, purge=Purge(UNIX_MS, 0, 0)), TAG).digest is None
     assert ask(owner_with(held, purge=Purge(UNIX_MS - 1, 0, 0)), TAG).digest == OLD
+
+
+@pytest.mark.parametrize("max_bytes", [1_000, 200])
+def test_a_response_counts_the_holders_that_it_omits(max_bytes: int) -> None:
+    answer = ask(owner_with(*((f"n{number}", "", blob()) for number in range(80))), BLOB)
+
+    response = decode_untrusted(encode_response_within(LookupResponse(1, 1, (answer,)), max_bytes))
+
+    assert isinstance(response, LookupResponse)
+    assert [len(one.holders) + one.omitted for one in response.answers] == [80]
