@@ -322,6 +322,8 @@ class SwarmNode:
             return None
         response: Message | None = None
         self._silent_until.pop(sender, None)
+        if isinstance(message, Deal | Turn) and message.pause_ms:  # even a late one shows a busy owner
+            self.pulls.herd_seen()
         match message:
             case Report():
                 response = self.owner.receive(sender, message, now)

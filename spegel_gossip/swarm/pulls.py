@@ -39,6 +39,18 @@ class _Entry:
     active_at: float
     has_news: bool = False
     was_probed: bool = False
+    is_in_herd: bool = False
+    """Whether an owner has asked for a pause, which shows that very many nodes are pulling."""
+
+    @property
+    def awaits_busy_owner(self) -> bool:
+        """Whether the pull waits only for first deals, in a large herd.
+
+        It then neither falls behind nor starts a trial, or the whole herd would leave for the registry.
+        `OwnerChoice` bounds the wait.
+        """
+        fetches = self.pull.fetches
+        return self.is_in_herd and bool(fetches) and not any(fetch.has_deal for fetch in fetches)
 
 
 class Pulls:
@@ -176,6 +188,10 @@ class Pulls:
         turn = turns.receive(sender, report, self.history.of(report.registry, now), now)
         return replace(turn, pause_ms=self._pacer.book(now))
 
+    def herd_seen(self) -> None:
+        for entry in self.active.values():
+            entry.is_in_herd = True
+
     def answered(self, turn: Turn, sender: str, now: float) -> None:
         if (entry := self.active.get(turn.id)) is None:
             return
@@ -188,7 +204,7 @@ class Pulls:
         # The owner would forget the turns and the tally of a pull that pauses.
         may_pause = not (turn.is_granted or pull.has_used_registry)
         owner.answered(now, pause_ms=turn.pause_ms if may_pause else 0, interval=interval)
-        pull.answered(turn, now)
+        pull.answered(replace(turn, is_granted=False) if entry.awaits_busy_owner else turn, now)
         if was_asking and pull.state is State.PROBING and pull.wanted:
             if self.is_starved:  # a probe would take a starved mirror longer than the whole slack
                 self.checked(pull, now, is_serving=True)
@@ -210,7 +226,7 @@ class Pulls:
                 is_failing = now < self._failing_until.get(pull.upstream[:2], -math.inf)
                 share = max(1, downloads[pull]) / max(1, total)
                 node = Conditions(leased[pull], share, is_failing, self.is_stopping, self.is_starved)
-                pull.tick(now, seconds, node)
+                pull.tick(now, 0.0 if entry.awaits_busy_owner else seconds, node)
             if pull.state is State.READING:
                 entry.owner.progressed(now)
             if now >= entry.active_at + PATIENCE:

@@ -16,6 +16,7 @@ from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.owner_choice import MAX_UNANSWERED, OwnerChoice
 
 KEY = pack_key(Digest.of(b"layer"))
+SLOW_CPU = CpuLimit(0.1, handling=200e-6)
 
 
 def herd(count, limit, *, seconds, size=MB // 4):
@@ -34,6 +35,20 @@ def test_no_reader_leaves_an_owner_that_a_herd_keeps_busy():
     assert {node for node in swarm.nodes.values() if node.mirror.engine.owner.counts["attached"]} == owners
     assert not any(node.mirror.cpu.dropped for node in swarm.nodes.values())
     assert swarm.copies(image) == 1
+
+
+@pytest.mark.parametrize(
+    ("count", "limit", "seconds", "size"),
+    [
+        (500, SLOW_CPU, 0.5, MB // 4),
+        pytest.param(1_000, SLOW_CPU, 2, 20 * MB, marks=pytest.mark.slow),
+        pytest.param(1_000, CpuLimit(0.1), 0, 20 * MB, marks=pytest.mark.slow),
+    ],
+)
+def test_a_herd_that_overloads_its_owners_gets_one_copy(count, limit, seconds, size):
+    swarm, image = herd(count, limit, seconds=seconds, size=size)
+    swarm.run()
+    assert (swarm.copies(image), swarm.failures) == (1, 0)
 
 
 @pytest.mark.parametrize("pause", [0, 1, MAX_PAUSE, 1e9])
