@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass, field
 
 from simulation.cluster import Run
+from simulation.exceptions import HEADINGS
 from simulation.scenario import Scenario
 
 WRONG, FAILED, LATE, NO_COVER = "wrong image", "failed", "late", "no outage cover"
@@ -21,6 +22,10 @@ class Finding:
     text: str
     position: int | None = None
     """The pull's position in the scenario's events."""
+
+    def __post_init__(self):
+        if self.rule in EXCEPTIONS and self.circumstance not in HEADINGS:
+            raise ValueError(f"list {self.circumstance!r} in simulation/exceptions.py and in the manual")
 
     @property
     def kind(self):

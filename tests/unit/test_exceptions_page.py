@@ -3,7 +3,10 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from simulation.exceptions import HEADINGS
+from simulation.verdict import EXCEPTED, Finding
 from twin.exceptions import EXCEPTIONS, QUEUE_EXCEPTIONS
 
 ROOT = Path(__file__).parents[2]
@@ -14,6 +17,11 @@ BOUND = "at most twice as long as with no mirror, plus 3 s"
 
 def test_the_page_has_each_exception_of_both_oracles():
     assert {*EXCEPTIONS, *QUEUE_EXCEPTIONS, *HEADINGS.values()} - ENTRIES.keys() == set()
+
+
+def test_the_simulation_cannot_excuse_a_pull_for_an_unlisted_cause():
+    with pytest.raises(ValueError, match="bad weather"):
+        Finding(EXCEPTED, "bad weather", "")
 
 
 def test_each_exception_has_a_worst_case_and_a_remedy():
