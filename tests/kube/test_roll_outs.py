@@ -137,6 +137,8 @@ def test_a_node_keeps_its_content_after_a_power_cut(cluster: KubeCluster, releas
         release.wait_members(node, len(others))
     cluster.start_nodes([cut])
 
+    # After a quick reboot, Kubernetes still shows the pod as it was before the power cut.
+    wait_until(lambda: release.status(cut).get("ready", False), what="the restarted mirror to be ready")
     release.wait_ready(len(cluster.nodes))
     release.wait_holder(others[0], reference, cut.name)
     cluster.registry.stop()
