@@ -254,7 +254,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 spec:
   ttlSecondsAfterFinished: 3600
-  activeDeadlineSeconds: 60
+  activeDeadlineSeconds: 120
   template:
     metadata:
       labels:
@@ -265,6 +265,8 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       restartPolicy: Never
+      # Otherwise a deleted pod stays on a node that is down, and its Job never ends.
+      terminationGracePeriodSeconds: 0
       containers:
         - name: pull
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
@@ -288,13 +290,6 @@ spec:
             runAsUser: 65532
             seccompProfile:
               type: RuntimeDefault
-      nodeSelector:
-        kubernetes.io/os: linux
-      tolerations:
-        - key: node-role.kubernetes.io/control-plane
-          operator: Exists
-        - key: CriticalAddonsOnly
-          operator: Exists
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -320,6 +315,17 @@ spec:
                 operator: NotIn
                 values:
                 - "true"
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+      - key: node-role.kubernetes.io/control-plane
+        operator: Exists
+      - key: CriticalAddonsOnly
+        operator: Exists
+      - effect: NoExecute
+        key: node.kubernetes.io/unreachable
+        operator: Exists
+        tolerationSeconds: 0
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: batch/v1
@@ -341,7 +347,7 @@ metadata:
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 spec:
   ttlSecondsAfterFinished: 3600
-  activeDeadlineSeconds: 180
+  activeDeadlineSeconds: 240
   template:
     metadata:
       labels:
@@ -353,6 +359,8 @@ spec:
       automountServiceAccountToken: true
       enableServiceLinks: false
       restartPolicy: Never
+      # Otherwise a deleted pod stays on a node that is down, and its Job never ends.
+      terminationGracePeriodSeconds: 0
       containers:
         - name: wait
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
@@ -386,13 +394,6 @@ spec:
             runAsUser: 65532
             seccompProfile:
               type: RuntimeDefault
-      nodeSelector:
-        kubernetes.io/os: linux
-      tolerations:
-        - key: node-role.kubernetes.io/control-plane
-          operator: Exists
-        - key: CriticalAddonsOnly
-          operator: Exists
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -418,3 +419,14 @@ spec:
                 operator: NotIn
                 values:
                 - "true"
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+      - key: node-role.kubernetes.io/control-plane
+        operator: Exists
+      - key: CriticalAddonsOnly
+        operator: Exists
+      - effect: NoExecute
+        key: node.kubernetes.io/unreachable
+        operator: Exists
+        tolerationSeconds: 0

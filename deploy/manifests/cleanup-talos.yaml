@@ -252,7 +252,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 spec:
   ttlSecondsAfterFinished: 3600
-  activeDeadlineSeconds: 60
+  activeDeadlineSeconds: 120
   template:
     metadata:
       labels:
@@ -263,6 +263,8 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       restartPolicy: Never
+      # Otherwise a deleted pod stays on a node that is down, and its Job never ends.
+      terminationGracePeriodSeconds: 0
       containers:
         - name: pull
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
@@ -286,13 +288,6 @@ spec:
             runAsUser: 65532
             seccompProfile:
               type: RuntimeDefault
-      nodeSelector:
-        kubernetes.io/os: linux
-      tolerations:
-        - key: node-role.kubernetes.io/control-plane
-          operator: Exists
-        - key: CriticalAddonsOnly
-          operator: Exists
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -318,6 +313,17 @@ spec:
                 operator: NotIn
                 values:
                 - "true"
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+      - key: node-role.kubernetes.io/control-plane
+        operator: Exists
+      - key: CriticalAddonsOnly
+        operator: Exists
+      - effect: NoExecute
+        key: node.kubernetes.io/unreachable
+        operator: Exists
+        tolerationSeconds: 0
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: batch/v1
@@ -339,7 +345,7 @@ metadata:
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 spec:
   ttlSecondsAfterFinished: 3600
-  activeDeadlineSeconds: 180
+  activeDeadlineSeconds: 240
   template:
     metadata:
       labels:
@@ -351,6 +357,8 @@ spec:
       automountServiceAccountToken: true
       enableServiceLinks: false
       restartPolicy: Never
+      # Otherwise a deleted pod stays on a node that is down, and its Job never ends.
+      terminationGracePeriodSeconds: 0
       containers:
         - name: wait
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.9.0"
@@ -384,13 +392,6 @@ spec:
             runAsUser: 65532
             seccompProfile:
               type: RuntimeDefault
-      nodeSelector:
-        kubernetes.io/os: linux
-      tolerations:
-        - key: node-role.kubernetes.io/control-plane
-          operator: Exists
-        - key: CriticalAddonsOnly
-          operator: Exists
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -416,3 +417,14 @@ spec:
                 operator: NotIn
                 values:
                 - "true"
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+      - key: node-role.kubernetes.io/control-plane
+        operator: Exists
+      - key: CriticalAddonsOnly
+        operator: Exists
+      - effect: NoExecute
+        key: node.kubernetes.io/unreachable
+        operator: Exists
+        tolerationSeconds: 0

@@ -304,9 +304,16 @@ def test_the_startup_taint_can_wait_for_warm_images(render: Render) -> None:
 def test_pods_that_run_once_tolerate_no_unreachable_node(render: Render) -> None:
     once = [resource for resource in render() if resource["kind"] in {"Pod", "Job"}]
 
-    assert [[toleration["key"] for toleration in spec["tolerations"]] for spec in pod_specs(once)] == [
-        ["node-role.kubernetes.io/control-plane", "CriticalAddonsOnly"]
-    ] * 3
+    for spec in pod_specs(once):
+        lasting = [one["key"] for one in spec["tolerations"] if one.get("tolerationSeconds") != 0]
+        assert lasting == ["node-role.kubernetes.io/control-plane", "CriticalAddonsOnly"]
+    assert len(once) == 3
+
+
+def test_the_uninstalls_jobs_leave_a_node_that_has_just_gone_down(render: Render) -> None:
+    for spec in pod_specs([resource for resource in render() if resource["kind"] == "Job"]):
+        seconds = {one["key"]: one.get("tolerationSeconds") for one in spec["tolerations"]}
+        assert seconds["node.kubernetes.io/unreachable"] == spec["terminationGracePeriodSeconds"] == 0
 
 
 @pytest.mark.parametrize("pools", [[], ["a", "b"]])

@@ -107,8 +107,13 @@ def test_an_image_that_nodes_cannot_pull_is_reported_and_leaves_nothing(cluster,
 
 
 def test_the_uninstall_names_a_dead_node_and_the_command_that_cleans_it(cluster, release):
-    release.install()
+    # The hook's Jobs prefer the mirror's node, and Kubernetes has not noticed yet that it is down.
     dead = cluster.nodes[-1]
+    cluster.helm(
+        "install", *release.chart(rf"nodeSelector.kubernetes\.io/hostname={dead.name}"), "--create-namespace"
+    )
+    release.wait_members(dead, 1)
+    wait_changed(release, dead)
     dead.machine.power_off()
 
     try:

@@ -64,6 +64,8 @@ template:
     automountServiceAccountToken: {{ $listsPods }}
     enableServiceLinks: false
     restartPolicy: Never
+    # Otherwise a deleted pod stays on a node that is down, and its Job never ends.
+    terminationGracePeriodSeconds: 0
     {{- with .root.Values.imagePullSecrets }}
     imagePullSecrets:
       {{- toYaml . | nindent 6 }}

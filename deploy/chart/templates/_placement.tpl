@@ -67,7 +67,10 @@ would let it land on an unreachable node, where it never starts.
 {{- end }}
 {{- end }}
 
-{{/* The uninstall's Jobs prefer the mirror's nodes, which already have the image. */}}
+{{/*
+The uninstall's Jobs prefer the mirror's nodes, which already have the image. A node that has just gone down still gets
+pods, so they leave it as soon as Kubernetes notices, instead of five minutes later.
+*/}}
 {{- define "spegel-gossip.cleanupJobPlacement" -}}
 {{- $expressions := list }}
 {{- range $key, $value := include "spegel-gossip.nodeLabels" .Values.nodeSelector | fromYaml }}
@@ -75,5 +78,7 @@ would let it land on an unreachable node, where it never starts.
 {{- end }}
 {{- $preferred := list (dict "weight" 100 "preference" (dict "matchExpressions" $expressions)) }}
 {{- $affinity := dict "nodeAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $preferred) }}
-{{- include "spegel-gossip.liveNodePlacement" (list . (include "spegel-gossip.cleanupNodeSelector" . | fromYaml) $affinity) }}
+{{- $placement := include "spegel-gossip.liveNodePlacement" (list . (include "spegel-gossip.cleanupNodeSelector" . | fromYaml) $affinity) | fromYaml }}
+{{- $down := dict "key" "node.kubernetes.io/unreachable" "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 0 }}
+{{- set $placement "tolerations" (append $placement.tolerations $down) | toYaml }}
 {{- end }}

@@ -7,7 +7,8 @@
 {{- $account := include "spegel-gossip.cleanupAccount" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . (include "spegel-gossip.hostsHistory" .)) | fromYaml }}
 {{- $timeout := .Values.cleanup.timeoutSeconds | default 120 | int }}
-{{- $pullTimeout := 60 }}
+{{- /* Kubernetes takes up to a minute to notice that a pod's node is down, and then starts the pod on another. */}}
+{{- $pullTimeout := 120 }}
 {{- $nodes := printf "--nodes=%s.%s.svc.%s:%v" $name $namespace .Values.clusterDomain .Values.service.cleanup.port }}
 {{- $wait := list "cleanup" "wait" $nodes (printf "--timeout=%ds" $timeout) }}
 # When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
