@@ -318,6 +318,19 @@ def test_only_the_first_pod_waits_for_the_proof_and_none_fails(outage, after, ha
     assert max(one.seconds for one in history[2:]) <= 1.01
 
 
+@pytest.mark.parametrize("outage", sorted(SLOW_FAILURES, key=str))
+def test_a_queue_of_slow_failures_is_covered_before_any_pod_retries(outage):
+    history, _ = run([Pull(Registry.HEALTHY), Pull(outage), *queue(outage)])
+
+    assert resolvers(history[1:]) == [None, None, *["cluster"] * 29]
+
+
+def test_a_slow_registry_that_resolves_pulls_gets_no_probes():
+    _, node = run([Pull(Registry.HEALTHY), *[Pull(Registry.SLOW)] * 3])
+
+    assert node.requests[2:] == [Depth.PING] * 3
+
+
 @pytest.mark.parametrize(("after", "tests"), [(0.3, 3), (20, 32)])
 def test_each_pod_sends_one_probe_and_at_most_one_test_pull(after, tests):
     outage = Registry.SERVER_ERROR

@@ -71,7 +71,7 @@ class OutageDetector:
         self._state = _UP
         self._observed_at = self._blocked_at = -math.inf
         self._failed_at = self._tested_at = self._needed_at = -math.inf
-        self._failed_tests = 0
+        self._failed_tests = self._overdue_checks = 0
         self._opinion: Opinion | None = None
         self._repository = ""
 
@@ -94,6 +94,14 @@ class OutageDetector:
         # For a name that the cluster lacks, a probe would only repeat the error of the last one.
         is_known = self.failure and self.failure.status and now - self._failed_at < TEST_INTERVAL
         return FirstStep.DEFER if state is _BLOCKED or (is_known and not is_held) else FirstStep.PROBE
+
+    @property
+    def has_stayed_slow(self) -> bool:
+        """Whether a second check is overdue, with no sign of life since the first.
+
+        A held image then gets a probe. The first retry may be queued behind many pods that fail slowly.
+        """
+        return self._overdue_checks > 1
 
     def is_stuck(self, so_far: ProbeResult) -> bool:
         """Return whether a running probe waits only where the last one timed out, and has got no further."""
@@ -151,6 +159,9 @@ class OutageDetector:
             self._begin_round(_FAILING)
         self.failure, self._failed_at = result, now
 
+    def check_was_overdue(self) -> None:
+        self._overdue_checks += 1
+
     def tested(self, repository: str, opinion: Opinion, at: float, now: float) -> None:
         """Record a test of the current round."""
         if self.state(now) is _DOWN:
@@ -181,7 +192,7 @@ class OutageDetector:
 
     def _recover(self) -> None:
         self._begin_round(_UP)
-        self.failure = None
+        self.failure, self._overdue_checks = None, 0
 
     def _begin_round(self, state: OutageState) -> None:
         self._state, self.round = state, self.round + 1

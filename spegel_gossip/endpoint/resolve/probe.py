@@ -153,6 +153,12 @@ class ProbeResult:
         return self.has_timed_out or self.seconds > (PROBE_WAIT if self.status else SLOW_FAILURE)
 
     @property
+    def is_overdue(self) -> bool:
+        """Whether a check has given up waiting for DNS or for a response."""
+        is_unresolved = self.progress is Progress.NONE and self.lookup_seconds >= CHECK_PATIENCE
+        return self.outcome is ProbeOutcome.INCONCLUSIVE and (self.is_silent or is_unresolved)
+
+    @property
     def has_timed_out(self) -> bool:
         """Whether the last request got no connection or no response in time."""
         return self.outcome is ProbeOutcome.UNREACHABLE or self.is_silent

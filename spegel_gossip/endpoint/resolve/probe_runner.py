@@ -206,10 +206,12 @@ class ProbeRunner:
                 registry.checked_at = -math.inf
             elif run.depth is Depth.PING:
                 registry.checked_at = run.ended_at
-        # containerd never requests /v2/, so a check's error or silence says nothing about a pull.
-        if run.depth.is_check and (result.is_silent or result.outcome is ProbeOutcome.FAILED):
+        # containerd never requests /v2/, so a check's error or delay proves nothing about a pull.
+        if result.is_overdue:
+            registry.detector.check_was_overdue()
+        elif run.depth.is_check and result.outcome is ProbeOutcome.FAILED:
             return
-        if run.is_awaited or not result.outcome.is_failure:
+        elif run.is_awaited or not result.outcome.is_failure:
             self.tell(run.name.registry, lambda one: one.probed(result, run.started_at, run.ended_at))
 
 

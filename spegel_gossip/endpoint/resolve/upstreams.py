@@ -105,7 +105,9 @@ class Upstreams:
                 self._probes.start(name, Depth.PING)
             return self._assessment(name.registry, detector.failure or NO_RESULT)
         may_hang = may_hang and await self._has_responded(name.registry)
-        if step is FirstStep.CHECK and (result := await self._check(name, may_hang=may_hang)):
+        if step is FirstStep.CHECK and (
+            result := await self._check(name, may_hang=may_hang, is_held=is_held)
+        ):
             return self._assessment(name.registry, result)
         assessment = await self.assess_exactly(name, may_hang=may_hang, is_retry=is_retry)
         if assessment.state is RegistryState.RATE_LIMITED and not is_retry:
@@ -214,7 +216,7 @@ class Upstreams:
         """Return the round-trip time of the latest probe's connection in seconds, or 0 if it had none."""
         return self._probes.latest_result(registry).round_trip
 
-    async def _check(self, name: Reference, *, may_hang: bool) -> ProbeResult | None:
+    async def _check(self, name: Reference, *, may_hang: bool, is_held: bool) -> ProbeResult | None:
         """Return the result of a check, or None if the name needs a probe."""
         registry = self._probes.registry(name.registry)
         is_checked = trio.current_time() - registry.checked_at < CHECK_INTERVAL
@@ -225,7 +227,9 @@ class Upstreams:
         is_slow = result.outcome is ProbeOutcome.INCONCLUSIVE and not is_checked
         if is_slow and self._probes.best_progress(name.registry) is Progress.CONNECTED:
             self._surveyor.survey_registry(name)  # slowness often precedes an outage
-        return None if result.outcome is ProbeOutcome.FAILED or (may_hang and result.is_silent) else result
+        is_suspect = (may_hang and result.is_silent) or (is_held and registry.detector.has_stayed_slow)
+        needs_probe = result.outcome is ProbeOutcome.FAILED or (is_suspect and result.is_overdue)
+        return None if needs_probe else result
 
     async def _probe(self, name: Reference, depth: Depth, *, may_hang: bool) -> ProbeResult:
         detector = self._probes.registry(name.registry).detector
