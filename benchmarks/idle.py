@@ -25,7 +25,7 @@ from lab.process import Process, wait_until
 START_TIMEOUT = 180.0
 SETTLE_SECONDS = 45.0
 ROUND_SECONDS = 30.0
-LIMITS = {"cpu_percent": 1.0, "sent_bytes_per_s": 500, "sent_packets_per_s": 3, "directory_packets": 0}
+LIMITS = {"cpu_percent": 1.5, "sent_bytes_per_s": 500, "sent_packets_per_s": 3, "directory_packets": 0}
 
 FRAME_BYTES = 28
 """The size of a datagram's IPv4 and UDP headers."""

@@ -11,6 +11,10 @@ from statistics import median
 from benchmarks.harness import RESULTS
 
 
+class NotSavedError(LookupError):
+    """A part of a benchmark has no saved result."""
+
+
 class Results:
     def __init__(self, directory: Path = RESULTS) -> None:
         self._directory = directory
@@ -19,7 +23,9 @@ class Results:
 
     def values(self, benchmark: str, part: str, name: str) -> list[float]:
         """Return a figure's value in each round, or a target's value."""
-        saved = json.loads((self._directory / f"{benchmark}.json").read_text())[part]
+        path = self._directory / f"{benchmark}.json"
+        if not path.exists() or (saved := json.loads(path.read_text()).get(part)) is None:
+            raise NotSavedError(f"The part `{part}` has no saved result. Run `scripts/bench {benchmark}`.")
         value = saved["figures"][name] if name in saved["figures"] else saved["targets"][name]["value"]
         self._runs[saved["release"], saved["machine"].partition(",")[0]].add(benchmark)
         return value if isinstance(value, list) else [value]

@@ -14,7 +14,7 @@ from textwrap import fill
 
 from benchmarks import chart
 from benchmarks.harness import ROOT
-from benchmarks.saved import Results
+from benchmarks.saved import NotSavedError, Results
 
 PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md")
 PAGE_WIDTH = 120
@@ -324,8 +324,8 @@ def render(name: str) -> str:
     saved = Results()
     try:
         header, *rows = TABLES[name](saved)
-    except FileNotFoundError as error:
-        return f"*This table has no saved result yet. Run `scripts/bench {Path(error.filename).stem}`.*"
+    except NotSavedError as error:
+        return f"*{error}*"
     lines = [" ".join(["|", *(f"{cell} |".lstrip() for cell in row)]) for row in (header, *rows)]
     lines.insert(1, "|---" * len(header) + "|")
     return "\n".join([*lines, "", fill(f"*{saved.origin()}*", PAGE_WIDTH)])
