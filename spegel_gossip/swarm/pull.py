@@ -116,7 +116,6 @@ class Pull:
         bandwidth: Bandwidth,
         now: float,
         *,
-        waited: float,
         on_decision: Callable[[Pull, Decision], None],
     ) -> None:
         self.id = pull_id
@@ -124,7 +123,7 @@ class Pull:
         self._history, self._bandwidth = history, bandwidth
         self.state, self._cause = State.READING, Reason.LATE
         self.fallback = upstream.fallback
-        self.schedule = Schedule(waited)
+        self.schedule = Schedule()
         self.fetches: dict[Fetch, None] = {}
         """The open requests."""
 

@@ -112,20 +112,15 @@ class Pulls:
         if pull is None or (is_manifest and pull.has_blobs):
             if not self.active:
                 self._ticked_at, self._lag = now, 0.0
-            # It may have waited for a download slot for as long as the node's other pulls are behind.
-            others = (entry.pull for entry in self.active.values() if entry.active_at >= self._ticked_at)
-            waited = max([0.0, *(other.schedule.behind for other in others)])
             pull = Pull(
-                next(self._ids),
-                upstream,
-                self.history,
-                self.bandwidth,
-                now,
-                waited=waited,
-                on_decision=self._decided,
+                next(self._ids), upstream, self.history, self.bandwidth, now, on_decision=self._decided
             )
             owner = self._choose_owner(pack_key(Digest.of(upstream.registry.encode())), now)
-            self._latest[upstream], self.active[pull.id] = pull, _Entry(pull, owner, now)
+            self._latest[upstream], self.active[pull.id] = pull, _Entry(pull, owner, -math.inf)
+        # An idle pull may have waited for a download slot for as long as the node's other pulls are behind.
+        if (idle_for := self._ticked_at - self.active[pull.id].active_at) > 0:
+            others = (entry.pull for entry in self.active.values() if entry.active_at >= self._ticked_at)
+            pull.schedule.queued(min(idle_for, max([0.0, *(other.schedule.behind for other in others)])))
         self.active[pull.id].active_at = now
         return pull
 

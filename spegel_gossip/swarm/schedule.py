@@ -75,11 +75,11 @@ class Work(NamedTuple):
 
 
 class Schedule:
-    def __init__(self, waited: float = 0.0) -> None:
-        self.waited = waited
+    def __init__(self) -> None:
+        self.waited = 0.0
         """The seconds that count against the deadline."""
 
-        self.behind = waited
+        self.behind = 0.0
         """How far the pull has recently fallen behind, in seconds, up to `SLACK`.
 
         Waiting increases it, and arriving bytes decrease it, as in a leaky bucket.
@@ -90,6 +90,12 @@ class Schedule:
         """The seconds since the peers last paused for `SLIP_TIMEOUT`."""
 
         self._since_stall = self._received = self._completed = 0
+        self._unpriced = 0, 0.0
+        """The bytes and round trips that took no wait for peers, while the registry's rates were unknown."""
+
+    def queued(self, seconds: float) -> None:
+        """Charge a wait in containerd's queue, behind requests that waited for their peers."""
+        self.waited, self.behind = self.waited + seconds, max(self.behind, seconds)
 
     def record(self, *, received: int = 0, completed: int = 0) -> None:
         """Record bytes and whole blobs, from any source."""
@@ -98,11 +104,17 @@ class Schedule:
     def advance(self, seconds: float, rates: Rates, *, requests: int, in_transit: int) -> None:
         """Charge the `seconds` for which the pull has waited for its peers since the last call.
 
-        Bytes that arrived without such a wait are charged what they would have taken with no mirror.
+        Bytes that arrived without such a wait are charged what they would have taken with no mirror, as soon
+        as that is known. The deadline counts them too.
         """
         rate = rates.for_requests(requests)
         worth = self._received / rate + self._completed * rates.latency / requests
-        self.waited += seconds or worth
+        self.waited += seconds
+        count, round_trips = self._unpriced
+        if not seconds:
+            count, round_trips = count + self._received, round_trips + self._completed / requests
+        self.waited += count / rate + round_trips * rates.latency
+        self._unpriced = (0, 0.0) if rate < math.inf else (count, round_trips)
         self._since_stall += self._received
         self.stalled_for += seconds
         self.steady_for = self.steady_for + seconds if self.stalled_for < SLIP_TIMEOUT else 0.0

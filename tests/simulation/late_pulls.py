@@ -92,3 +92,18 @@ reader_stops_and_its_holder_dies = Scenario(
     (HELD,),
     (Pull(0, 1, HELD.name), NodeFault(1.2, 1, "mirror stops"), NodeFault(1.3, 0, "node dies")),
 )
+APP = Image("registry.test/app:v7", layers("i7-", 155_900, 333_900, 11_800, 120_800, 96_000, 110_700))
+V8 = Image("registry.test/tool:v8", layers("i8-", 497_200, 659_000, 2_477_700, 834_800), has_index=True)
+V9 = Image("registry.test/tool:v9", layers("i9-", 554_400, 1_259_300, 176_500, 509_900), has_index=True)
+pulls_queue_behind_a_slow_peer = Scenario(
+    (Node(up=2), Node()),
+    (APP, V8, V9),
+    (
+        Pull(0, 1, V8.name),
+        Pull(0.02, 0, V9.name),
+        Pull(0.04, 0, APP.name),
+        Pull(0.06, 1, APP.name),
+        Pull(0.08, 1, V9.name),
+    ),
+    (Registry(rate=10_000, latency=0.001),),
+)

@@ -13,6 +13,7 @@ UNMEASURED = "pulls leave for an unmeasured registry"
     ("name", "exception"),
     [
         ("retry_follows_a_failed_trial", "the registry failed a trial"),
+        ("holder_is_blocked_and_lease_holder_is_slow", "two faults at once"),
         ("starved_mirror_resumes_its_downloads", "own mirror starved"),
         ("tag_moves_before_the_retry_without_mirrors", "a retry without mirrors gets a newer image"),
         ("small_layers_in_different_orders", UNMEASURED),

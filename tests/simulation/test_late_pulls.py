@@ -6,6 +6,7 @@ from simulation import late_pulls
 from simulation.oracle import judge
 from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, Scenario, layers
 from simulation.verdict import EXCEPTED
+from spegel_gossip.swarm.schedule import SLACK
 
 SITUATIONS = {name: value for name, value in vars(late_pulls).items() if isinstance(value, Scenario)}
 
@@ -16,6 +17,12 @@ def test_a_late_pull_goes_to_the_registry(name):
     assert verdict.findings == []
     assert {one.circumstance for one in verdict.exceptions if one.rule == EXCEPTED} <= {"own mirror starved"}
     assert verdict.copies <= 2.01
+
+
+def test_a_wait_behind_other_pulls_counts_against_the_deadline():
+    """The last pull has its manifest, and then waits for a slot while the others wait for the slow peer."""
+    _, seconds = judge(late_pulls.pulls_queue_behind_a_slow_peer).seconds(4)
+    assert seconds < 2 * SLACK  # in virtual time
 
 
 def test_measurements_outlive_a_restart_of_every_mirror():

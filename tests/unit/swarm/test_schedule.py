@@ -52,3 +52,14 @@ def test_a_pull_that_waits_for_containerd_is_never_late():
 
 def test_a_limit_on_each_connection_makes_the_largest_blob_decide():
     assert Rates(total=30, per_blob=10).seconds_for([100, 10, 10], slots=3) == 10
+
+
+def test_what_the_registry_sent_before_it_was_measured_is_charged_at_its_rate():
+    measured = RATES._replace(latency=0.3)
+    early, late = Schedule(), Schedule()
+    for schedule, rates in ((early, measured), (late, Rates())):
+        schedule.record(received=500_000, completed=1)
+        for each in (rates, measured, measured):
+            schedule.advance(0.0, each, requests=1, in_transit=0)
+
+    assert late.waited == early.waited == pytest.approx(0.8)
