@@ -231,7 +231,7 @@ class _OutageDice(_Dice):
         if self._chance(0.6):  # The node has not seen the registry working lately.
             pods[0] = replace(pods[0], after=CHECK_INTERVAL + 0.5)
         if at_once and not self._is_quick and self._chance(0.4):
-            pods = [Pod(at="slow peer", after=pods[0].after), replace(pods[0], after=2.0), *pods[1:4]]
+            pods = [Pod(at="slow peer", after=pods[0].after), replace(pods[0], after=6.0), *pods[1:4]]
         elif not self._is_quick and self._chance(0.4):  # the kubelet's retry, before the others' turn
             pods.insert(1, replace(pods[0], after=11.0))
         lasts_on = 0.0 if self._is_quick else self._pick({0.0: 16, 6.0: 3, 65.0: 1})

@@ -29,7 +29,10 @@ def _outage_cover(attempt, difference):
     )
     expected = situation.current if attempt.pull.by_digest else situation.confirmed
     is_covered = is_down and has_met_fault and not plain.is_resolved and attempt.mirrored.image == expected
-    return difference.kind == "not refused" and is_covered
+    # With no mirror, containerd has stored a web page under the name, and that fails its next pull too.
+    is_poisoned = plain.cause == "web page" and "failed to update image store" in plain.error
+    is_spared = is_poisoned and attempt.mirrored.is_resolved and attempt.mirrored.image == situation.current
+    return difference.kind == "not refused" and (is_covered or is_spared)
 
 
 def _recovery_window(attempt):

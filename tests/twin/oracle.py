@@ -125,9 +125,9 @@ def _requests(attempt):
 
 
 def _downloads_at_once(attempt):
-    """Return a bound. A slot that a failure frees can start one more download before the pull ends."""
+    """Return a bound. Each failure but the last frees a slot, which can start one more download."""
     blobs, setup = attempt.story.layers + 1, attempt.setup
-    return min(blobs, max(setup.downloads or blobs, setup.transfer_downloads or blobs) + 2)
+    return min(blobs, 2 * max(setup.downloads or blobs, setup.transfer_downloads or blobs) - 1)
 
 
 def _leftovers(attempt):

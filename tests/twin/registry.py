@@ -19,7 +19,7 @@ NODE_TOKEN = "Bearer token-of-the-node"  # noqa: S105 - a test value
 
 REPOSITORY, TAG = "team/app", "v1"
 SLOW_MISS = 2.0
-LARGE_LAYERS = [images.MIB] * 4
+LARGE_LAYERS = [images.MIB] * 6
 
 _MEMBER, _GUEST = "token-of-a-member", "token-of-a-guest"
 _BASIC = {

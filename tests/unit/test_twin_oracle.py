@@ -75,6 +75,13 @@ def test_equal_pulls_and_a_covered_outage_pass():
     assert unlisted(attempt(DOWN, FROM_CLUSTER, situation=HELD, pull=OUTAGE)) == []
 
 
+def test_a_web_page_that_only_the_plain_twin_has_stored_is_no_refusal():
+    poisoned = Result(None, "failed to update image store: unexpected media type text/html", 1.0, (RESOLVE,))
+
+    assert unlisted(attempt(poisoned, PULLED)) == []
+    assert unlisted(attempt(poisoned, FROM_CLUSTER, situation=HELD)) == ["not refused"]
+
+
 def test_a_test_pull_may_send_containerds_headers_to_a_cache_but_a_probe_may_not():
     test = replace(TEST, role="cache", headers={"authorization": NODE_TOKEN})
     probe = replace(test, headers=test.headers | {"user-agent": "spegel-gossip/1"})
