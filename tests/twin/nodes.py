@@ -83,6 +83,9 @@ class TwinNode(ShippedNode):
             for ingest in service.ingests():
                 service.abort(ingest.ref)
             service.collect_garbage()
+        # Wrong bytes that are left in a download would fail every later pull of that blob.
+        for download in self.containerd.content.glob("ingest/*"):
+            shutil.rmtree(download, ignore_errors=True)
 
     def _service(self):
         return ContainerdService(ContainerdConfig(address=self.containerd.socket))

@@ -63,7 +63,7 @@ def _is_dialling(attempt):
     """containerd repeats a connection that has timed out by chance, so it fails after 30 to 150 s."""
     plain = attempt.plain
     is_dropped = any(fault.response == "dropped" for fault in attempt.lasting_faults)
-    is_hidden_by_cache = is_dropped and plain.cause == "404" and plain.seconds >= 30
+    is_hidden_by_cache = is_dropped and plain.cause in {"404", "no login"} and plain.seconds >= 30
     return ("dial tcp" in plain.error and plain.cause == "timeout") or is_hidden_by_cache
 
 

@@ -18,9 +18,9 @@ thirty_pods = Scenario((_queue(Phase(_pods(30), (Fault(503),))),))
 status_without_phrase = Scenario((Story((Pull(faults=(Fault(503),)),), status_line="no phrase"),))
 
 full_download_slots = Scenario(
-    (_queue(Phase((Pod(at="slow peer"), Pod(after=6.0)), (Fault(503),), at_once=True)),)
+    (_queue(Phase((Pod(at="slow peer"), Pod(after=6.0)), (Fault(503),), at_once=True), error_body="HTML"),)
 )
-"""containerd 2.1 and 2.2 need a download slot for some test pulls."""
+"""containerd 2.1 and 2.2 take the error's body for a manifest, and wait for a slot to download it."""
 
 slow_error_after_a_move = Scenario(
     (
