@@ -10,7 +10,6 @@ from twin.draw import draw
 from twin.scenario import Scenario
 from twin.verdict import describe, judge
 
-SEEDS = {NEWEST: (1, 2), OLDEST: (3,)}
 LONG_EXAMPLES = (
     "long_waits",
     "moved_behind_a_failing_cache",
@@ -51,9 +50,7 @@ def assert_alike(scenario, version, *, judges_time=False):
     assert not verdict.failures, "\n".join(describe(verdict.failures))
 
 
-@pytest.mark.parametrize(
-    ("version", "seed"), [(version, seed) for version in SEEDS for seed in SEEDS[version]]
-)
+@pytest.mark.parametrize(("version", "seed"), [matrix(NEWEST, 1), (NEWEST, 2), (OLDEST, 3)])
 def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
     assert_alike(draw(seed, is_quick=True), version)
 
