@@ -127,6 +127,13 @@ def _new_firewall(attempt, difference):
     return is_delay and is_new and is_bounded
 
 
+def _later_host(attempt, difference):
+    sent = [one for one in attempt.mirrored.requests if one.role == "web site" and one.secrets]
+    return difference.detail == "registry.headers to the web site over https" and all(
+        one.is_test for one in sent
+    )
+
+
 def _cost_of_proof(tally, difference):
     """Beside what the pods themselves ask, allow one probe for each pod, one proof and its upkeep."""
     story, attempts, mirrored = tally.story, tally.attempts, tally.mirrored
@@ -158,6 +165,7 @@ EXCEPTIONS = {
     "A new firewall rule can delay a running pull": _new_firewall,
     "A moved registry can be taken for down if its old address still responds": _old_address,
     "Cover can outlast an outage by a few seconds": _just_recovered,
+    "A test pull can reach a later host in hosts.toml": _later_host,
 }
 QUEUE_EXCEPTIONS = {"The proof of an outage costs a few requests and failed pulls": _cost_of_proof}
 

@@ -82,6 +82,13 @@ def test_a_web_page_that_only_the_plain_twin_has_stored_is_no_refusal():
     assert unlisted(attempt(poisoned, FROM_CLUSTER, situation=HELD)) == ["not refused"]
 
 
+@pytest.mark.parametrize(("is_test", "kinds"), [(True, []), (False, ["leaked credential"])])
+def test_only_a_test_pull_may_take_containerds_headers_to_a_later_host(is_test, kinds):
+    sent = replace(TEST, role="web site", headers={"authorization": NODE_TOKEN}, is_test=is_test)
+
+    assert unlisted(attempt(PULLED, replace(PULLED, requests=(sent, RESOLVE)), situation=HELD)) == kinds
+
+
 def test_a_test_pull_may_send_containerds_headers_to_a_cache_but_a_probe_may_not():
     test = replace(TEST, role="cache", headers={"authorization": NODE_TOKEN})
     probe = replace(test, headers=test.headers | {"user-agent": "spegel-gossip/1"})
