@@ -135,7 +135,7 @@ class _Pull:
             self.scope.cancel()
 
     def begin_download(self) -> None:
-        """Containerd has taken some response for the image. The pull ends before it stores that."""
+        """End the pull before containerd stores a response that it has taken for the image."""
         self.end(Result.UNKNOWN_STATUS if self.route is Route.ALONE else Result.WEB_PAGE)
 
     def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
