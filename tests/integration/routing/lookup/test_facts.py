@@ -4,6 +4,7 @@ import json
 
 import msgpack
 import pytest
+import trio
 from msgspec.structs import replace
 
 from integration.routing.lookup.nodes import until_true
@@ -41,7 +42,10 @@ async def test_a_fact_is_evicted_only_after_its_last_image_has_gone(nodes, kind)
     for expected in (Fact(1), None):
         facts.release(TAG)
         churn(facts, kind)
-        assert await facts.lookup(key) == expected
+        assert facts.known(key) == expected
+        with trio.fail_after(20):  # The directory learns of an eviction a moment later.
+            while await facts.lookup(key) != expected:  # noqa: ASYNC110
+                await trio.sleep(0.01)
 
 
 async def test_a_repository_does_not_become_public_by_an_eviction(nodes):
