@@ -88,7 +88,7 @@ class Internet:
 
     def _connection(self, node, host, connection):
         registry, role = self.registry, host.role
-        is_at_old_address = registry.hosts[role] != host
+        is_at_old_address = registry.hosts[role] != host and role in registry.old_addresses
         if (registry.old_addresses if is_at_old_address else self.broken[node]).get(role) == "no backend":
             return
         speaks = registry.story.speaks if role == "registry" else "TLS"
