@@ -454,20 +454,23 @@ class SwarmNode:
                 "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
             ] += 1
         fetch.has_deal, fetch.is_queued = True, deal.is_queued
-        sources = self._names(deal.sources)
+        pull, sources = self.pulls.of(fetch), self._names(deal.sources)
         untried = (name for name in sources if name not in fetch.failed and name not in fetch.forgiven)
         unusable = {name: Failure.BROKEN for name in untried if not self._can_reach(name)}
         fetch.failed |= unusable
         holders = sorted(
-            self._names(deal.holders),
-            key=lambda name: (self.pulls.of(fetch).has_failed(name), self._was_silent(name, now)),
+            self._names(deal.holders), key=lambda name: (pull.has_failed(name), self._was_silent(name, now))
         )
         fetch.origins = tuple(self._names(deal.origins))
-        if self.pulls.of(fetch).outpaces_origins(fetch, deal.wait_ms / 1000, now):
+        if pull.outpaces_origins(fetch, deal.wait_ms / 1000, now):
             unusable |= dict.fromkeys(fetch.origins, Failure.FINAL)
             fetch.failed |= unusable
         self._set_sources(fetch, sources, holders)
-        if unusable:
+        # Without an entry point, the sources run dry. By the time a lease is offered, it is too late to wait.
+        is_running_dry = pull.schedule.is_slipping and not (deal.origins or deal.holders)
+        if is_running_dry and pull.fallback is not Fallback.LAST_RESORT and self._forgive(fetch, now):
+            self._ask_afresh(fetch, now)
+        elif unusable:
             self._ask(fetch, now)
         else:
             self._review(fetch, now)
@@ -477,15 +480,21 @@ class SwarmNode:
 
         In that case, the next report gives the lease back.
         """
-        pull = self.pulls.of(fetch)
-        if not fetch.forgive(lambda name: pull.waits_for(name, now)):
+        if not self._forgive(fetch, now):
             self.verdicts["lease"] += 1
             self._take_lease(fetch, now)
-        elif pull.fallback is Fallback.LAST_RESORT:
+        elif self.pulls.of(fetch).fallback is Fallback.LAST_RESORT:
             self.pulls.check_last_resort(fetch)
         else:
-            fetch.report_id = 0  # deals that are under way repeat the offer
-            self._ask(fetch, now)
+            self._ask_afresh(fetch, now)
+
+    def _forgive(self, fetch: Fetch, now: float) -> bool:
+        return fetch.forgive(lambda name: self.pulls.of(fetch).waits_for(name, now))
+
+    def _ask_afresh(self, fetch: Fetch, now: float) -> None:
+        """Ask again, and ignore the deals under way: they leave out the forgiven sources."""
+        fetch.report_id = 0
+        self._ask(fetch, now)
 
     def _set_sources(self, fetch: Fetch, sources: Iterable[str], holders: Iterable[str]) -> None:
         """Stream from a sole source that has a complete copy, and otherwise read pieces."""
