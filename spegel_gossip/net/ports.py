@@ -67,6 +67,8 @@ def explain_taken(port: int) -> str:
         return ""
     holder = "another program's UDP socket" if unconnected else "an outgoing connection"
     release = f"close it or wait until it ends (see `ss -tuanp sport = :{port}`)"
+    if unconnected:
+        release += ", or choose another port"
     if is_ephemeral:
         return (
             f"{holder} holds the port, which is in ip_local_port_range; {how_to_reserve([port])}; {release}"
