@@ -420,7 +420,9 @@ def _is_manifest(content: bytes) -> bool:
         document = json.loads(content)
     except ValueError:
         return False
-    return isinstance(document, dict) and "schemaVersion" in document
+    return isinstance(document, dict) and (
+        "schemaVersion" in document or str(document.get("mediaType")) in MANIFESTS
+    )
 
 
 def _next_download(content: bytes) -> str | None:

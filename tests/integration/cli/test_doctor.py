@@ -174,7 +174,7 @@ async def test_the_registry_response_is_reported_if_nothing_was_downloaded(
     port = free_port()
 
     async def registry(stream: trio.SocketStream) -> None:
-        asked, status, body = await stream.receive_some(), answer, "{}"
+        asked, status, body = await stream.receive_some(), answer, '{"schemaVersion": 2}'
         if answer == "no blobs":
             status, body = "200 OK", json.dumps({"mediaType": OCI_MANIFEST, "config": CONFIG, "layers": []})
             if b"/blobs/" in asked:
