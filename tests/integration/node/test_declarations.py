@@ -131,6 +131,9 @@ def test_an_uninstall_ends_a_pause_even_for_a_node_that_keeps_it(nodes):
     a.wait_for(members=2)
     a.cli("pause")
     b.wait_for("pause", members=2)
+    wait_until(
+        lambda: all((node.state / "declarations.json").exists() for node in nodes), what="the saved pause"
+    )
 
     b.clean_up("--keep-declarations")
     a.clean_up()
