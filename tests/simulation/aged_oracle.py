@@ -36,8 +36,8 @@ LIMITS = {
 GROWTH, SLACK = 1.25, 5
 """In the second half of the story, a count may grow by this factor, and by this number besides."""
 
-FLUCTUATING = {"Holder.records", "Holder.rounds", "Shard._by_key", "NonceCache._seconds"}
-"""These follow what the workers happen to hold, or the last minute's requests."""
+FLUCTUATING = {"Holder.records", "Holder.rounds", "Shard._by_key", "NonceCache._seconds", "Ring._free"}
+"""These follow what the workers happen to hold, the last minute's requests, or the latest departures."""
 
 
 @contextmanager

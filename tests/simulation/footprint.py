@@ -14,24 +14,28 @@ _CONTAINERS = dict, list, set, deque
 @dataclass(frozen=True)
 class Footprint:
     packets: int
-    """The datagrams and TCP segments between nodes."""
+    """The datagrams between nodes, and the tenths of a second in which two nodes used TCP."""
     entries: Counter
     """By `Class.attribute`. A container's entries include those of the containers in it."""
 
 
 async def observe(network, seconds, parts):
     """`parts` are those of a mirror, or None in the run without mirrors."""
-    packets = 0
+    datagrams, exchanges = 0, set()
 
     def count(source, target, step):
-        nonlocal packets
-        packets += step in {"udp", "send"} and not (source.is_registry or target.is_registry)
+        nonlocal datagrams
+        if not (source.is_registry or target.is_registry):
+            datagrams += step == "udp"
+            # A periodic push-pull has many segments, and falls into a short observation only by chance.
+            if step == "send":
+                exchanges.add((frozenset(map(id, (source, target))), int(10 * trio.current_time())))
         return False
 
     network.add_rule(count)
     await trio.sleep(seconds)
     network.remove_rule(count)
-    return Footprint(packets, _entries(parts))
+    return Footprint(datagrams + len(exchanges), _entries(parts))
 
 
 def _entries(root):
