@@ -401,6 +401,15 @@ def test_blocked_probes_delay_only_the_first_pod(path):
     assert max(one.seconds for one in history[2:]) < 0.2
 
 
+def test_probes_are_no_longer_blocked_once_a_check_connects():
+    outage = Pull(Registry.SERVER_ERROR)
+    history, _ = run(
+        [Pull(Registry.HEALTHY), Pull(Registry.HEALTHY, Path.BLOCKED), outage, *queue(outage.registry)]
+    )
+
+    assert resolvers(history[2:]) == [None, *["cluster"] * 30]
+
+
 @pytest.mark.parametrize("before", [[], [Pull(Registry.SLOW)], [Pull(Registry.REFUSES)]])
 def test_a_containerd_without_a_timeout_is_not_sent_to_a_silent_registry(before):
     history, _ = run([Pull(Registry.HEALTHY), *before, Pull(Registry.SILENT, has_timeout=False)])

@@ -159,8 +159,12 @@ class OutageDetector:
             self._begin_round(_FAILING)
         self.failure, self._failed_at = result, now
 
-    def check_was_overdue(self) -> None:
-        self._overdue_checks += 1
+    def checked_in_vain(self, result: ProbeResult) -> None:
+        """Record a check's error or delay. That proves no outage, because containerd never requests /v2/."""
+        blocked_at_step = Progress.NONE if self.failure is None else self.failure.progress
+        if self._state is _BLOCKED and result.progress > blocked_at_step:
+            self._recover()
+        self._overdue_checks += result.is_overdue
 
     def tested(self, repository: str, opinion: Opinion, at: float, now: float) -> None:
         """Record a test of the current round."""

@@ -206,11 +206,8 @@ class ProbeRunner:
                 registry.checked_at = -math.inf
             elif run.depth is Depth.PING:
                 registry.checked_at = run.ended_at
-        # containerd never requests /v2/, so a check's error or delay proves nothing about a pull.
-        if result.is_overdue:
-            registry.detector.check_was_overdue()
-        elif run.depth.is_check and result.outcome is ProbeOutcome.FAILED:
-            return
+        if result.is_overdue or (run.depth.is_check and result.outcome is ProbeOutcome.FAILED):
+            self.tell(run.name.registry, lambda one: one.checked_in_vain(result))
         elif run.is_awaited or not result.outcome.is_failure:
             self.tell(run.name.registry, lambda one: one.probed(result, run.started_at, run.ended_at))
 

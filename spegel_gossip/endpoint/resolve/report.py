@@ -135,7 +135,8 @@ class RegistryReporter:
                 f"the mirror cannot see which hosts containerd tries for {name}, so outages go undetected",
                 "let the mirror read containerd's configuration and hosts.toml files",
             )
-        is_failing = result.outcome.is_failure or result.is_silent or result.progress is Progress.NONE
+        # Another node's blocked probes say nothing about a probe that connects here.
+        is_failing = result.progress is Progress.NONE or known.detector.failure is not None
         if known.detector.state(trio.current_time()) is OutageState.BLOCKED and is_failing:
             return (
                 f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
