@@ -21,6 +21,7 @@ ENTRIES = 8
 """The room in every `BoundedTable`. One pull needs four entries, and five nodes run at once."""
 
 LIMITS = {
+    "swim.member_order.MIN_LENGTH_TO_TIDY": 4,
     "routing.lookup.facts.MAX_DURABLE_FACTS": 4,
     "ledger.resolutions.MAX_UNFINISHED_PULLS": 6,
     "diagnostics.cluster.speed.MAX_TIMED_PULLS": 4,
