@@ -234,8 +234,9 @@ class Upstreams:
     async def _probe(self, name: Reference, depth: Depth, *, may_hang: bool) -> ProbeResult:
         detector = self._probes.registry(name.registry).detector
         run = self._probes.start(name, depth)
-        run.is_awaited, so_far = True, NO_RESULT
-        for wait in (STUCK_WAIT, PROBE_WAIT):
+        run.is_awaited, so_far, wait = True, NO_RESULT, 0.0
+        while wait < PROBE_WAIT:
+            wait = min(wait + STUCK_WAIT, PROBE_WAIT)  # A cache may need longer than one wait to miss.
             with trio.move_on_at(run.started_at + wait):
                 await run.done.wait()
             so_far = await self._probes.without_cache_miss(name.registry, run.result)
