@@ -206,8 +206,9 @@ _NAMED = ("name", "IPv6 name", "Docker Hub")
 
 
 def _cover(attempt):
-    # A rate limit is no outage of the registry, so each name has to fail once.
-    is_proved = attempt.situation.is_proved and all(fault.is_outage for fault in attempt.pull.faults)
+    # A rate limit or one broken repository is no outage of the registry, so each name has to fail once.
+    is_general = all(fault.is_outage and not fault.repository for fault in attempt.pull.faults)
+    is_proved = attempt.situation.is_proved and is_general
     is_due = attempt.retry >= LAST_RETRY or is_proved
     if is_due and cover_promised_by(attempt) is not None and not attempt.mirrored.image:
         yield Difference("no outage cover", attempt.mirrored.error)
