@@ -9,7 +9,7 @@ Unix time, as the store does. It is the only source of the confirmations that th
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -68,6 +68,14 @@ class DeferredPull:
 
     fetched: set[Digest] = field(default_factory=set)
     """The digests of the repository's manifests that the runtime has requested since this pull began."""
+
+    accounted_for: set[Digest] = field(default_factory=set)
+    """Those of `fetched` that belong to an image that another pull has stored. A request names no tag."""
+
+    @property
+    def is_resolved(self) -> bool:
+        """Whether the registry seems to have returned a digest for this pull."""
+        return bool(self.fetched - self.accounted_for)
 
     def may_have_stored(self, digest: Digest, stored_at_ms: int) -> bool:
         age_ms = stored_at_ms - self.resolved_at_ms
@@ -150,7 +158,7 @@ class Resolutions:
 
     def is_under_way(self, name: Reference, now_ms: int) -> bool:
         """Return whether the registry has recently resolved a pull of `name` that has not finished."""
-        return any(pull.fetched for pull in self._recent(name, now_ms))
+        return any(pull.is_resolved for pull in self._recent(name, now_ms))
 
     def failing(self, now_ms: int) -> Iterator[Reference]:
         """Yield the names that the cluster holds, and that containerd keeps failing to resolve."""
@@ -166,7 +174,7 @@ class Resolutions:
         return [
             pull
             for pull in self._recent(name, now_ms)
-            if not pull.fetched and now_ms - pull.resolved_at_ms >= RETRY_AFTER * 1000
+            if not pull.is_resolved and now_ms - pull.resolved_at_ms >= RETRY_AFTER * 1000
         ]
 
     def _recent(self, name: Reference, now_ms: int) -> list[DeferredPull]:
@@ -205,11 +213,13 @@ class Resolutions:
         pulls = self._get(name).pulls
         return [pull for pull in pulls if pull.name == name and pull.may_have_stored(digest, stored_at_ms)]
 
-    def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
+    def finish(
+        self, name: Reference, digest: Digest, stored_at_ms: int, *, children: Set[Digest] = frozenset()
+    ) -> DeferredPull | None:
         """Return the pull that stored the image `name` with this digest, or None if no such pull is tracked.
 
         Only pulls for which the upstream registry resolved `name` are considered. The returned pull is then
-        forgotten, and supersedes the earlier ones.
+        forgotten, and supersedes the earlier ones. `children` are the digests that the image's root lists.
         """
         repository = self._get(name)
         matching = self._matching(name, digest, stored_at_ms)
@@ -218,6 +228,7 @@ class Resolutions:
             repository.supersede(name, best.resolved_at_ms, best.fetched)
             for pull in repository.pulls:
                 pull.is_overtaken |= pull.name == name and pull.resolved_at_ms <= stored_at_ms
+                pull.accounted_for |= pull.fetched & {digest, *children}
         return best
 
     def _get(self, name: Reference) -> _Repository:

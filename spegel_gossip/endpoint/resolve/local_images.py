@@ -28,6 +28,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.ledger.resolutions import Resolutions
 from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import Reference, pinned, repository_of
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
@@ -131,9 +132,9 @@ class LocalImages:
         was_deferred = self._pulls.expects(image.name, image.digest, int(image.updated_at * 1000))
         origin = await self._catalog.origin_in_store(image, was_deferred=was_deferred)
         # containerd also stores a maintenance page as a tag's target, before it fails the pull.
-        if origin is Origin.PULLED and await local_manifest(self._catalog.store, image.digest) is not None:
+        if origin is Origin.PULLED and (root := await local_manifest(self._catalog.store, image.digest)):
             if not image.is_spare:
-                self._finish_pull(image)
+                self._finish_pull(image, root)
             if self._may_survey(image):
                 self._upstreams.note_pulled_image(image.name, is_local=True)
         facts = await self._catalog.describe(image, origin)
@@ -148,8 +149,9 @@ class LocalImages:
         is_probed = effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK
         return self._catalog.pull_sources is not None and is_probed and not is_copy_of_import
 
-    def _finish_pull(self, image: ImageChanged) -> None:
-        pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
+    def _finish_pull(self, image: ImageChanged, root: Manifest) -> None:
+        children = {child.digest for child in root.children}
+        pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000), children=children)
         if pull is None:
             has_other_tag = self._tag_counts[pinned(image.name, image.digest)] > 1
             self._catalog.record_unseen_pull(image, has_other_tag=has_other_tag)

@@ -3,7 +3,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 
 SLOW, MISTYPED = Reference.parse("registry.test/app:stable"), Reference.parse("registry.test/app:stabel")
-DIGEST = Digest.of(b"old")
+OTHER = Reference.parse("registry.test/app:next")
+DIGEST, INDEX, CHILD = Digest.of(b"old"), Digest.of(b"index"), Digest.of(b"child")
 
 
 def test_failing_pods_do_not_displace_a_slow_pull():
@@ -14,3 +15,34 @@ def test_failing_pods_do_not_displace_a_slow_pull():
         pulls.deferred(DeferredPull(MISTYPED, at_ms))
 
     assert pulls.finish(SLOW, DIGEST, 60_000) is slow
+
+
+def pull_beside_a_failed_one():
+    pulls = Resolutions()
+    pulls.deferred(DeferredPull(SLOW, 0))
+    pulls.deferred(DeferredPull(OTHER, 1_000))
+    pulls.manifest_requested(OTHER, INDEX, 1_001)
+    pulls.manifest_requested(OTHER, CHILD, 1_002)
+    return pulls
+
+
+def test_a_failed_pull_does_not_take_the_manifests_of_another_tag_for_its_own():
+    pulls = pull_beside_a_failed_one()
+    pulls.finish(OTHER, INDEX, 2_000, children={CHILD})
+
+    assert (pulls.is_retry(SLOW, 20_000), pulls.is_under_way(SLOW, 20_000)) == (True, False)
+
+
+def test_a_pull_stays_under_way_when_another_tag_finishes():
+    pulls = pull_beside_a_failed_one()
+    pulls.manifest_requested(SLOW, DIGEST, 1_003)
+    pulls.finish(OTHER, INDEX, 2_000, children={CHILD})
+
+    assert (pulls.is_retry(SLOW, 20_000), pulls.is_under_way(SLOW, 20_000)) == (False, True)
+
+
+def test_two_tags_of_one_image_both_finish():
+    pulls = pull_beside_a_failed_one()
+    pulls.finish(OTHER, INDEX, 60_000, children={CHILD})
+
+    assert pulls.finish(SLOW, INDEX, 60_000, children={CHILD}).name == SLOW
