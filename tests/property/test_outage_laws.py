@@ -23,7 +23,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     Progress,
 )
 from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
-from spegel_gossip.endpoint.resolve.upstreams import Upstreams
+from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT, Upstreams
 from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -32,12 +32,14 @@ from spegel_gossip.oci.reference import Reference
 SERVER = RegistryEndpoint("https://registry.test/v2")
 DIGEST = Digest.of(b"image")
 KUBELET_BACKOFF = (10, 20)
+ROUND_TRIP = 0.005
 BROKEN = "broken"
 """A repository for which a working registry responds with 500."""
 
 
 class Registry(Enum):
     HEALTHY = auto()
+    HESITANT = auto()
     SLOW = auto()
     LIMITS_STRANGERS = auto()
     REFUSES = auto()
@@ -48,7 +50,7 @@ class Registry(Enum):
     SILENT = auto()
 
 
-WORKING = {Registry.HEALTHY, Registry.SLOW, Registry.LIMITS_STRANGERS}
+WORKING = {Registry.HEALTHY, Registry.HESITANT, Registry.SLOW, Registry.LIMITS_STRANGERS}
 OUTAGES = [one for one in Registry if one not in WORKING]
 SLOW_FAILURES = {Registry.SLOW_ERROR, Registry.SILENT}
 
@@ -76,6 +78,7 @@ class Pull:
     """Whether containerd gives up on a silent registry."""
 
     repository: str = "app"
+    is_imported: bool = False
 
     first_test: tuple[float, Opinion] | None = None
     """The duration and the result of the first test pull, which meets a transient fault."""
@@ -131,11 +134,8 @@ class Node:
                 0,
             )
         await trio.sleep(seconds)
-        return alone(
-            ProbeResult(
-                outcome, "test", progress, SERVER, status=status, is_silent=is_silent, seconds=seconds
-            )
-        )
+        result = ProbeResult(outcome, "test", progress, SERVER, status=status, is_silent=is_silent)
+        return alone(replace(result, seconds=seconds, round_trip=ROUND_TRIP if progress else 0.0))
 
     async def test_pull(self, name, failure):
         self.tests.append(trio.current_time())
@@ -168,7 +168,7 @@ class Node:
         if registry is Registry.SLOW_ERROR:
             return 8, ProbeOutcome.FAILED, Progress.CONNECTED, 504
         is_delayed = path is Path.LOST_DNS_PACKET and self.faults > 0
-        seconds = 12 if registry is Registry.SLOW else 5 if is_delayed else 0.01
+        seconds = {Registry.SLOW: 12, Registry.HESITANT: 2}.get(registry, 5 if is_delayed else 0.01)
         if registry is Registry.LIMITS_STRANGERS:
             return seconds, ProbeOutcome.THROTTLED, Progress.CONNECTED, 429
         if depth.is_check:
@@ -185,6 +185,9 @@ class Node:
         self.faults, self.first_test = 2, pull.first_test
         name = Reference.parse(f"registry.test/{pull.repository}:v1")
         await self.upstreams.refresh(name.registry)
+        if pull.is_imported:
+            found = await self.upstreams.assess_for_import(name, may_hang=False)
+            return "cluster" if decide(found.state, Origin.IMPORTED) is Action.SERVE_IMPORT else "registry"
         is_retry = self.pulls.is_retry(name, now_ms())
         found = await self.upstreams.assess(name, is_retry=is_retry, may_hang=not pull.has_timeout)
         found = await self.upstreams.confirm(name, found)
@@ -447,3 +450,22 @@ def test_a_retry_that_a_probe_may_have_starved_is_followed_by_one_without_a_prob
     _, node = run([Pull(Registry.HEALTHY, has_login=False)] * 5)
 
     assert node.requests == [Depth.PING, Depth.RESOLVE, Depth.PING, Depth.RESOLVE, Depth.PING]
+
+
+def test_an_import_does_not_replace_the_image_of_a_registry_that_is_back_but_slow():
+    steps = [Pull(Registry.HEALTHY), Pull(Registry.SILENT, has_timeout=False)]
+    history, _ = run([*steps, Pull(Registry.HESITANT, is_imported=True, after=1)], is_public=True)
+
+    assert resolvers(history) == ["registry", "cluster", "registry"]
+
+
+def test_only_the_first_import_waits_for_dropped_packets():
+    history, _ = run([Pull(Registry.DROPS, is_imported=True)] * 2)
+
+    assert (history[-1].resolver, history[-1].seconds) == ("cluster", pytest.approx(STUCK_WAIT))
+
+
+def test_a_failed_probe_does_not_change_the_distance_of_the_registry():
+    _, node = run([Pull(Registry.HEALTHY), Pull(Registry.REFUSES)])
+
+    assert node.upstreams.distance("registry.test") == ROUND_TRIP

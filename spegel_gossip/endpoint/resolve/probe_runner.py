@@ -65,6 +65,7 @@ class KnownRegistry:
     checked_at: float = -math.inf
     """When a check last did not fail, unless a probe has failed since."""
 
+    round_trip: float = 0.0
     has_pulled_images: bool = False
     has_watcher: bool = False
 
@@ -201,7 +202,7 @@ class ProbeRunner:
     def _record(self, run: ProbeRun) -> None:
         registry, result = self.registry(run.name.registry), run.result
         if registry.latest is None or registry.latest.started_at <= run.started_at:
-            registry.latest = run
+            registry.latest, registry.round_trip = run, result.round_trip or registry.round_trip
             if result.outcome.is_failure or result.has_bad_certificate:
                 registry.checked_at = -math.inf
             elif run.depth is Depth.PING:

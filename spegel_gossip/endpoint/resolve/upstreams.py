@@ -125,12 +125,15 @@ class Upstreams:
         return Assessment(RegistryState.UNDISCLOSED, _PENDING.detail, cannot_connect=True)
 
     async def assess_exactly(
-        self, name: Reference, *, may_hang: bool = False, is_retry: bool = False
+        self, name: Reference, *, may_hang: bool = False, is_retry: bool = False, is_patient: bool = False
     ) -> Assessment:
-        """Return the state of the registry, and whether it has `name`."""
+        """Return the state of the registry, and whether it has `name`.
+
+        With `is_patient`, a probe that has connected gets the whole wait, even if the last one met silence.
+        """
         if self.is_declared_down(name):
             return _DECLARED
-        result = await self._probe(name, Depth.RESOLVE, may_hang=may_hang)
+        result = await self._probe(name, Depth.RESOLVE, may_hang=may_hang, is_patient=is_patient)
         is_limited = result.outcome is ProbeOutcome.THROTTLED and not result.has_unknown_hosts
         if is_limited and await self._probes.access.is_public(name):
             return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
@@ -147,7 +150,9 @@ class Upstreams:
         If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
         The same applies if there was no room for a probe.
         """
-        assessment, access = await self.assess_exactly(name, may_hang=may_hang), self._probes.access
+        # No proof follows that would tell a silent registry from one that is back but slow.
+        assessment = await self.assess_exactly(name, may_hang=may_hang, is_patient=True)
+        access = self._probes.access
         if assessment.probe is not None and assessment.state in _STATES.values():
             self._probes.start_soon(
                 partial(access.record_listing, name, assessment.probe, self._probes.unix_ms())
@@ -213,8 +218,8 @@ class Upstreams:
             self._surveyor.survey_registry(name)
 
     def distance(self, registry: str) -> float:
-        """Return the round-trip time of the latest probe's connection in seconds, or 0 if it had none."""
-        return self._probes.latest_result(registry).round_trip
+        """Return the round-trip time of the probes' latest connection in seconds, or 0 before the first."""
+        return known.round_trip if (known := self._probes.registries.get(registry)) else 0.0
 
     async def _check(self, name: Reference, *, may_hang: bool, is_held: bool) -> ProbeResult | None:
         """Return the result of a check, or None if the name needs a probe."""
@@ -231,7 +236,9 @@ class Upstreams:
         needs_probe = result.outcome is ProbeOutcome.FAILED or (is_suspect and result.is_overdue)
         return None if needs_probe else result
 
-    async def _probe(self, name: Reference, depth: Depth, *, may_hang: bool) -> ProbeResult:
+    async def _probe(
+        self, name: Reference, depth: Depth, *, may_hang: bool, is_patient: bool = False
+    ) -> ProbeResult:
         detector = self._probes.registry(name.registry).detector
         run = self._probes.start(name, depth)
         run.is_awaited, so_far, wait = True, NO_RESULT, 0.0
@@ -242,7 +249,8 @@ class Upstreams:
             so_far = await self._probes.without_cache_miss(name.registry, run.result)
             if run.done.is_set():
                 return run.result
-            if detector.failure is not None and detector.is_stuck(so_far):
+            keeps_waiting = is_patient and so_far.progress > Progress.NONE
+            if detector.failure is not None and detector.is_stuck(so_far) and not keeps_waiting:
                 return detector.failure
         if may_hang and so_far.outcome.is_failure:
             await self._wait_while_silent(run, so_far)
