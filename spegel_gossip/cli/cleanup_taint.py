@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from spegel_gossip.cli.output import print_line
-from spegel_gossip.cli.untaint import DEFAULT_TAINT
+from spegel_gossip.cli.untaint import taint_option
 from spegel_gossip.errors import SpegelGossipError
 
 if TYPE_CHECKING:
@@ -30,13 +30,7 @@ POLICY_LAG = 10.0
 
 
 @click.command("taint")
-@click.option(
-    "--taint",
-    metavar="KEY",
-    default=DEFAULT_TAINT,
-    show_default=True,
-    help="Key of the node taint to remove.",
-)
+@taint_option
 @click.option(
     "--name",
     metavar="NAME",

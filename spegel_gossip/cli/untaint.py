@@ -38,16 +38,18 @@ STATUS_TIMEOUT = 1.0
 MAX_STATUS_BYTES = 1024 * 1024
 MAX_RETRY_INTERVAL = 10.0
 
-
-@click.command("untaint")
-@setting_options("node_name", "status_listen")
-@click.option(
+taint_option = click.option(
     "--taint",
     metavar="KEY",
     default=DEFAULT_TAINT,
     show_default=True,
     help="Key of the node taint to remove.",
 )
+
+
+@click.command("untaint")
+@setting_options("node_name", "status_listen")
+@taint_option
 @click.option(
     "--timeout",
     type=Duration(min=1),
