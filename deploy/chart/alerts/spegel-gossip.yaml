@@ -125,10 +125,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} is not keeping the layers that it pulls."
+          summary: "{{ $labels.node }} lacks compressed layers of its images."
           description: >-
-            Peers cannot fetch these layers. `spegel-gossip doctor` on the node shows whether to free disk space or change a
-            setting.
+            Peers cannot fetch these layers. `spegel-gossip doctor` on the node shows whether to free disk space, change a
+            setting or restore the layers.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#layers-kept
       - alert: SpegelGossipOtherKey
         expr: spegel_gossip_check{check="cluster-key"} > 0
