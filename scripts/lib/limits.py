@@ -31,7 +31,7 @@ NAMES = [
     ("requested manifests", "ledger.resolutions", "MAX_MANIFESTS", "The oldest is shared only when its pull ends."),
     ("pulls that outlast a pause", "endpoint.pause", "MAX_RUNNING_PULLS", "The oldest is left to the registry."),
     ("manifests promised to podman", "endpoint.sticky", "MAX_TRACKED", "The registry is asked again."),
-    ("declared outages and the pause", "membership", "MAX_TOPICS", "The oldest ended outage is evicted. If none has ended, the command fails."),
+    ("declared outages and the pause", "membership", "MAX_TOPICS", "The oldest ended outage is evicted, and an older one that a returning node brings is ended. If none has ended, the command fails."),
     ("purged tags", "membership", "MAX_PURGES", "The oldest ends early, and misses the nodes that are still offline."),
 ]
 

@@ -104,6 +104,22 @@ def test_a_full_table_forgets_ended_outages_and_refuses_to_forget_others():
     assert len(table) == MAX_TOPICS
 
 
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_a_node_that_returns_to_a_full_table_neither_revives_nor_ends_an_outage(has_ended):
+    cluster, returning = DeclarationTable(), DeclarationTable()
+    returning.merge([cluster.declare(GHCR, 3600, issuer="a", unix_ms=1, now=0)], now=0)
+    if has_ended:
+        cluster.declare(GHCR, 0, issuer="a", unix_ms=2, now=0)
+    for number in range(MAX_TOPICS):
+        cluster.declare(outage_of(f"r.test/app{number}"), 0, issuer="a", unix_ms=3 + number, now=0)
+
+    cluster.receive(returning.snapshot(1), now=1)
+    returning.receive(cluster.snapshot(1), now=1)
+
+    assert [one.get(GHCR, 1) is None for one in (cluster, returning)] == [has_ended] * 2
+    assert cluster.checksum == returning.checksum
+
+
 def test_the_oldest_purge_makes_room_and_purges_displace_no_outage():
     table = DeclarationTable()
     table.declare(GHCR, 60, issuer="a", unix_ms=0, now=0)

@@ -270,7 +270,7 @@ class Declarations:
     async def _receive(self, body: bytes) -> TableExchange:
         theirs = decode_untrusted(body, TableExchange, what="declarations")
         self._has_exchanged = True
-        if new := self._table.merge(theirs.declarations, trio.current_time()):
+        if new := self._table.receive(theirs.declarations, trio.current_time()):
             self._apply(new)
             await self._commit(new)
         return theirs

@@ -160,8 +160,26 @@ class DeclarationTable:
         )
         self.merge((one.aged(downtime) for one in estimates), now)
 
+    def receive(self, declarations: Iterable[Declaration], now: float) -> list[Declaration]:
+        """Like `merge`, but end each outage whose end this table may have evicted.
+
+        That is an unknown outage which is older than all the ended ones of a full table.
+        """
+        known = [one for one in self.snapshot(now) if one.topic.kind != PURGE]
+        ended = [one.version for one in known if one.topic.kind in OUTAGE_KINDS and not one.is_in_effect]
+        if len(known) < MAX_TOPICS or not ended:
+            return self.merge(declarations, now)
+
+        def checked(theirs: Declaration) -> Declaration:
+            is_unknown = theirs.topic.kind in OUTAGE_KINDS and theirs.topic not in self._entries
+            if is_unknown and theirs.is_in_effect and theirs.version < min(ended):
+                return Declaration(theirs.topic, max(ended), theirs.issuer, duration=0)
+            return theirs
+
+        return self.merge(map(checked, declarations), now)
+
     def merge(self, declarations: Iterable[Declaration], now: float) -> list[Declaration]:
-        """Merge another node's snapshot, and return the declarations that were new."""
+        """Merge a snapshot, and return the declarations that were new."""
         new: dict[Topic, Declaration] = {}
         for theirs in declarations:
             topic = theirs.topic
