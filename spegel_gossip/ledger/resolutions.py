@@ -36,8 +36,8 @@ FAILING_AFTER: Final = 3
 MAX_REPOSITORIES: Final = 1_024
 MAX_MANIFESTS: Final = 4_096
 
-MAX_UNFINISHED_PULLS: Final = 64
-"""Maximum number of unfinished pulls tracked per repository, and of manifests tracked per pull."""
+MAX_UNFINISHED_PULLS: Final = 256
+"""Maximum number of unfinished pulls tracked per repository. The largest nodes run 250 pods."""
 
 
 @dataclass(slots=True, eq=False)
@@ -111,6 +111,7 @@ class _Repository:
 
         Pods that keep retrying then cannot displace a slow pull, whose image would be dated by its end.
         """
+        self.pulls = [one for one in self.pulls if pull.resolved_at_ms - one.resolved_at_ms <= MAX_PULL_MS]
         self.pulls.append(pull)
         if len(self.pulls) > MAX_UNFINISHED_PULLS:
             latest = {(one.name, frozenset(one.fetched)): one for one in self.pulls}.values()
@@ -196,7 +197,8 @@ class Resolutions:
         self._manifests[digest] = name, now_ms
         if not self.cluster_pulls(name, digest, now_ms):
             for pull in self._get(name).pulls:
-                if len(pull.fetched) < MAX_UNFINISHED_PULLS and not pull.is_superseded:
+                # Each pull of the repository requests an index and a manifest.
+                if len(pull.fetched) < 2 * MAX_UNFINISHED_PULLS and not pull.is_superseded:
                     pull.fetched.add(digest)
 
     def stored(self, name: Reference, digest: Digest) -> None:

@@ -46,3 +46,15 @@ def test_two_tags_of_one_image_both_finish():
     pulls.finish(OTHER, INDEX, 60_000, children={CHILD})
 
     assert pulls.finish(SLOW, INDEX, 60_000, children={CHILD}).name == SLOW
+
+
+def test_a_full_node_can_pull_different_tags_of_one_repository_at_once():
+    pulls, names = Resolutions(), [Reference.parse(f"registry.test/app:{job}") for job in range(250)]
+    roots = {name: Digest.of(str(name).encode()) for name in names}
+    for name in names:
+        pulls.deferred(DeferredPull(name, 0))
+    for name, root in roots.items():
+        pulls.manifest_requested(name, root, 1)
+        pulls.manifest_requested(name, Digest.of(str(root).encode()), 1)
+
+    assert [pulls.finish(name, root, 600_000).name for name, root in roots.items()] == names
