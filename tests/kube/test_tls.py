@@ -9,7 +9,7 @@ from lab.images import MIB
 
 pytestmark = pytest.mark.matrix
 
-PAGE = "docs/tasks/tls.md"
+PAGE = "docs/tasks/keys.md"
 
 
 def test_layers_come_from_peers_after_an_upgrade_to_tls(cluster, release):
