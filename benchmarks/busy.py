@@ -40,7 +40,7 @@ IMAGES = {
 }
 SAMPLE = [25_000_000]
 CHART_REQUEST = 100
-CASES = [("programs", CHART_REQUEST), ("small_files", CHART_REQUEST), ("programs", 1000)]
+CASES = [("programs", CHART_REQUEST), ("small_files", CHART_REQUEST), ("programs", 500), ("programs", 1000)]
 """The image, and the mirror's request in millicores."""
 
 

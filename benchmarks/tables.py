@@ -141,7 +141,8 @@ def busy(saved: Results) -> Rows:
     for part, title in {
         "programs_100m": "80 MB of programs, with the chart's 100m",
         "small_files_100m": "27 MB of small files, with 100m",
-        "programs_1000m": "80 MB of programs, with a whole core",
+        "programs_500m": "80 MB of programs, with 500m",
+        "programs_1000m": "the same, with a whole core",
     }.items():
         names = "copies", "time relative to no mirror"
         yield title, *(spread(saved.values("busy", f"{part}-ours", name)) for name in names)
