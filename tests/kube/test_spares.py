@@ -43,7 +43,9 @@ def test_spares_cross_zones_yield_to_the_kubelet_and_are_uninstalled(new_cluster
         (east,), (west,) = cluster.add_nodes(labels=EAST), cluster.add_nodes(labels=WEST)
         cluster.push(archive, "spegel-gossip", "dev")
         release = Release(cluster, IMAGE)
-        release.install("spegelGossip.minCopies=2", "spegelGossip.minFreeSpace=1MiB")
+        # Pods are told their zone only from Kubernetes 1.35, and the lab's kubeadm is older.
+        zone = ["zoneFromNode=true"] if cluster.platform.name == "kubeadm" else []
+        release.install("spegelGossip.minCopies=2", "spegelGossip.minFreeSpace=1MiB", *zone)
         app, job = (program_image(program("pause"), layers={seed: 5 * MIB}) for seed in (3620, 3621))
         reference = cluster.push(app, "team/app", "v1")
         cluster.server.pull(reference)

@@ -17,6 +17,7 @@ from lab.built import image_archive
 from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
+from lab.registry import HOST
 
 INSTALL = command("README.md", "scripts/install")
 _seeds = count(600)
@@ -35,11 +36,12 @@ def assert_mistakes_show_their_cause(cluster, node):
         "team/app": "pull access denied",
         "public/mistyped": "latest: not found",
         "mistyped.invalid/app": "lookup mistyped.invalid",
-        "127.0.0.1:1/app": "connection refused",
+        f"{HOST}:1/app": "connection refused",
     }.items():
         with pytest.raises(CommandError, match=cause) as failure:
             node.pull(name)
-        assert not any(trace in str(failure.value) for trace in ("registry-error", f":{MIRROR_PORT}"))
+        for trace in ("registry-error", f":{MIRROR_PORT}"):
+            assert trace not in str(failure.value)
     cluster.registry.start()
 
 
@@ -85,7 +87,10 @@ def test_a_growing_cluster_takes_one_copy_and_pulls_whatever_becomes_of_the_mirr
 
 @pytest.fixture
 def faulty(cluster, tmp_path):
-    """A values file that makes the mirror leave `server` out of hosts.toml, as 0.5.0 did."""
+    """A values file that makes the mirror leave `server` out of hosts.toml, as 0.5.0 did.
+
+    Only k3s's containerd then skips the registry.
+    """
     patch = "import spegel_gossip.pullpath.hosts.document as document; document._DEFAULT_SERVER = '#'"
     where = {"name": "fault", "namespace": NAMESPACE}
     cluster.apply(
@@ -105,6 +110,7 @@ def faulty(cluster, tmp_path):
     assert [node.hosts_files() for node in cluster.nodes] == [{}] * len(cluster.nodes)
 
 
+@pytest.mark.only_on("k3s")
 def test_a_first_install_that_breaks_pulls_is_undone_after_one_node(cluster, faulty):
     cluster.kubectl("delete", "events", "--all", "-n", NAMESPACE)
 
@@ -119,6 +125,7 @@ def test_a_first_install_that_breaks_pulls_is_undone_after_one_node(cluster, fau
 
 
 @pytest.mark.matrix
+@pytest.mark.only_on("k3s")
 def test_an_upgrade_repairs_nodes_that_cannot_pull(cluster, faulty):
     """To begin with the real 0.5.0, set OLD_RELEASE to a clone of it in which scripts/image has run."""
     if clone := os.environ.get("OLD_RELEASE"):
