@@ -80,7 +80,7 @@ def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
     for case in CASES if name == "ours" else ():
         bench.at_most(f"{case}, copies", median(results[name][f"{case}, copies"]), IDEAL_COPIES[case] + 0.02)
         for figure, other, limit in (
-            (f"{case}, seconds", "no_mirror", 1.25),
+            (f"{case}, seconds", "no_mirror", 1.1),
             (f"{case}, {CPU}", "before", 1.1),
         ):
             if other in results and (theirs := median(results[other][figure])):

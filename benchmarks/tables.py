@@ -161,7 +161,7 @@ def distance(saved: Results) -> Rows:
         for milliseconds in (2, 80, 160, 280):
             yield row(f"{title}, {milliseconds} ms apart", f"regions_{milliseconds}", pull)
     share = max(saved.values("distance", "tunnel-ours", "share through the tunnel"))
-    yield row(f"a neighbour and a far node hold it; the far one sends at most {share:.0%}", "tunnel", "pull")
+    yield row(f"a neighbour and a far node hold it, and the far one sends {share:.0%}", "tunnel", "pull")
 
 
 @table

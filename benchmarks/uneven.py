@@ -17,7 +17,7 @@ from e2e.herds import Links
 HEAD_START = 0.25
 """Seconds, enough for the slow node to request the leases first."""
 
-SLOW_LINK = Case(nodes=6, slow_link=(40.0, 40.0), max_copies=2.25)
+SLOW_LINK = Case(nodes=6, slow_link=(40.0, 40.0), max_copies=2.0)
 SLOW_FIRST = replace(SLOW_LINK, head_start=HEAD_START)
 CASES = {
     "slow_link": SLOW_LINK,
