@@ -160,12 +160,12 @@ class DeclarationTable:
         )
         self.merge((one.aged(downtime) for one in estimates), now)
 
-    def receive(self, declarations: Iterable[Declaration], now: float) -> list[Declaration]:
+    def receive(self, declarations: TableSnapshot, now: float) -> list[Declaration]:
         """Like `merge`, but end each outage whose end this table may have evicted.
 
         That is an unknown outage which is older than all the ended ones of a full table.
         """
-        known = [one for one in self.snapshot(now) if one.topic.kind != PURGE]
+        known = [self._aged(topic, now) for topic in self._entries if topic.kind != PURGE]
         ended = [one.version for one in known if one.topic.kind in OUTAGE_KINDS and not one.is_in_effect]
         if len(known) < MAX_TOPICS or not ended:
             return self.merge(declarations, now)
