@@ -228,9 +228,10 @@ class Resolutions:
         best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
         if best is not None:
             repository.supersede(name, best.resolved_at_ms, best.fetched)
+            parts = {digest, *children}
             for pull in repository.pulls:
                 pull.is_overtaken |= pull.name == name and pull.resolved_at_ms <= stored_at_ms
-                pull.accounted_for |= pull.fetched & {digest, *children}
+                pull.accounted_for |= pull.fetched & parts
         return best
 
     def _get(self, name: Reference) -> _Repository:
