@@ -3,8 +3,8 @@
 One task owns the connection and reconnects after every failure. A request for content whose event has not
 arrived yet can query containerd through `refresh_blobs` and `refresh_image`.
 
-Blob removals are detected on disk. Removals that happen during a full listing (a reconciliation) are
-recorded, so that the outdated listing does not add those blobs back.
+Blob removals are detected on disk. A full listing (a reconciliation) is outdated by the time it arrives, so
+the removals and image lookups that happen during it are recorded, and take precedence.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 import structlog
 import trio
@@ -75,6 +76,14 @@ containerd creates the namespace on the first pull.
 """
 
 
+@dataclass(slots=True)
+class _Meanwhile:
+    """What has become known since a full listing began."""
+
+    removed: set[Digest] = field(default_factory=set)
+    images: dict[str, ImageRecord | None] = field(default_factory=dict)
+
+
 class ContainerdFollower:
     def __init__(
         self, config: ContainerdConfig, inventory: Inventory, *, on_wrong_blob: Callable[[Digest], None]
@@ -100,12 +109,12 @@ class ContainerdFollower:
                 on_file=lambda _name: None,
             ),
         )
-        self._removed_meanwhile: dict[Digest, None] | None = None
+        self._meanwhile: _Meanwhile | None = None
 
     def remove_blobs(self, digests: Sequence[Digest]) -> None:
         """Remove blobs from the inventory, along with the tags that depend on them."""
-        if self._removed_meanwhile is not None:
-            self._removed_meanwhile |= dict.fromkeys(digests)
+        if self._meanwhile is not None:
+            self._meanwhile.removed.update(digests)
         self._recheck_images([digest for digest in digests if self._inventory.remove_blob(digest)])
 
     def _recheck_images(self, changed_blobs: Iterable[Digest]) -> None:
@@ -204,12 +213,11 @@ class ContainerdFollower:
 
     def _on_blob_event(self, digest: Digest, size: int) -> None:
         """Add a blob without a lookup if its file confirms the event, and no listing can undo that."""
-        root, is_listing = self.disk.root, self._removed_meanwhile is not None
+        root, is_listing = self.disk.root, self._meanwhile is not None
         with suppress(OSError):  # the lookup reports it
             if root is not None and not is_listing and root.blob_size(digest) == size:
-                self._inventory.add_blob(digest, size)
-                self.ingests.finish_commit(digest)
-                self._recheck_images([digest])
+                if self._add_blob(digest, size):
+                    self._recheck_images([digest])
                 return
         self.queue.add_blob(digest)
 
@@ -240,23 +248,24 @@ class ContainerdFollower:
 
     async def _reconcile(self) -> None:
         attempts = self.queue.clear()
-        removed_meanwhile = self._removed_meanwhile = {}
+        meanwhile = self._meanwhile = _Meanwhile()
         started_at = trio.current_time()
         try:
             known = dict(self._inventory.blobs)
             result = await self.link.call(lambda service: list_content(service, self._config.root, known))
             self.disk.follow(result.root)
-            await self._add(blob for blob in result.added.items() if blob[0] not in removed_meanwhile)
+            added = await self._add(blob for blob in result.added.items() if blob[0] not in meanwhile.removed)
             for number, digest in enumerate(result.removed, start=1):
                 self._inventory.remove_blob(digest)
                 if number % BLOB_BURST == 0:
                     await trio.lowlevel.checkpoint()
         finally:
-            self._removed_meanwhile = None
+            self._meanwhile = None
         self._retry_unlisted(attempts)
+        records = {record.name: record for record in result.images} | meanwhile.images
         names = [
-            *self._images.replace_all(result.images),
-            *self._images.affected_by([*result.added, *result.removed]),
+            *self._images.replace_all(filter(None, records.values())),
+            *self._images.affected_by([*added, *result.removed]),
             *self._images.unloaded(),
         ]
         await self._images.check_all(names, self._load)
@@ -280,6 +289,7 @@ class ContainerdFollower:
             ContentStoreUnavailableError: containerd is unavailable.
         """
         found: dict[Digest, int] = {}
+        meanwhile = self._meanwhile  # a listing that begins later may be newer than this lookup
 
         def load(content: ContentReader) -> ImageRecord | None:
             def is_stored(digest: Digest) -> bool:
@@ -293,6 +303,8 @@ class ContainerdFollower:
             return record
 
         record = await self._read_content(load)
+        if meanwhile is not None:
+            meanwhile.images[name] = record
         if record is None:
             self._images.remove(name)
         else:
@@ -309,15 +321,24 @@ class ContainerdFollower:
         present = {
             key: size for key, size in found.items() if root is None or root.blob_size(key) is not None
         }
-        await self._add(present.items())
-        await self._images.check_all([*names, *self._images.affected_by(present)], self._load)
+        added = await self._add(present.items())
+        await self._images.check_all([*names, *self._images.affected_by(added)], self._load)
 
-    async def _add(self, blobs: Iterable[tuple[Digest, int]]) -> None:
+    async def _add(self, blobs: Iterable[tuple[Digest, int]]) -> list[Digest]:
+        """Add blobs to the inventory, and return the new ones."""
+        added = []
         for number, (digest, size) in enumerate(blobs, start=1):
-            self._inventory.add_blob(digest, size)
-            self.ingests.finish_commit(digest)
+            if self._add_blob(digest, size):
+                added.append(digest)
             if number % BLOB_BURST == 0:
                 await trio.lowlevel.checkpoint()
+        return added
+
+    def _add_blob(self, digest: Digest, size: int) -> bool:
+        """Return whether the blob is new. Rechecking a known manifest would briefly withdraw its tags."""
+        is_new = self._inventory.add_blob(digest, size)
+        self.ingests.finish_commit(digest)
+        return is_new
 
     def _retry_unlisted(self, attempts: Mapping[Digest, int]) -> None:
         """Schedule another lookup of the blobs that are on disk but not yet in containerd's database."""

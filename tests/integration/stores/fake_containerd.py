@@ -57,6 +57,9 @@ class FakeContainerd:
         self.answers.set()
         self.lists_blobs = threading.Event()
         self.lists_blobs.set()
+        self.listed_images = threading.Event()
+        self.sends_images = threading.Event()
+        self.sends_images.set()
         self.pull_came = threading.Event()
         self._asked = threading.Condition()
         self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -78,6 +81,7 @@ class FakeContainerd:
     def stop(self) -> None:
         self.answers.set()
         self.lists_blobs.set()
+        self.sends_images.set()
         self.end_subscription()
         if self._server is not None:
             self._server.stop(0).wait()
@@ -207,7 +211,10 @@ class _Images(images_pb2_grpc.ImagesServicer):  # type: ignore[misc]  # generate
         return images_pb2.GetImageResponse(image=self._fake.images[request.name])
 
     def List(self, request: Any, context: Any) -> Any:  # noqa: N802  # gRPC's
-        return images_pb2.ListImagesResponse(images=list(self._fake.images.values()))
+        response = images_pb2.ListImagesResponse(images=list(self._fake.images.values()))
+        self._fake.listed_images.set()
+        self._fake.sends_images.wait()
+        return response
 
 
 class _Namespaces(namespaces_pb2_grpc.NamespacesServicer):  # type: ignore[misc]  # generated, untyped

@@ -9,7 +9,12 @@ import trio
 from integration.stores.conformance import Witness, content_of, read_all
 from integration.stores.fake_containerd import FakeContainerd
 from lab import images
-from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError, ImageChanged
+from spegel_gossip.interfaces.content import (
+    ContentNotFoundError,
+    ContentStoreUnavailableError,
+    ImageChanged,
+    TagRemoved,
+)
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd.api import events_pb2
@@ -204,6 +209,39 @@ async def test_a_tag_resolves_before_its_event(table: Table) -> None:
     assert str((await table.store.resolve(TAG)).target.digest) == artifact.root.digest
 
     await table.witness.until(lambda: TAG in table.witness.tags)
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_an_outdated_listing_does_not_undo_a_lookup(table: Table, is_moved: bool) -> None:
+    if is_moved:
+        table.put(images.image(1), NAME)
+    table.containerd.sends_images.clear()
+    table.containerd.start()
+    table.nursery.start_soon(table.store.run, table.witness.emit)
+    assert await trio.to_thread.run_sync(table.containerd.listed_images.wait, 15)
+    table.put(new := images.image(2), NAME)
+    await table.store.resolve(TAG)
+
+    table.containerd.sends_images.set()
+    await table.witness.until(lambda: table.store.availability().is_connected)
+
+    assert [str(tag.target.digest) for tag in table.store.tags().values()] == [new.root.digest]
+
+
+async def test_a_late_event_of_a_known_manifest_does_not_withdraw_its_tag(table: Table) -> None:
+    table.put(artifact := images.image(1), NAME)
+    await table.follow()
+
+    for number in range(5):  # an event during a listing leads to a lookup
+        unlisted = table.containerd.add_file(b"%d" % number)
+        for digest, size in ((artifact.root.digest, artifact.root.size), (str(unlisted), 1)):
+            event = events_pb2.ContentEvent(digest=digest, size=size)
+            table.containerd.tell_raw("/content/create", event.SerializeToString())
+        table.containerd.listed[str(unlisted)] = 1
+        await table.witness.until(lambda unlisted=unlisted: unlisted in table.witness.blobs)
+
+    assert TAG in table.store.tags()
+    assert not any(isinstance(event, TagRemoved) for event in table.witness.events)
 
 
 async def test_blobs_are_served_before_the_initial_listing_completes(table: Table) -> None:
