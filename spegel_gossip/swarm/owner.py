@@ -514,6 +514,9 @@ class Owner:
 
 
 def _any_owner_may_deal(entry_point: Participant, reader: Participant) -> bool:
-    """A complete copy needs no lease. But a site's own owner leaves its gateway to the owner in charge."""
+    """A complete copy needs no lease. But a site's own owner leaves its gateway to the owner in charge.
+
+    An owner that has chosen a zone's gateway keeps its other readers, or the next owner would choose another.
+    """
     needs_gateway = reader.zone.distance == 0 < entry_point.zone.distance
-    return entry_point.role is NodeRole.HOLDING and not needs_gateway
+    return entry_point.is_gateway or (entry_point.role is NodeRole.HOLDING and not needs_gateway)

@@ -1,4 +1,4 @@
-"""Herds that span sites, without zone labels."""
+"""Herds that span sites."""
 
 import pytest
 
@@ -12,9 +12,12 @@ from spegel_gossip.swarm.state import Fallback
 IMAGE = Image.of("app", [4 * MB, 2 * MB, *[20_000] * 10])
 
 
-def sites(*counts, apart):
+def sites(*counts, apart, zones=0):
+    """Each site has `zones` labels of its own, which its nodes take in turn."""
     hosts = [
-        Host(400 * MBIT, 400 * MBIT, site=at * apart) for at, count in enumerate(counts) for _ in range(count)
+        Host(400 * MBIT, 400 * MBIT, f"{at}-{number % zones}" if zones else "", site=at * apart)
+        for at, count in enumerate(counts)
+        for number in range(count)
     ]
     return SimSwarm(hosts, registry_rate=1_000 * MBIT).measure_registry()
 
@@ -31,6 +34,16 @@ def test_a_large_layer_crosses_to_a_near_site_once():
     swarm.run()
     assert swarm.copies(image) == 1
     assert swarm.net.between_sites <= 1.1 * 20 * MB
+
+
+@pytest.mark.parametrize("apart", [0.03, 0.16])
+def test_a_held_layer_enters_each_zone_of_a_site_once(apart):
+    swarm, image = sites(8, 8, apart=apart, zones=2), Image.of("held", [4 * MB] * 8)
+    for holder in (swarm[0], swarm[8]):
+        swarm.hold(holder, image)
+    swarm.pull([swarm[number] for number in range(1, 16, 2)], image)
+    swarm.run()
+    assert swarm.net.between_zones <= 2 * 1.1 * 32 * MB
 
 
 def test_a_region_whose_owner_is_dead_still_gets_one_copy():
