@@ -191,6 +191,9 @@ class PullReport(WireStruct, frozen=True, tag=43):
     request: Unsigned = 0
     """The sequence number of the pull's current request for a turn."""
 
+    largest: Unsigned = 0
+    """The size of the pull's largest blob, which tells the images of one repository apart."""
+
 
 class Turn(WireStruct, frozen=True, tag=44):
     id: Unsigned
@@ -201,7 +204,7 @@ class Turn(WireStruct, frozen=True, tag=44):
 
     spent: Unsigned = 0
     lost: Unsigned = 0
-    """`spent` and `lost` are the sums of the same fields in the reports of the repository's pulls."""
+    """Sums of the reported fields: `spent` over the repository's pulls, and `lost` over the image's."""
 
     sample: Sample | None = None
     request: Unsigned = 0

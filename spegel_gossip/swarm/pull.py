@@ -315,6 +315,7 @@ class Pull:
             spent=self._tally.spent,
             lost=self._tally.lost,
             request=self._tally.requests,
+            largest=max(self._sizes.values(), default=0),
         )
 
     # The schedule.

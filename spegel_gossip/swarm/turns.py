@@ -54,6 +54,6 @@ class PullTurns:
                 entry.turns += 1
         if entry.turns:
             self._pulls[member, report.id] = entry
-        lost = min(sum(one.report.lost for one in entries), MAX_U64)
+        lost = min(sum(one.report.lost for one in entries if one.report.largest == report.largest), MAX_U64)
         spent = min(sum(one.report.spent for one in entries), MAX_U64)
         return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, request=report.request)

@@ -107,3 +107,11 @@ pulls_queue_behind_a_slow_peer = Scenario(
     ),
     (Registry(rate=10_000, latency=0.001),),
 )
+BIG_TAG = Image("registry.test/app:big", layers("big", 15 * MB))
+LITTLE_TAG = Image("registry.test/app:little", layers("little", 3 * MB), held_by=(3,))
+another_tag_has_lost_a_trial = Scenario(
+    (*ALIKE, Node(up=2)),
+    (BIG_TAG, LITTLE_TAG),
+    (Pull(0, 0, BIG_TAG.name), Pull(0.05, 2, BIG_TAG.name), Pull(6, 1, LITTLE_TAG.name)),
+    (Registry(per_connection=8),),
+)

@@ -51,6 +51,7 @@ MESSAGES = {
             1, KEY, NodeRole.READING, 2, 3, True, reach_ms=70, holders=(4, 5), is_impatient=True
         ),
         "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), True, False, 6_000, 7_000),
+        "pull report": PullReport(1, "registry.test", "app", SOLO, 8, 9, True, request=12, largest=7_000),
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000),
     },
 }

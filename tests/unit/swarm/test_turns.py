@@ -49,5 +49,11 @@ def test_every_pull_learns_what_the_trials_have_cost(turns):
     assert (turn.spent, turn.lost) == (9, 7)
 
 
+def test_the_lost_trials_of_another_image_do_not_count(turns):
+    report(turns, "a", 1.0, trials=1, spent=5, lost=5, largest=9)
+    turn = report(turns, "b", 1.0, largest=2)
+    assert (turn.spent, turn.lost) == (5, 0)
+
+
 def test_a_response_names_the_request_that_it_answers(turns):
     assert report(turns, "a", 0.1, trial_size=1, request=2).request == 2
