@@ -411,7 +411,9 @@ class Pull:
             return Reason.LATE
         if is_measured:
             return None
-        if (link := self._unused_link(now)) and schedule.spare(work, Rates(link, link)) <= 0:
+        # Runs share the link, so it may be far faster than they show. Leave once the pull is sure to be late.
+        link = self._unused_link(now)
+        if link and schedule.spare(work, Rates(link, link), reserve=SLOW_RATIO - 1) <= 0:
             return Reason.LATE
         return Reason.UNMEASURED if schedule.may_be_late(work) else None
 

@@ -257,3 +257,7 @@ lease_holder_pauses_before_its_first_write = measured(
     NodeFault(5.3, 0, "mirror hangs", 3),
     *herd(PAIR, [1], at=6.2),
 )
+HALVES = Image("registry.test/halves:v1", layers("halves", 50 * MB, 55 * MB), held_by=(0,))
+two_layers_hide_the_rate_of_the_link = Scenario(
+    (replace(FAST, up=10), *[FAST] * 4), (HALVES,), tuple(herd(HALVES, range(1, 5)))
+)

@@ -38,6 +38,7 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
         ("slow_holder_and_unmeasured_registry", 1),
+        ("two_layers_hide_the_rate_of_the_link", 1),
         ("slow_holder_after_a_slow_spell", 1),
         ("slow_holder_after_a_brief_fast_pull", 1),
         pytest.param("herd_requests_in_different_orders", 2, marks=pytest.mark.slow),
