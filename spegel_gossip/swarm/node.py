@@ -181,11 +181,7 @@ class SwarmNode:
     def end(self, fetch: Fetch, now: float) -> None:
         """Record that the response has ended, complete or not."""
         fetch.ended_at = now
-        if (
-            fetch.ending is Ending.REGISTRY
-            and (lease := self.slots.leases.get(fetch.digest))
-            and not lease.stopwatch
-        ):
+        if fetch.ending is Ending.REGISTRY and (lease := self.slots.leases.get(fetch.digest)):
             lease.offset = fetch.offset  # the last bytes from peers may have come after the lease
         del self.fetches[fetch.digest]
         self.pulls.of(fetch).closed(fetch)
@@ -284,7 +280,8 @@ class SwarmNode:
         lease = self.slots.leases.get(digest)
         if not (offset or fetch or lease):
             self._opened_at = now
-        if lease is not None and offset > max(lease.offset, lease.fetch.offset):
+        # Until the response has ended, containerd writes the peers' bytes, and `fetch.offset` may trail them.
+        if lease is not None and not lease.fetch.is_open and offset > max(lease.offset, lease.fetch.offset):
             # An interruption may be reported late, after another pull has resumed the download.
             lease.is_active, lease.is_announced, self._progress_at = True, True, now
             self.pulls.ingested(lease, offset, now)

@@ -8,7 +8,7 @@ from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_ord
 from engines.swarm.links import MBIT
 from spegel_gossip.swarm.pieces import MEMORY_BUDGET
 from spegel_gossip.swarm.pull import CHEAP_BYTES, LAST_RESORT_PATIENCE, PATIENCE
-from spegel_gossip.swarm.state import Fallback
+from spegel_gossip.swarm.state import Ending, Fallback, Upstream
 
 
 @pytest.mark.parametrize("registry", [5, 200, 400, 1_000])
@@ -219,6 +219,21 @@ def test_a_stalled_gateway_is_not_left_for_a_registry_whose_blobs_fail():
     swarm.run()
 
     assert swarm.failures == 0
+
+
+def test_a_write_of_the_last_bytes_from_peers_does_not_start_a_lease():
+    """A starved mirror hears of containerd's write before it has counted its own send."""
+    engine, layer = cluster(1)[0].mirror.engine, LAYER.layers[0]
+    fetch = engine.begin(layer.digest, 0, size=layer.size, offset=0, upstream=Upstream())
+    assert fetch.ending is Ending.REGISTRY
+
+    engine.ingest_changed(layer.digest, 2 * MB, 1)
+    engine.delivered(fetch, 3 * MB)
+    engine.end(fetch, 2)
+
+    retry = engine.begin(layer.digest, 3, size=layer.size, offset=3 * MB, upstream=Upstream())
+    (lease,) = engine.leases()
+    assert (lease.fetch, lease.stopwatch, engine.verdicts["lease"]) == (retry, None, 1)
 
 
 def in_an_outage(count):
