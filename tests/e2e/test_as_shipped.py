@@ -39,9 +39,15 @@ def push(lab, seed, repository="team/app"):
 def hold(node, name, login=None):
     assert pull(node, name, login).error == ""
     node.wait_holders(name, node.name)
-    # One check precedes the pull, and one probe follows it.
+    wait_probed(node)
+
+
+def wait_probed(*nodes):
+    """One check precedes a node's first pull, and one node's probe follows it. Cover needs that probe."""
     wait_until(
-        lambda: node.metrics()["spegel_gossip_registry_probes_total"] >= 2, what="a probe", logs=[node.log]
+        lambda: any(node.metrics()["spegel_gossip_registry_probes_total"] >= 2 for node in nodes),
+        what="a probe",
+        logs=[node.log for node in nodes],
     )
 
 
@@ -61,6 +67,7 @@ def test_a_cold_herd_costs_one_copy_and_an_outage_is_covered(lab, boot, name):
     wait_until(lambda: not nodes[0].problems(), what="a clean doctor", logs=[nodes[0].log])
 
     nodes[0].wait_holders("docker.io/team/herd1:latest", "a", "b", "c")
+    wait_probed(*nodes)
     lab.registry.stop()
     assert pull(nodes[0], "docker.io/team/herd1").error == ""
 
