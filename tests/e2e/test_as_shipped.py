@@ -15,7 +15,7 @@ from lab.kubelet import enable_cri, pull
 from lab.platforms import CERTS, DEPLOY, DISCARDS, DOCKER_CERTS, MIRROR, PLATFORMS, Platform, gke_file
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
-from lab.shipped import herd_copies
+from lab.shipped import herd_copies, wait_probed
 from lab.stock_registry import SYSTEM_CAS
 
 IS_STOCK = True
@@ -40,15 +40,6 @@ def hold(node, name, login=None):
     assert pull(node, name, login).error == ""
     node.wait_holders(name, node.name)
     wait_probed(node)
-
-
-def wait_probed(*nodes):
-    """One check precedes a node's first pull, and one node's probe follows it. Cover needs that probe."""
-    wait_until(
-        lambda: any(node.metrics()["spegel_gossip_registry_probes_total"] >= 2 for node in nodes),
-        what="a probe",
-        logs=[node.log for node in nodes],
-    )
 
 
 def private_ca(lab, directory):

@@ -10,7 +10,7 @@ from lab.kubelet import pull
 from lab.platforms import CERTS, DEPLOY, DISCARDS, MIRROR, PLATFORMS, Platform
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
-from lab.shipped import herd_copies
+from lab.shipped import herd_copies, wait_probed
 from lab.stock_registry import SYSTEM_CAS
 
 IS_STOCK = True
@@ -96,6 +96,7 @@ def test_a_registry_that_has_recovered_is_no_longer_down(lab, start):
     node = start()
     assert pull(node, IMAGE).error == ""
     node.wait_holders(IMAGE, node.name)
+    wait_probed(node)
     lab.registry.stop()
     assert pull(node, IMAGE).error == ""
     assert re.search(r"probed \d+ s ago", wait_for(node, "is considered down"))

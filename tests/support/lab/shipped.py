@@ -23,7 +23,7 @@ from lab.containerd import TOOLS, Containerd
 from lab.kubelet import enable_cri, pull
 from lab.node import PROGRAM, Node
 from lab.platforms import DEPLOY
-from lab.process import CommandError, Process, run
+from lab.process import CommandError, Process, run, wait_until
 from lab.stock_registry import SYSTEM_CAS
 
 _OWN = ("/etc", "/var", "/run")
@@ -231,6 +231,15 @@ class ShippedNode(Node):
         return self.namespace.argv(
             *_CLEAN, *environment, "unshare", "--pid", "--kill-child", "--mount-proc", *program
         )
+
+
+def wait_probed(*nodes):
+    """One check precedes a node's first pull, and one node's probe follows it. Cover needs that probe."""
+    wait_until(
+        lambda: any(node.metrics()["spegel_gossip_registry_probes_total"] >= 2 for node in nodes),
+        what="a probe",
+        logs=[node.log for node in nodes],
+    )
 
 
 def herd_copies(lab, nodes, registry="docker.io", seed=1):
