@@ -78,16 +78,12 @@ class Participant:
     paused_until: float = -math.inf
     """Until when the node was told not to report."""
 
-    gateway_from: Zone | None = None
-    """The other zone from which the node reads on behalf of its own, if any."""
+    is_gateway: bool = False
+    """Whether the node reads from another zone on behalf of its own."""
 
     sources: tuple[int, ...] = ()
     earlier: tuple[int, float] = (0, math.inf)
     """The offset in the node's previous report, and the time of that report."""
-
-    @property
-    def is_gateway(self) -> bool:
-        return self.gateway_from is not None
 
     @property
     def is_entry_point(self) -> bool:
@@ -122,16 +118,6 @@ class Participant:
         """Return whether this reader prefers a zone to the registry. The owner is inside its reach."""
         reach = (self.report.reach_ms or math.inf) / 1000
         return zone.distance <= reach or zone.distance == self.zone.distance
-
-    def lets_in(self, reader: Participant) -> bool:
-        """Return whether a reader may rely on this entry point.
-
-        A gateway serves its zone, and its whole site if it reads from another. Gateways thus form no cycle.
-        """
-        if self.gateway_from is None:
-            return True
-        serves_site = self.gateway_from.distance != self.zone.distance == reader.zone.distance
-        return reader.role is NodeRole.READING and (serves_site or self.zone == reader.zone)
 
     def is_behind(self, reader: Participant) -> bool:
         """Return whether this node is too far behind to have a piece that `reader` lacks.
@@ -306,8 +292,7 @@ class Owner:
         upstream = entry_point or next(self._ahead_of(rollout, reader), None)
         if upstream is None:
             return self._grant_lease(rollout, reader, now, had_lease=had_lease)
-        is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
-        reader.gateway_from = upstream.zone if is_gateway else None
+        reader.is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
         rollout.put(reader)
         deal = self._read_from(rollout, reader, upstream)
         self.counts["attached"] += len(set(deal.sources) - set(reader.sources))
@@ -327,7 +312,7 @@ class Owner:
         if not had_lease:
             self.counts["granted"] += 1
             self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
-        reader.role, reader.gateway_from, reader.sources = NodeRole.FETCHING, None, ()
+        reader.role, reader.is_gateway, reader.sources = NodeRole.FETCHING, False, ()
         rollout.put(reader)
         return Deal(reader.report.id, Verdict.LEASE)
 
@@ -342,7 +327,7 @@ class Owner:
                 for node in rollout.entry_points[zone].values()
                 if self._is_usable(node, reader)
                 and (node.can_serve or not reader.can_serve)
-                and node.lets_in(reader)
+                and (not node.is_gateway or (zone == reader.zone and reader.role is NodeRole.READING))
             )
             # A queued lease is returned only if the zone has no other entry point.
             first = next(usable, None)

@@ -29,9 +29,8 @@ def test_each_region_gets_one_copy(counts):
     assert (swarm.copies(IMAGE), swarm.net.between_sites) == (len(counts), 0)
 
 
-@pytest.mark.parametrize("zones", [0, 3])
-def test_a_large_layer_crosses_to_a_near_site_once(zones):
-    swarm = cold(sites(6, 6, apart=0.03, zones=zones), image := Image.of("layer", [20 * MB]))
+def test_a_large_layer_crosses_to_a_near_site_once():
+    swarm = cold(sites(6, 6, apart=0.03), image := Image.of("layer", [20 * MB]))
     swarm.run()
     assert swarm.copies(image) == 1
     assert swarm.net.between_sites <= 1.1 * 20 * MB
