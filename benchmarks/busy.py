@@ -4,7 +4,10 @@ In the parts `IMAGE_REQUEST`, such as `programs_100m`, four nodes pull beside bu
 with no mirror. The cluster has measured the registry before, while the CPUs were free. Each node gets
 an equal share of the machine, and divides it as the kubelet does: containerd has the weight of system.slice,
 the mirror that of its request, and the busy pods request the rest. The image `programs` has 80 MB, and
-`small_files`, which is slow to unpack, has 27 MB.
+`small_files`, which is slow to unpack, has 27 MB. `random_bytes` has 80 MB, and is quick to unpack.
+
+In `half_busy`, only two of the four nodes have busy pods, and all pull `programs` at 100m. The idle nodes
+are compared with a sixth node, which is idle and has no mirror.
 
 In `first_herd`, eight newly started mirrors pull four layers of 25 MB. There are no busy pods, and each
 program has the same weight.
@@ -19,6 +22,7 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import compress
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -37,10 +41,11 @@ HERD_LAYERS = [25_000_000] * 4
 IMAGES = {
     "programs": (shapes.LAYERS, shapes.PROGRAMS),
     "small_files": ([size // 3 for size in shapes.LAYERS], shapes.SMALL_FILES),
+    "random_bytes": (shapes.LAYERS, shapes.RANDOM_BYTES),
 }
 SAMPLE = [25_000_000]
 CHART_REQUEST = 100
-CASES = [("programs", CHART_REQUEST), ("small_files", CHART_REQUEST), ("programs", 500), ("programs", 1000)]
+CASES = [*((files, CHART_REQUEST) for files in IMAGES), ("programs", 500), ("programs", 1000)]
 """The image, and the mirror's request in millicores."""
 
 
@@ -50,7 +55,9 @@ class Round(NamedTuple):
 
 
 @contextmanager
-def _beside_busy_pods(nodes: Sequence[Node], mirrored: Sequence[Node], request: int) -> Iterator[None]:
+def _beside_busy_pods(
+    nodes: Sequence[Node], *, mirrored: Sequence[Node], busy: Sequence[Node], request: int
+) -> Iterator[None]:
     cores = len(os.sched_getaffinity(0))
     # A node whose share of this machine is too small for a larger request stands for a larger node.
     others = max(CHART_REQUEST, 1000 * cores // len(nodes) - CHART_REQUEST)
@@ -63,7 +70,8 @@ def _beside_busy_pods(nodes: Sequence[Node], mirrored: Sequence[Node], request: 
             root = add(parent / node.name, 1000)
             add(root / "system.slice", 1000, node.containerd.process.pid)
             pods = add(root / "kubepods", others + request)
-            add(pods / "busy", others, *stack.enter_context(weights.busy_loops(cores)))
+            if node in busy:
+                add(pods / "busy", others, *stack.enter_context(weights.busy_loops(cores)))
             if node in mirrored:
                 add(pods / "mirror", request, node.process.pid)
         yield
@@ -106,22 +114,48 @@ def _scaled(bench: Bench, sizes: Sequence[int]) -> list[int]:
     return [size // 20 if bench.is_short else size for size in sizes]
 
 
-def busy_nodes(bench: Bench, name: str, files: str, request: int) -> None:
+def _rounds(bench: Bench, name: str, files: str, request: int, *, is_busy: Sequence[bool]) -> list[Round]:
+    """Pull on a node for each of `is_busy`. Only the first `NODES` have a mirror, and count as copies."""
     (sizes, sources), rounds = IMAGES[files], []
-    with _lab(NODES + 1) as lab, contestants.started(lab, name, nodes=(mirrored := lab.nodes[:NODES])):
+    with _lab(len(is_busy)) as lab, contestants.started(lab, name, nodes=(mirrored := lab.nodes[:NODES])):
+        busy = list(compress(lab.nodes, is_busy))
         # Two nodes suffice to measure the registry.
         for node in mirrored[:2]:
             _pull(lab, [node], shapes.image(f"sample-{node.name}", SAMPLE), weights.exclusive())
         for number in range(bench.rounds):
             image = shapes.image(f"busy-{bench.seed}-{number}", _scaled(bench, sizes), sources)
-            rounds.append(_pull(lab, lab.nodes, image, _beside_busy_pods(lab.nodes, mirrored, request)))
-    ratios = [max(one.seconds[:NODES]) / one.seconds[NODES] for one in rounds]
+            load = _beside_busy_pods(lab.nodes, mirrored=mirrored, busy=busy, request=request)
+            seconds, copies = _pull(lab, lab.nodes, image, load)
+            rounds.append(Round(seconds, copies - (len(lab.nodes) - NODES)))
     contestants.record_version(bench, name)
-    bench.figure("copies", [one.copies - 1 for one in rounds])  # without the fifth node's copy
-    bench.figure("seconds with no mirror", [one.seconds[NODES] for one in rounds])
-    bench.figure("time relative to no mirror", ratios)
+    bench.figure("copies", [one.copies for one in rounds])
     if name == "ours":
-        bench.at_most("median time relative to no mirror", median(ratios), 2)
+        bench.at_most("median copies", median(one.copies for one in rounds), 1.1)
+    return rounds
+
+
+def _compare(bench: Bench, rounds: Sequence[Round], nodes: slice, plain: int, label: str = "") -> float:
+    """Record how the slowest of `nodes` compares with the node `plain`, and return the median ratio."""
+    ratios = [max(one.seconds[nodes]) / one.seconds[plain] for one in rounds]
+    bench.figure(f"{label}seconds with no mirror", [one.seconds[plain] for one in rounds])
+    bench.figure(f"{label}time relative to no mirror", ratios)
+    return median(ratios)
+
+
+def busy_nodes(bench: Bench, name: str, files: str, request: int) -> None:
+    rounds = _rounds(bench, name, files, request, is_busy=[True] * (NODES + 1))
+    ratio = _compare(bench, rounds, slice(NODES), NODES)
+    if name == "ours":
+        bench.at_most("median time relative to no mirror", ratio, 2)
+
+
+def half_busy(bench: Bench, name: str) -> None:
+    rounds = _rounds(bench, name, "programs", CHART_REQUEST, is_busy=[True, False] * (NODES // 2 + 1))
+    ratio = _compare(bench, rounds, slice(0, NODES, 2), NODES)
+    idle_ratio = _compare(bench, rounds, slice(1, NODES, 2), NODES + 1, "idle nodes, ")
+    if name == "ours":
+        bench.at_most("median time relative to no mirror", ratio, 2)
+        bench.at_most("idle nodes, median time relative to no mirror", idle_ratio, 2)
 
 
 def first_herd(bench: Bench, name: str) -> None:
@@ -142,6 +176,7 @@ def measure(bench: Bench) -> None:
         if contestants.is_available(bench, name):
             for files, request in CASES:
                 bench.run_part(f"{files}_{request}m-{name}", busy_nodes, name, files, request)
+            bench.run_part(f"half_busy-{name}", half_busy, name)
             bench.run_part(f"first_herd-{name}", first_herd, name)
 
 

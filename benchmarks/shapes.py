@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import io
+import random
 import tarfile
 import zlib
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import cycle
 from pathlib import Path
+from typing import BinaryIO
 
 from lab.images import LAYER_GZIP, Artifact, Blob, image_of
 
@@ -19,6 +22,11 @@ LAYERS = (28_200_000, 3_300, 49_900_000, 1_700_000, 448)
 PROGRAMS = (Path("/usr/bin"), Path("/usr/lib"))
 SMALL_FILES = (Path("/usr/include"), Path("/usr/share"))
 """Headers, scripts and documents, which inflate further than programs, and take far longer to unpack."""
+
+RANDOM_BYTES: tuple[Path, ...] = ()
+"""No files of this machine, but bytes that do not compress and are quick to unpack, as model weights are."""
+
+RANDOM_FILE_BYTES = 4_000_000
 
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
@@ -53,19 +61,25 @@ def archive(size: int, sources: tuple[Path, ...] = PROGRAMS) -> tuple[bytes, byt
 @cache
 def _archive(size: int, sources: tuple[Path, ...]) -> tuple[bytes, bytes]:
     compressor = zlib.compressobj(level=4, wbits=zlib.MAX_WBITS | 16)
-    entries, compressed, files = [], bytearray(), _files(sources)
+    entries, compressed = [], bytearray()
+    files = _files(sources) if sources else _random_files(random.Random(size))
     while len(compressed) < size:
-        with next(files).open("rb") as file:
+        with next(files) as file:
             entries.append(_tar_entry(f"{size}/{len(entries)}", file.read(size - len(compressed))))
         compressed += compressor.compress(entries[-1]) + compressor.flush(zlib.Z_SYNC_FLUSH)
     compressed += compressor.compress(END_OF_ARCHIVE) + compressor.flush()
     return b"".join([*entries, END_OF_ARCHIVE]), bytes(compressed)
 
 
-def _files(sources: Sequence[Path]) -> Iterator[Path]:
+def _random_files(rng: random.Random) -> Iterator[BinaryIO]:
+    while True:
+        yield io.BytesIO(rng.randbytes(RANDOM_FILE_BYTES))
+
+
+def _files(sources: Sequence[Path]) -> Iterator[BinaryIO]:
     for source in cycle(sources):
         paths = sorted(source.rglob("*"))
-        yield from (path for path in paths if path.is_file() and not path.is_symlink())
+        yield from (path.open("rb") for path in paths if path.is_file() and not path.is_symlink())
 
 
 def _tar_entry(name: str, content: bytes) -> bytes:
