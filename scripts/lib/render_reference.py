@@ -243,7 +243,7 @@ def ports() -> str:
     return table(("port", "address", "purpose", "chart value"), rows)
 
 
-def limit_table(entries: Iterable[tuple[str, str, str, str]]) -> str:
+def limit_table() -> str:
     def value_of(package: str, name: str) -> int:
         inside = [one for one in modules() if one.__name__.startswith(f"spegel_gossip.{package}")]
         having = [one for one in (*inside, SwimConfig()) if hasattr(one, name.partition(".")[0])]
@@ -252,15 +252,15 @@ def limit_table(entries: Iterable[tuple[str, str, str, str]]) -> str:
             sys.exit(f"{package} has {len(values)} values of {name}: correct scripts/lib/limits.py")
         return values.pop()
 
-    rows = [(subject, f"{value_of(package, name):,}", result) for subject, package, name, result in entries]
+    rows = [
+        (subject, f"{value_of(package, name):,}", result) for subject, package, name, result in limits.ROWS
+    ]
     return table(("per node", "limit", "beyond it"), rows)
 
 
 TABLES = {
-    one.__name__: one for one in (commands, flags, settings, metrics, json_keys, chart_values, ports)
-} | {
-    f"limits_{name.lower()}": functools.partial(limit_table, getattr(limits, name))
-    for name in ("NAMES", "COPIES", "OTHERS")
+    one.__name__: one
+    for one in (commands, flags, settings, metrics, json_keys, chart_values, ports, limit_table)
 }
 
 

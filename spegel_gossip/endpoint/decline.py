@@ -62,6 +62,7 @@ STORE_LAG: Final = 0.5
 STORE_POLL_INTERVAL: Final = 0.01
 
 MAX_REPOSITORIES: Final = 1_024
+"""At the limit, the oldest repository with redirected downloads may get one more redirect."""
 
 _DROPPED_HEADERS: Final = frozenset({"authorization", "proxy-authorization", "cookie", "cookie2"})
 """Go drops these at a redirect. containerd sends its `registry.headers` to all hosts, the mirror included."""

@@ -21,6 +21,7 @@ from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionReque
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_RUNNING_PULLS: Final = 1_024
+"""At the limit, the oldest pull that outlasts a pause is left to the registry."""
 
 IDLE_TIMEOUT: Final = 60.0
 """Seconds without a request after which a pull counts as finished. Clients do not announce the end."""

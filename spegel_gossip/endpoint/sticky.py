@@ -35,6 +35,7 @@ RETRY_INTERVAL: Final = 60.0
 """Seconds for which the mirror declines an image after a pull of it from the cluster failed."""
 
 MAX_TRACKED: Final = 4_096
+"""At the limit, the registry is asked again about the oldest manifest."""
 
 
 class StickyPulls:

@@ -23,7 +23,9 @@ UNNAMED_PEER: Final = "a peer"
 """The source name of relayed bytes that no transfer reported, such as a manifest from the mirror's cache."""
 
 MAX_DOWNLOADS: Final = 4_096
+"""At the limit, reports omit the oldest download."""
 MAX_SOURCES: Final = 4_096
+"""At the limit, reports omit the rate of the oldest source."""
 MAX_RELAYS: Final = 16
 """Maximum number of relayed ranges remembered per blob."""
 

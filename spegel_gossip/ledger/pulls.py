@@ -57,7 +57,9 @@ SETTLING_TIME: Final = 2.0
 MAX_PULL_RECORDS: Final = 512
 MAX_PULL_BLOBS: Final = 512
 MAX_MANIFESTS: Final = 256
+"""At the limit, reports may lack a pull's size."""
 MAX_UNREQUESTED: Final = 4_096
+"""At the limit, reports omit the oldest blob that bypassed the mirror."""
 
 ImageManifests = Mapping[Digest, Manifest]
 """The stored manifests of one image."""

@@ -34,10 +34,16 @@ FAILING_AFTER: Final = 3
 """Unresolved pulls of one name at which they are reported as failing."""
 
 MAX_REPOSITORIES: Final = 1_024
+"""At the limit, the unfinished pulls of the least recent repository are forgotten."""
 MAX_MANIFESTS: Final = 4_096
+"""At the limit, the oldest requested manifest is shared only when its pull ends."""
 
 MAX_UNFINISHED_PULLS: Final = 256
-"""Maximum number of unfinished pulls tracked per repository. The largest nodes run 250 pods."""
+"""Maximum number of unfinished pulls tracked per repository. The largest nodes run 250 pods.
+
+At the limit, a repeated attempt is forgotten, or else the oldest pull. That one then counts as a pull that
+bypassed the mirror, whose time is estimated.
+"""
 
 
 @dataclass(slots=True, eq=False)

@@ -34,6 +34,9 @@ from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
+MAX_PASSIVE_MEMBERS = MAX_MEMBERS
+"""Members that are known to run without `--min-copies`. At the limit, the oldest is asked again."""
+
 
 class Spares:
     def __init__(self, parts: Parts, retention: LayerRetention) -> None:
@@ -124,7 +127,7 @@ def _make_receiver(
 class _Cluster:
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self._passive_boots: BoundedTable[str, int] = BoundedTable(MAX_MEMBERS)
+        self._passive_boots: BoundedTable[str, int] = BoundedTable(MAX_PASSIVE_MEMBERS)
         facts = parts.lookup.facts
         self.census = Census(facts=facts, advertisers=facts.advertisers, wall_clock=parts.clock.now)
 

@@ -19,8 +19,8 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_DIGESTS: Final = 200_000
 """Capacity of the digest-to-repositories table, which is used to apply image name filters to blobs.
 
-The least recently used digests are evicted. The capacity is twice the number of digests that a node may
-advertise to the cluster.
+At the limit, the least recently used digest is no longer shared. The capacity is twice the number of digests
+that a node may advertise to the cluster.
 """
 
 MAX_REPOSITORIES: Final = 64

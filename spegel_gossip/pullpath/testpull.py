@@ -36,6 +36,7 @@ MAX_TEST_PULLS: Final = 32
 """Test pulls at once. When a node loses its uplink, each host of each registry gets one."""
 
 MAX_REMEMBERED: Final = 256
+"""At the limit, the oldest test pull is no longer redirected to its host, which can cost outage cover."""
 DISCARD_TIMEOUT: Final = 2.0
 
 DOWNLOAD_POLL_INTERVAL: Final = 0.25

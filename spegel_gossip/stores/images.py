@@ -27,7 +27,10 @@ from spegel_gossip.util.multimap import MultiMap
 log = structlog.get_logger(__name__)
 
 MAX_MANIFESTS_CACHED = 8_192
-"""The size of the manifest cache, at about 3 kB per entry. A node with 200 images needs 400 entries."""
+"""The size of the manifest cache, at about 3 kB per entry. A node with 200 images needs 400 entries.
+
+At the limit, the least recent manifest is read again.
+"""
 
 CHECK_BURST = 64
 """The number of images to check before yielding to the event loop, about 3 ms of work."""

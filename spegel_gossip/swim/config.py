@@ -74,7 +74,10 @@ class SwimConfig:
     """Seconds between membership table exchanges with a random peer. The interval grows above 32 members."""
 
     max_push_pulls: int = 4
-    """Maximum number of concurrent outgoing membership table exchanges (push-pulls)."""
+    """Maximum number of concurrent outgoing membership table exchanges (push-pulls).
+
+    At the limit, further ones wait.
+    """
 
     ex_member_probe_interval: float = 30.0
     """Seconds between pings to members that were declared dead. These pings detect a healed partition."""
@@ -95,7 +98,10 @@ class SwimConfig:
     """Maximum number of seed addresses kept from a call to `join`."""
 
     max_relays: int = 256
-    """Maximum number of indirect probes that this member runs at once on behalf of other members."""
+    """Maximum number of indirect probes that this member runs at once on behalf of other members.
+
+    At the limit, the requester's other relays respond.
+    """
 
     def __post_init__(self) -> None:
         for name in (

@@ -20,6 +20,7 @@ VERDICT_TTL: Final = 60.0
 """Seconds for which the result of checking a copy is reused, because many readers ask at once."""
 
 MAX_VERDICTS: Final = 256
+"""At the limit, the oldest verified blob is hashed again."""
 
 
 class CopyChecker:

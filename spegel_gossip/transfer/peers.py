@@ -22,6 +22,7 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_PEERS: Final = 4_096
+"""At the limit, the peer that sent bytes least recently counts as silent."""
 
 MAX_ZONES: Final = 64
 """Maximum number of zones with their own metric label, because a peer can claim any zone."""

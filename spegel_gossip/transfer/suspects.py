@@ -16,6 +16,7 @@ BAN_TIMEOUT: Final = 600.0
 """Seconds for which a corrupt download of a blob is remembered."""
 
 MAX_SUSPECT_BLOBS: Final = 4_096
+"""At the limit, no peer is blamed if the oldest blob is corrupt. containerd still rejects it."""
 
 
 class Suspects:

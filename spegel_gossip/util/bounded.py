@@ -13,6 +13,8 @@ class BoundedTable(OrderedDict[_Key, _Value]):
     """A dictionary that evicts the least recently set key when it exceeds its size limit.
 
     Reading a key does not delay its eviction. Call `move_to_end` to mark a key as recently used.
+
+    An eviction must never lead to a wrong image. Say what it does in the docstring of the limit's constant.
     """
 
     def __init__(self, limit: int) -> None:

@@ -45,6 +45,8 @@ MAX_LIST_REQUESTS: Final = 128
 """The most requests that all polls together keep open: for short responses, and for image lists.
 
 They bound the memory. They are high, because an unreachable member holds its place for `REPORT_TIMEOUT`.
+
+At the limit, further requests wait.
 """
 
 ReportSource = Callable[[], Awaitable[bytes | None]]

@@ -42,9 +42,13 @@ MAX_FILE_BYTES: Final = 1 << 20
 WITNESSES: Final = 3
 
 MAX_WITNESSED: Final = 64
-"""Maximum number of other nodes' totals that a node keeps. Those that changed longest ago are dropped."""
+"""Maximum number of other nodes' totals that a node keeps.
+
+At the limit, those that changed longest ago are dropped, so the cluster's total may lose a departed node.
+"""
 
 MAX_WITNESSED_PULLS: Final = 128
+"""At the limit, the status page may lose a departed node's pull."""
 
 SYNC_INTERVAL: Final = 5.0
 """Seconds between saving and sending changed totals. The end of a pull triggers both at once."""

@@ -37,10 +37,12 @@ MAX_SERVED_PUSH_PULLS = 16
 
 At 5,000 members a response can reach 500 kB, and thousands of nodes contact the same seed when a cluster
 starts.
+
+At the limit, further requests wait.
 """
 
 MAX_SEED_FAILURES = 64
-"""Maximum number of seeds whose last error is kept."""
+"""Maximum number of seeds whose last error is kept. At the limit, `doctor` omits the oldest."""
 
 T = TypeVar("T")
 

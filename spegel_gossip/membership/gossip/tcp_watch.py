@@ -49,7 +49,10 @@ PADDING = 4096
 """Bytes that a probe sends in each direction. This exceeds one packet, to detect MTU problems."""
 
 MAX_WATCHED = 1024
-"""Maximum number of failing members that are tracked. If more fail, the problem is probably local."""
+"""Maximum number of failing members that are tracked. If more fail, the problem is probably local.
+
+At the limit, `doctor` omits some.
+"""
 
 TCP_CHECK_TIMEOUT = 10.0
 """Timeout in seconds for an on-demand connectivity check."""

@@ -50,6 +50,7 @@ containerd repeats such a request, and fails the pull after three responses with
 """
 
 MAX_BROKEN: Final = 256
+"""At the limit, the oldest URL whose response broke off is served again sooner."""
 
 _FULL = render_refusal(503, "connection limit reached: retry, or use another node")
 """The response sent at the connection limit. It makes containerd try the next host instead of waiting."""

@@ -45,7 +45,10 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_CACHED_PEERS = 8192
-"""Maximum number of peers whose clock offset and last working address are cached."""
+"""Maximum number of peers whose clock offset and last working address are cached.
+
+At the limit, both are found again for the oldest peer.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,6 +114,8 @@ MAX_CIPHERS = 16_384
 
 This allows four ciphers for each of 4,000 members: one for datagrams and one for HTTP bodies, both before and
 after a restart.
+
+At the limit, the oldest is derived again.
 """
 
 COUNTER_START_BITS = 48

@@ -48,6 +48,7 @@ window allows for two seconds of reordering.
 """
 
 MAX_SENDERS = 16_384
+"""At the limit, the least recent sender loses its replay window."""
 BOOTS_PER_SENDER = 2
 """Number of process runs per sender whose datagrams are accepted: the current run and the previous one.
 

@@ -152,10 +152,16 @@ def response_context(nonce: str, status: int) -> str:
 
 
 MAX_NONCES = 65_536
-"""Capacity of the nonce cache. It takes 8 MB, and allows 2,000 signed requests per second."""
+"""Capacity of the nonce cache. It takes 8 MB, and allows 2,000 signed requests per second.
+
+At the limit, requests get a 503.
+"""
 
 MAX_NONCES_PER_SENDER = MAX_NONCES // 4
-"""Maximum number of cached nonces per sender, so that one member cannot fill the cache."""
+"""Maximum number of cached nonces per sender, so that one member cannot fill the cache.
+
+At the limit, its requests get a 503.
+"""
 
 MAX_NONCE_LIFETIME = 61
 """Maximum seconds for which a nonce must be cached.

@@ -41,6 +41,7 @@ WAIT_TIMEOUT: Final = 7_200.0
 """Seconds that a reader waits for a grant. The last one waits for a whole copy at each level of the tree."""
 
 MAX_LAYERS: Final = 4_096
+"""At the limit, the oldest layer admits further readers."""
 
 
 class GrantStatus(IntEnum):

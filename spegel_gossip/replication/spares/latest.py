@@ -42,9 +42,13 @@ from spegel_gossip.util.concurrency import map_concurrently
 LATEST_PATH: Final = "/spares/latest"
 
 MAX_IMAGES: Final = 1_024
-"""The number of images in one message. A node reports those that it pulled last."""
+"""The number of images in one message. A node reports those that it pulled last.
+
+At the limit, the oldest image may be announced again.
+"""
 
 MAX_IMAGE_NAMES: Final = 16_384
+"""At the limit, the oldest local image may be announced again."""
 
 MAX_CALLS: Final = 16
 """The number of members that a starting node asks, and of concurrent announcements."""

@@ -38,7 +38,9 @@ KUBELET_REMEDY: Final = (
 )
 
 MAX_REFUSALS: Final = 4_096
+"""At the limit, the oldest refused or removed spare may be copied again."""
 MAX_RANKED: Final = 16_384
+"""At the limit, the oldest spare is ranked again."""
 
 
 class Priority(IntEnum):

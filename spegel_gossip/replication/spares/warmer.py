@@ -64,6 +64,7 @@ MAX_ATTEMPTS: Final = 3
 """Failures after which an image is forgotten until a member reports it again. Its holders may have left."""
 
 MAX_HEARD: Final = 4_096
+"""At the limit, the oldest of the other nodes' images is not warmed."""
 MAX_FINDINGS: Final = 8
 
 

@@ -35,7 +35,10 @@ from spegel_gossip.routing.directory.messages import (
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_DEFERRED: Final = 1_024
-"""Maximum number of blobs whose advertisement can be delayed. The others are advertised at once."""
+"""Maximum number of blobs whose advertisement can be delayed.
+
+At the limit, the oldest is advertised at once.
+"""
 
 
 class Directory:

@@ -109,7 +109,10 @@ MAX_BATCH_RECORDS: Final = 4_096
 """Maximum number of records in one `Advertise` message. That many blob records take about 200 kB."""
 
 MAX_HOLDERS_ANSWERED: Final = 64
-"""Maximum number of nodes listed per key in a lookup response. This is more than a download ever needs."""
+"""Maximum number of nodes listed per key in a lookup response. This is more than a download ever needs.
+
+At the limit, a random sample is returned.
+"""
 
 MAX_TAG_VERSIONS: Final = 8
 """Maximum number of digests listed per tag in a response for the `explain` command."""

@@ -36,10 +36,17 @@ Each record is stored on three nodes, so a node typically stores three times as 
 """
 
 MAX_RECORDS_PER_HOLDER: Final = 100_000
-"""Maximum number of records from one member, so that a broken member cannot fill the table."""
+"""Maximum number of records from one member, so that a broken member cannot fill the table.
+
+At the limit, its blobs are refused, and counted in `directory_records_refused_total`. Tags and facts have
+twice the room.
+"""
 
 MAX_RECORDED_HOLDERS: Final = 10_000
-"""Maximum number of members, live or not, whose records are stored."""
+"""Maximum number of members, live or not, whose records are stored.
+
+At the limit, lookups miss further members.
+"""
 
 FORMER_OWNER_INTERVAL: Final = 60.0
 """Seconds for which a node still answers lookups of a key after the hash ring reassigns the key."""

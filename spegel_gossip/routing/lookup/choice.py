@@ -14,6 +14,7 @@ SKIP_INTERVAL: Final = 10.0
 """Seconds for which a peer is skipped after a timeout. It may pass a TCP probe although its disk hangs."""
 
 MAX_SKIPPED: Final = 4_096
+"""At the limit, the oldest unreachable holder is tried again."""
 
 
 class HolderChoice:

@@ -59,7 +59,10 @@ MAX_FACTS_SENT: Final = 16
 """Maximum number of facts in an exchange. The newest are sent, because they overrule the others."""
 
 MAX_ABSENT_MEMBERS: Final = 4_096
-"""Maximum number of members whose time of departure is remembered."""
+"""Maximum number of members whose time of departure is remembered.
+
+At the limit, the oldest member catches up on facts only when it restarts, or has been alone.
+"""
 
 
 class SharedFact(WireStruct, frozen=True):

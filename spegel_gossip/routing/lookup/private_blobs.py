@@ -18,7 +18,10 @@ from spegel_gossip.util.saved_table import SavedTable
 FILE_NAME: Final = "private.json"
 
 MAX_ABSENT: Final = 20_000
-"""Room for private digests that the store lacks. A stored one is never evicted, as that would expose it."""
+"""Room for private digests that the store lacks. A stored one is never evicted, as that would expose it.
+
+At the limit, the older half is forgotten.
+"""
 
 
 class PrivateBlobs:

@@ -28,7 +28,7 @@ MAX_STREAMS: Final = 8
 """Maximum number of concurrent HTTP requests, so that peers are not flooded when many nodes join at once."""
 
 MAX_WAITING: Final = 8_192
-"""Maximum number of messages queued for HTTP. On overflow the oldest is dropped, like a lost packet."""
+"""Maximum number of messages queued for HTTP. At the limit, the oldest is dropped, like a lost packet."""
 
 TCP_ONLY_INTERVAL: Final = 60.0
 """Seconds to keep using TCP for a member that did not respond over UDP."""

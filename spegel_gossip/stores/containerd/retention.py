@@ -81,6 +81,7 @@ assumed to exist only on this node.
 """
 
 MAX_HANDLED: Final = 4_096
+"""At the limit, the oldest layer that is labelled to be kept is checked again."""
 
 MAX_LOOKUPS: Final = 16
 """The maximum number of concurrent lookups for peers that hold a layer."""
