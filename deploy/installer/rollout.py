@@ -139,7 +139,7 @@ def roll_out(cluster: Cluster, chart: Sequence[str], timeout: float) -> None:
     cluster.kubectl("get", "pods", MIRROR_SELECTOR, "--output=wide", capture=False)
     raise click.ClickException(
         f"the rollout did not finish ({state}): check the pods above that are not ready, and run this again "
-        "(docs/troubleshooting.md#the-mirror-does-not-start)"
+        "(docs/operations.md#the-mirror-does-not-start)"
     )
 
 

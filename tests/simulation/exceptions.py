@@ -1,4 +1,4 @@
-"""The causes for which the oracle excuses a pull, under their headings in docs/reference/differences.md."""
+"""The causes for which the oracle excuses a pull, under their headings in docs/internals/exceptions.md."""
 
 HEADINGS = {
     "corrupt copy": "A corrupt copy fails one attempt",

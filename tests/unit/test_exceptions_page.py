@@ -1,4 +1,4 @@
-"""The manual has one page with every exception that an oracle allows, and one wording of the bound."""
+"""The internals have one page with every exception that an oracle allows, and one wording of the bound."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from simulation.verdict import EXCEPTED, Finding
 from twin.exceptions import EXCEPTIONS, QUEUE_EXCEPTIONS
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/reference/differences.md").read_text()
+PAGE = (ROOT / "docs/internals/exceptions.md").read_text()
 ENTRIES = dict(re.findall(r"^### (.+?)\n(.*?)(?=^#|\Z)", PAGE, re.MULTILINE | re.DOTALL))
 BOUND = "at most twice as long as with no mirror, plus 3 s"
 
