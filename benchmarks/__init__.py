@@ -1,4 +1,4 @@
-"""The benchmarks behind docs/performance.md. Run one with `scripts/bench NAME`."""
+"""The benchmarks, which README.md in this folder describes. Run one with `scripts/bench NAME`."""
 
 import sys
 from pathlib import Path

@@ -1,7 +1,7 @@
 """Renders the saved results into the README and the manual. Run `scripts/make performance`.
 
 Each table replaces the lines between `<!-- results:NAME -->` and `<!-- end -->`. A table is a function that
-yields its header and then its rows.
+yields its header and then its rows. The names in `PARAGRAPHS` give a paragraph instead.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from benchmarks import chart
 from benchmarks.harness import ROOT
 from benchmarks.saved import NotSavedError, Results
 
-PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md")
+PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
 PAGE_WIDTH = 120
 CONTESTANTS = chart.CONTESTANTS
 COLUMNS = tuple(CONTESTANTS.values())
@@ -50,32 +50,32 @@ def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: i
 
 @table
 def headline(saved: Results) -> Rows:
-    def row(title: str, benchmark: str, part: str, name: str, form: str, first: int = 0) -> list[str]:
-        """`part` has a place for the contestant. The contestants before `first` have no such figure."""
-        medians = [saved.median(benchmark, part.format(one), name) for one in [*CONTESTANTS][first:]]
-        return [title, *[""] * first, *map(form.format, medians)]
+    def cell(benchmark: str, part: str, prefix: str) -> str:
+        name = "registry copies" if benchmark == "uneven" else "copies"
+        seconds, copies = (saved.median(benchmark, part, prefix + one) for one in ("seconds", name))
+        shown = f"{round(copies, 1):g}"
+        return f"{seconds:.{int(seconds < 20)}f} s, {shown} {'copy' if shown == '1' else 'copies'}"
 
     yield "case", *COLUMNS
-    title = "copies that the registry sends when four nodes pull a new image"
-    yield row(title, "rollouts", "slow-{}", "cold, copies", "{:.1f}")
-    yield row(
-        "the time of that pull, behind a slow registry", "rollouts", "slow-{}", "cold, seconds", "{:.0f} s"
-    )
-    title = "three nodes pull a new image from a fast registry, at 1 Gbit/s"
-    yield row(title, "gigabit", "{}", "cold, seconds", "{:.1f} s")
-    title = "a later node's pull in a warm update, with 60 MB of new layers at 1 Gbit/s"
-    yield row(title, "updates", "{}", "paced, third node, seconds", "{:.1f} s")
-    title = "one node pulls, and the only node that has the image is slow"
-    yield row(title, "uneven", "slow_holder-{}", "seconds", "{:.1f} s")
-    title = "six nodes pull a small new image, and the first to ask is slow"
-    yield row(title, "uneven", "small_image_first-{}", "seconds", "{:.1f} s")
-    title = "the mirror's CPU seconds for each GB of a new image, at 1 Gbit/s"
-    yield row(title, "gigabit", "{}", "cold, CPU seconds per GB", "{:.1f}", first=1)
-    title = "the mirror's memory at rest, with 100 images"
-    yield row(title, "footprint", "typical-{}", "MiB", "{:.0f} MiB", first=2)
-    yield row("its peak in a roll-out at 1 Gbit/s", "gigabit", "{}", "peak MiB", "{:.0f} MiB", first=1)
-    worst = (saved.median("memory", f"{case}-ours", "worst sample, MiB") for case in ("crowded", "tls"))
-    yield "its peak under overload", "", "", "{:.0f} MiB, or {:.0f} with TLS".format(*worst)
+    for title, benchmark, part, prefix in (
+        (
+            "**A slow registry,** with 25 Mbit/s in total. Four nodes pull a new image of 80 MB.",
+            *("rollouts", "slow-", "cold, "),
+        ),
+        (
+            "**A peer has the image.** Three nodes on 50 Mbit/s links pull it, with the same registry.",
+            *("rollouts", "slow-", "held, "),
+        ),
+        (
+            "**A fast registry.** Three nodes pull a new image of 160 MB, each at 1 Gbit/s.",
+            *("gigabit", "", "cold, "),
+        ),
+        (
+            "**A slow node.** Six nodes pull 28 MB, and the first has a tenth of the others' bandwidth.",
+            *("uneven", "small_image_first-", ""),
+        ),
+    ):
+        yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
 
 
 @table
@@ -119,6 +119,18 @@ def cost(saved: Results) -> Rows:
     }.items():
         for name in ("seconds", "registry copies", "CPU seconds per GB of the median reader"):
             yield title * (name == "seconds"), name, *comparison(saved, "cost", f"{case}-", name, 1)
+
+
+@table
+def warm(saved: Results) -> Rows:
+    yield "seconds", *COLUMNS
+    for name, title in {
+        "paced, first node": "the first node's pull",
+        "paced, head start": "the head start",
+        "paced, third node": "a later node's pull, after the head start",
+        "hurried, second node": "the second node's pull, if it begins 1 s after the first",
+    }.items():
+        yield title, *comparison(saved, "updates", "", f"{name}, seconds", 1)
 
 
 @table
@@ -320,25 +332,43 @@ def membership(saved: Results) -> Rows:
         yield title, *(f"{saved.median('membership', part, name):.1f} s" for part in ("10", "100"))
 
 
-def render(name: str) -> str:
-    """Return a table in Markdown, and below it the release and machine of its figures."""
-    saved = Results()
+def overhead(saved: Results) -> str:
+    """Compare the mirrors for an image that a peer holds, because Spegel relays no byte of a new one."""
+    cpu, memory = (
+        [saved.median("gigabit", one, name) for one in ("ours", "spegel")]
+        for name in ("held, CPU seconds per GB", "peak MiB")
+    )
+    return (
+        f"Copying an image from a peer takes the mirrors {cpu[0]:.1f} CPU seconds per GB, against Spegel's "
+        f"{cpu[1]:.1f}. In a roll-out at 1 Gbit/s, a mirror's resident memory peaks at {memory[0]:.0f} MiB, "
+        f"against {memory[1]:.0f} MiB."
+    )
+
+
+PARAGRAPHS: dict[str, Callable[[Results], str]] = {"overhead": overhead, "origin": Results.origin}
+"""`origin` names the release and the machine of the figures above it, so it comes last on its page."""
+
+
+def render(name: str, saved: Results) -> str:
     try:
+        if name in PARAGRAPHS:
+            return fill(PARAGRAPHS[name](saved), PAGE_WIDTH)
         header, *rows = TABLES[name](saved)
     except NotSavedError as error:
         return f"*{error}*"
     lines = [" ".join(["|", *(f"{cell} |".lstrip() for cell in row)]) for row in (header, *rows)]
     lines.insert(1, "|---" * len(header) + "|")
-    return "\n".join([*lines, "", fill(f"*{saved.origin()}*", PAGE_WIDTH)])
+    return "\n".join(lines)
+
+
+def rendered_page(page: Path) -> str:
+    saved = Results()
+    marked = re.compile(r"(<!-- results:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+    return marked.sub(lambda found: f"{found[1]}\n{render(found[2], saved)}\n\n{found[3]}", page.read_text())
 
 
 def rendered_files() -> dict[Path, str]:
-    marked = re.compile(r"(<!-- results:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-    pages = {
-        page: marked.sub(lambda found: f"{found[1]}\n{render(found[2])}\n\n{found[3]}", page.read_text())
-        for page in PAGES
-    }
-    return pages | {chart.CHART: chart.render()}
+    return {page: rendered_page(page) for page in PAGES} | {chart.CHART: chart.render()}
 
 
 if __name__ == "__main__":
