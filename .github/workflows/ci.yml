@@ -1,6 +1,6 @@
 # Runs scripts/test ci, and scripts/test all once a week.
 #
-# This file has not run on GitHub yet (CONTRIBUTING.md).
+# This file has not run on GitHub yet (docs/support.md).
 name: ci
 on:
   push:

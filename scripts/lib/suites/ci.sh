@@ -1,4 +1,4 @@
-# The CI run: scripts/test and the longer suites (CONTRIBUTING.md).
+# The CI run: scripts/test and the longer suites (tests/README.md).
 # A missing tool or a skipped test is a failure.
 CI=true
 export CI
