@@ -2,6 +2,8 @@
 
 The mirror saw no request for these images, so it dates them by the time at which containerd stored their
 manifests. An image from before containerd's start was baked into the machine.
+
+A node is new if its containerd started after another node's mirror, so a first install does not count.
 """
 
 from __future__ import annotations

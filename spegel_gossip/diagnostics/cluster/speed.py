@@ -3,6 +3,9 @@
 A pull lasts from the runtime's first request until the image is stored, so it includes unpacking. That
 differs between images, so only pulls of the same image and about the same new bytes are compared. A herd
 follows its lease holder's pace, so pulls that overlap a pull from the registry are left out.
+
+A pull is filed under the source of most of its bytes. Each of an image's latest pulls from the registry is
+paired with the median of its matching pulls from peers. Resumed pulls and those before a restart are omitted.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class Credentials:
     """This node's identity and keys, shared by all peer traffic.
 
     AES-GCM ciphers are derived from a cluster key with HKDF-SHA256. Each sender gets a new one whenever it
-    restarts, so a counter is a safe nonce (docs/security.md). `use` is a label that gives each kind of
+    restarts, so a counter is a safe nonce. `use` is a label that gives each kind of
     traffic its own cipher, and is empty for datagrams.
 
     `keyring` may be replaced at run time. Derived ciphers are cached by key, so the change applies at once.
