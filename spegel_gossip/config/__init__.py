@@ -432,7 +432,8 @@ class NodeConfig:
     bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
         "Continue a pull at the registry when it can no longer afford to wait for its peers. "
-        "Turn this off if the link to the registry is metered.",
+        "Turning this off saves traffic on a metered link, but a slow peer "
+        "can then delay a pull without limit.",
         default=True,
         has_negative=True,
     )
