@@ -160,6 +160,17 @@ def test_running_transfers_stay_on_the_first_screen_beside_warnings(stage: Stage
     assert stage.text("problems").count("the remedy") == 6
 
 
+def test_a_members_latency_is_labelled(stage: Stage) -> None:
+    stage.show("empty")
+    draw = """return (() => {
+      members = [{...members[0], rtt_ms: 1.26}];
+      document.getElementById("filter").dispatchEvent(new Event("input"));
+      return document.querySelector("#rows .number").textContent;
+    })()"""
+
+    assert stage.browser.run(draw) == "latency 1.3 ms"
+
+
 def test_the_members_add_up_to_the_nodes_and_commands_are_code(stage: Stage) -> None:
     stage.show("empty")
     draw = """return (() => {
