@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -31,6 +32,12 @@ _NO_PROOF = {
 
 _PULL = {"args": ["--version"], "imagePullPolicy": "Always"}
 """A container that starts only if the kubelet can pull the mirror's image, with its pull secrets."""
+
+_AFTER_RESOLVING = re.compile(
+    r"exited with|cannot start: (Create|Run)Container"
+    r'|((?!unpack image).)*unpack image "[^"]*": (?!failed to resolve )'
+)
+"""A test pod's errors after its image's name was resolved, which ends the mirror's part in that pull."""
 
 
 def is_trial(values: Mapping[str, Any]) -> bool:
@@ -104,6 +111,9 @@ def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout:
         step(f"not proven that {name} pulls images: even without the mirror, a test pod {error_before}")
         return
     elif error := run_pod(cluster, mirror, name, _PULL):
+        if _AFTER_RESOLVING.match(error):
+            step(f"{name} still resolves image names; for another reason than the mirror, a test pod {error}")
+            return
         problem = f"a test pod {error}"
     else:
         step(f"{name} still pulls images: {proof['summary']}")

@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import nullcontext
 
 import click
 import pytest
@@ -124,3 +125,27 @@ def test_a_trial_that_passes_says_how_much_it_proves(try_with, capsys, levels, s
     try_with(levels)
 
     assert f"n1 still pulls images: {said}" in capsys.readouterr().out
+
+
+PULL = 'cannot start: ErrImagePull: failed to pull and unpack image "mirror:v1": '
+
+
+@pytest.mark.parametrize(
+    ("error", "is_removed"),
+    [
+        (f"{PULL}image verifier bindir blocked pull: {PULL}failed to resolve the signature", False),
+        (f"{PULL}failed to extract layer: no space left on device", False),
+        ("cannot start: CreateContainerError: no space left on device", False),
+        (f'{PULL}failed to resolve reference "mirror:v1": {PULL}not found', True),
+        ("did not finish within 180 s", True),
+    ],
+)
+def test_only_a_name_that_is_not_resolved_removes_the_mirror(try_with, monkeypatch, error, is_removed):
+    commands = []
+    monkeypatch.setattr(trial, "run_pod", lambda *_: error)
+    monkeypatch.setattr(trial, "run", lambda *argv, **_: commands.extend(argv))
+
+    with pytest.raises(click.ClickException) if is_removed else nullcontext():
+        try_with({"pull": "ok"})
+
+    assert ("uninstall" in commands) == is_removed
