@@ -6,12 +6,23 @@ mirror is listed, that can hide a missing login, a rate limit or an outage at th
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
+from typing import Final
 
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
 from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
+
+_STAGE: Final = re.compile(r'failed to pull and unpack image "[^"]*": (failed to resolve )?')
+"""Only the start of an error counts, because a verifier's reason can quote a failed pull of its own."""
+
+
+def is_unresolved(error: PullFailedError) -> bool:
+    """Return whether containerd found no host to resolve the image's name."""
+    stage = _STAGE.search(error.own_words)
+    return stage is not None and stage[1] is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,10 +36,16 @@ class DiagnosingPuller:
         try:
             await self.puller.pull(image)
         except PullFailedError as exc:
-            is_unresolved = exc.problem is PullProblem.FAILED and "failed to resolve" in exc.detail
-            if not (is_unresolved or _is_ambiguous(exc)):
+            if _is_by_verifier(exc):
+                raise PullFailedError(PullProblem.FAILED, exc.detail) from None
+            if not ((exc.problem is PullProblem.FAILED and is_unresolved(exc)) or _is_ambiguous(exc)):
                 raise
             raise _refine(exc, await self.probe(image)) from None
+
+
+def _is_by_verifier(error: PullFailedError) -> bool:
+    """A verifier's reason, such as "signature not found", says nothing about the image's name or login."""
+    return "image verifier " in error.own_words and not is_unresolved(error)
 
 
 def _is_ambiguous(error: PullFailedError) -> bool:

@@ -3,14 +3,17 @@
 The pulls go through CRI, as the kubelet's do. The mirror declines them, and they download nothing:
 
 - One names a temporary listener on this node as its registry, which tests `_default` without any network.
-- The others name images that the node has, by digest. They succeed only if a host behind the mirror responds.
+- The others name images that CRI has unpacked, by digest. Only a host behind the mirror can resolve those
+  names. What containerd does after that, such as running an image verifier, says nothing about the mirror.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -19,13 +22,16 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.mirror_use import check_port
+from spegel_gossip.diagnostics.pull_errors import is_unresolved
 from spegel_gossip.endpoint.decline import decline_test
 from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.proxies import is_loopback
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.pullpath.hosts.checks import BYPASSED, has_other_hosts
 from spegel_gossip.pullpath.hosts.document import mirror_url
@@ -35,14 +41,36 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.resources import run_in_thread
 
+CHOICE_TIMEOUT: Final = 5.0
 TEST_PULL_TIMEOUT: Final = 15.0
 PROBE_TIMEOUT: Final = 8.0
-"""Seconds for a test pull, and for the probe after a failed one. Together they fit in one admin request."""
+"""Seconds to choose the images, for a test pull, and for the probe after a failed one.
+
+Together they fit in one admin request.
+"""
+
+CANCEL_DELAY: Final = 1.0
+"""Seconds for containerd to drop the requests of a cancelled pull."""
 
 MAX_IMAGES: Final = 8
 
-_NO_VERDICT: Final = {PullProblem.TIMED_OUT, PullProblem.UNAVAILABLE, PullProblem.UNSUPPORTED}
+_NO_VERDICT: Final = {
+    PullProblem.STOPPED,
+    PullProblem.TIMED_OUT,
+    PullProblem.UNAVAILABLE,
+    PullProblem.UNSUPPORTED,
+}
 _BROKEN: Final = "containerd asks the mirror, but does not fall back to"
+_NO_IMAGE: Final = "this node has no pulled image that is unpacked in its default snapshotter"
+
+
+@dataclass(slots=True)
+class _TestPull:
+    parts: Set[Digest]
+    """The image's manifests and blobs, none of which containerd should request."""
+
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    was_requested: bool = False
 
 
 @dataclass(slots=True)
@@ -61,7 +89,7 @@ class _Evidence:
         doubts = {name: why for name, why in sorted(self.doubts.items()) if name not in self.reached}
         if self.reached - {DEFAULT_FOLDER}:
             return Check.PULL.ok(proven + (f"; not proven for {format_names([*doubts])}" if doubts else ""))
-        reasons = [f"{name}: {why}" for name, why in doubts.items()] or ["this node has no pulled image"]
+        reasons = [f"{name}: {why}" for name, why in doubts.items()] or [_NO_IMAGE]
         return Check.PULL.warn(
             "; ".join(["not proven that pulls reach a registry", *reasons])
             + (f"; the fallback in {DEFAULT_FOLDER} works" if self.reached else ""),
@@ -71,24 +99,44 @@ class _Evidence:
 
 class PullProof:
     def __init__(
-        self, config: NodeConfig, containerd: ContainerdStore, probe: Probe, is_paused: Callable[[], bool]
+        self,
+        config: NodeConfig,
+        containerd: ContainerdStore,
+        probe: Probe,
+        is_paused: Callable[[], bool],
+        platform: Platform,
     ) -> None:
+        self._platform = platform
         self._is_paused = is_paused
         self._config = config
         self._containerd = containerd
         self._probe = probe
         self._lock = trio.Lock()
-        self._was_requested: dict[Reference, bool] = {}
-        """For each running test pull, whether it has reached the mirror."""
+        self._pulls: dict[Reference, _TestPull] = {}
 
     async def intercept(
         self, request: ManifestRequest | BlobRequest, head: Request
     ) -> RegistryResponse | None:
-        """Record and decline the first request of a test pull."""
-        if head.method != "HEAD" or request.name not in self._was_requested:
-            return None
-        self._was_requested[request.name] = True
-        return decline_test(request)
+        """Record and decline the first request of a test pull, and cancel one that begins a download."""
+        if head.method == "HEAD" and (pull := self._pulls.get(request.name)) is not None:
+            pull.was_requested = True
+            return decline_test(request)
+        # A download accepts one media type. Other GETs belong to resolving.
+        if self._pulls and head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
+            await self._stop_download(request.name)
+        return None
+
+    async def _stop_download(self, wanted: Reference) -> None:
+        """The kubelet may have removed an image since it was chosen. A pod's request is only delayed."""
+        pulls = [
+            pull
+            for name, pull in self._pulls.items()
+            if wanted.digest in pull.parts and repository_of(name) == repository_of(wanted)
+        ]
+        for pull in pulls:
+            pull.scope.cancel()
+        if pulls:
+            await trio.sleep(CANCEL_DELAY)
 
     async def prove(self, _arguments: Mapping[str, str]) -> FindingsShape:
         if self._config.write_hosts and self._is_paused():
@@ -98,23 +146,39 @@ class PullProof:
         async with self._lock, trio.open_nursery() as nursery:
             if not self._config.mirror_registries:
                 nursery.start_soon(self._test_default, evidence)
-            for image in images:
-                nursery.start_soon(self._test_image, image, evidence)
+            for image, parts in images.items():
+                nursery.start_soon(self._test_image, image, parts, evidence)
         return {"node": self._config.node_name, "findings": [finding_shape(evidence.verdict())]}
 
-    async def _images(self) -> list[Reference]:
-        """Return some of the images that CRI has recorded by digest, from as many registries as possible."""
+    async def _images(self) -> dict[Reference, Set[Digest]]:
+        """Return some unpacked images, each of another repository, with their parts."""
+        # Imported on demand, so that an idle node does not load the gRPC stubs for snapshots.
+        from spegel_gossip.stores.containerd.unpack import Unpacker
+        from spegel_gossip.stores.containerd.unpacked import unpacked_parts
+
+        unpacker, names = Unpacker(self._containerd.link, wall_clock=time.time), await self._pulled_names()
+        chosen: dict[Reference, Set[Digest]] = {}
+        with trio.move_on_after(CHOICE_TIMEOUT):
+            # Every registry gets one test before any gets a second.
+            for group_of in (attrgetter("registry"), repository_of):
+                for name in names:
+                    is_new = all(group_of(name) != group_of(one) for one in chosen)
+                    if name.digest is None or not is_new or len(chosen) >= MAX_IMAGES:
+                        continue
+                    if parts := await unpacked_parts(self._containerd, unpacker, name.digest, self._platform):
+                        chosen[name] = parts
+        return chosen
+
+    async def _pulled_names(self) -> list[Reference]:
+        """Return the names by digest that CRI has recorded for its pulls."""
         mirrored = {registry.host for registry in self._config.mirror_registries}
-        images = [
+        return [
             name
             for record in await self._containerd.link.call(lambda service: service.images())
             # A pull would turn a spare into an image that pods can use.
             if record.spare_of is None and not record.is_imported and (name := record.reference) is not None
             if name.tag is None and (not mirrored or name.registry in mirrored)
         ]
-        per_registry = {name.registry: name for name in images}
-        per_repository = {(name.registry, name.repository): name for name in images}
-        return [*dict.fromkeys([*per_registry.values(), *per_repository.values()])][:MAX_IMAGES]
 
     async def _test_default(self, evidence: _Evidence) -> None:
         config, connected = self._config, trio.Event()
@@ -154,9 +218,10 @@ class PullProof:
             return f"a proxy or firewall may keep containerd from {listener}"
         return ""
 
-    async def _test_image(self, image: Reference, evidence: _Evidence) -> None:
-        was_requested, error = await self._pull(image)
-        if error is None and was_requested:
+    async def _test_image(self, image: Reference, parts: Set[Digest], evidence: _Evidence) -> None:
+        was_requested, error = await self._pull(image, parts)
+        is_resolved = error is None or not (error.problem in _NO_VERDICT or is_unresolved(error))
+        if is_resolved and was_requested:
             evidence.reached.add(image.registry)
         elif error is None:
             evidence.doubts[image.registry] = BYPASSED
@@ -178,16 +243,21 @@ class PullProof:
             return "" if result.outcome is ProbeOutcome.FOUND else result.detail or error.detail
         return "it does not respond"
 
-    async def _pull(self, name: Reference) -> tuple[bool, PullFailedError | None]:
+    async def _pull(
+        self, name: Reference, parts: Set[Digest] = frozenset()
+    ) -> tuple[bool, PullFailedError | None]:
         """Have containerd pull a name. Return whether it asked the mirror, and the pull's error."""
-        self._was_requested[name], error = False, None
+        pull = self._pulls[name] = _TestPull(parts)
+        error = None
         try:
-            with trio.fail_after(TEST_PULL_TIMEOUT):
+            with trio.fail_after(TEST_PULL_TIMEOUT), pull.scope:
                 await self._containerd.puller.pull(name)
+            if pull.scope.cancelled_caught:
+                error = PullFailedError(PullProblem.STOPPED, "the test pull was stopped before a download")
         except trio.TooSlowError:
             error = PullFailedError(PullProblem.TIMED_OUT, f"no result within {TEST_PULL_TIMEOUT:g} s")
         except PullFailedError as exc:
             error = exc
         finally:
-            was_requested = self._was_requested.pop(name)
-        return was_requested, error
+            del self._pulls[name]
+        return pull.was_requested, error

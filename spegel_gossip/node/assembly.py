@@ -191,7 +191,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     if containerd is not None and retention is not None:
         settle = partial(settle_downloads, containerd, resolver)
         preparation = replace(preparation, settle_downloads=settle, protect_blob=retention.protect)
-        proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused)
+        platform = resolver.catalog.platform
+        proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused, platform)
 
     readiness = _make_readiness(config, store, membership)
     registry = RegistryServer(

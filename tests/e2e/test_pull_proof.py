@@ -39,6 +39,60 @@ def test_a_working_node_is_proven_without_a_download(running_lab, node):
     assert node.containerd.images() == before
 
 
+def contents(node):
+    snapshots = node.containerd.ctr("snapshots", "ls")
+    return node.containerd.images(), node.containerd.digests(), snapshots
+
+
+def test_images_that_a_pull_would_download_or_unpack_are_left_alone(running_lab, node):
+    containerd, registry = node.containerd, running_lab.registry
+    for seed, name in enumerate(("discarded", "kept", "foreign"), start=10):
+        image = images.index(seed) if name == "foreign" else images.image(seed, [0, 0])
+        reference = registry.push(image, f"team/{name}", None)
+        how = ["--platform=linux/arm64"] if name == "foreign" else ["--snapshotter=native"]
+        containerd.pull(reference, local=True, arguments=how)
+        if name == "discarded":
+            containerd.ctr("content", "rm", *(layer.digest for layer in image.blobs[1:]))
+    containerd.collect_garbage()
+    before = contents(node)
+    registry.forget()
+
+    level, _ = proof(node.cli_json("doctor", "--pull"))
+
+    assert {one.method for one in registry.requests() if one.status < 400} == {"HEAD"}
+    assert (level, contents(node)) == ("ok", before)
+
+
+def test_an_image_that_is_removed_during_its_test_pull_is_not_downloaded(running_lab, node, monkeypatch):
+    tokens = running_lab.registry.tokens
+    monkeypatch.setattr(tokens, "rule", lambda *_: node.containerd.remove(*node.containerd.images()))
+
+    level, summary = proof(node.cli_json("doctor", "--pull"))
+
+    assert (level, "stopped before a download" in summary) == ("warn", True), summary
+    assert (node.containerd.images(), running_lab.registry.blob_bytes()) == ([], 0)
+
+
+@pytest.mark.two_ways
+def test_the_refusal_of_an_image_verifier_is_not_blamed_on_the_mirror(node, tmp_path, monkeypatch):
+    (tmp_path / "refuse").write_text("#!/bin/sh\necho failed to resolve the signature\nexit 1\n")
+    (tmp_path / "refuse").chmod(0o755)
+    verifier = f'[plugins."io.containerd.image-verifier.v1.bindir"]\n  bin_dir = "{tmp_path}"\n'
+    with monkeypatch.context() as patch:
+        patch.setattr(node.containerd, "more_config", verifier)
+        kubelet.enable_cri([node])
+    node.restart()
+    try:
+        assert "image verifier" in kubelet.pull(node, "registry.lab/team/present:v1").error
+
+        level, summary = proof(node.cli_json("doctor", "--pull"))
+    finally:
+        kubelet.enable_cri([node])
+        node.restart()
+
+    assert (level, summary.endswith("for _default and registry.lab")) == ("ok", True), summary
+
+
 @pytest.mark.parametrize(
     "is_private", [False, pytest.param(True, marks=pytest.mark.matrix)], ids=["air-gapped", "private"]
 )

@@ -7,6 +7,8 @@ from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 
+PULL = 'failed to pull and unpack image "registry.lab/app:v1": '
+
 
 @pytest.mark.parametrize(
     ("reported", "detail", "outcome", "expected"),
@@ -20,11 +22,13 @@ from spegel_gossip.oci.reference import Reference
         ("FAILED", "failed to resolve reference: x509", "DENIED", "FAILED"),
         ("FAILED", 'unsupported protocol scheme "registry-error"', "DENIED", "UNAUTHORISED"),
         ("FAILED", "no space left on device", "UNREACHABLE", "FAILED"),
+        ("UNKNOWN_IMAGE", "image verifier bindir blocked pull: signature not found", "DENIED", "FAILED"),
+        ("FAILED", "image verifier bindir blocked pull: failed to resolve a key", "FAILED", "FAILED"),
     ],
 )
 async def test_the_probe_corrects_only_ambiguous_errors(reported, detail, outcome, expected):
     async def pull(_image):
-        raise PullFailedError(PullProblem[reported], detail)
+        raise PullFailedError(PullProblem[reported], PULL + detail)
 
     async def probe(_image):
         return ProbeResult(ProbeOutcome[outcome], "registry.lab")
