@@ -187,6 +187,53 @@ def _add_key(ctx: click.Context, file: IO[bytes], json: bool) -> None:
     ctx.exit(session.run(target.kubectl, target.one_mirror(), arguments, stdin=key).code)
 
 
+@click.command(
+    "prefetch",
+    cls=Command,
+    examples=[
+        "prefetch ghcr.io/team/app:v2 --secret team/regcred",
+        "prefetch nginx:1.27 --nodes zone --node node-3",
+    ],
+)
+@click.argument("argument", metavar="IMAGE")
+@click.option(
+    "--nodes", metavar="all|zone|N", help="All nodes, those in the zone of --node, or N.  [default: all]"
+)
+@click.option(
+    "--at-once", metavar="N", help="Maximum number of nodes that pull at the same time.  [default: 64]"
+)
+@click.option(
+    "--secret",
+    metavar="NAMESPACE/NAME",
+    help="Pull on one node with this pull secret. The others copy the image.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.pass_context
+def _prefetch(
+    ctx: click.Context,
+    *,
+    argument: str,
+    nodes: str | None,
+    at_once: str | None,
+    secret: str | None,
+    as_json: bool,
+) -> None:
+    """Pull an image onto nodes in advance.
+
+    The Secret is read with your rights, and pods still need their own. Ctrl-C cancels the prefetch. The exit
+    code is 1 if any node fails.
+    """
+    from kubectl_spegel_gossip import session
+    from kubectl_spegel_gossip.pull_secrets import read_logins
+
+    target = target_of(ctx)
+    logins = b"" if secret is None else read_logins(target, secret, argument)
+    values = {"--nodes": nodes, "--at-once": at_once, "--stdin-secret": secret}
+    flags = [f"{flag}={value}" for flag, value in values.items() if value is not None]
+    arguments = ["prefetch", *flags, *["--json"] * as_json, "--", argument]
+    ctx.exit(session.run(target.kubectl, target.mirrors, arguments, stdin=logins).code)
+
+
 COMMANDS: Final = (
     _doctor,
     _why,
@@ -253,16 +300,7 @@ COMMANDS: Final = (
         examples=["purge ghcr.io/team/app:latest"],
         prints_context=True,
     ),
-    Forwarded(
-        "prefetch",
-        "Pull an image onto nodes in advance.\n\nAn image that needs a pod's imagePullSecrets cannot be "
-        "prefetched. Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.",
-        _argument("IMAGE"),
-        _option("--nodes", "all|zone|N", "All nodes, those in the zone of --node, or N.  [default: all]"),
-        _option("--at-once", "N", "Maximum number of nodes that pull at the same time.  [default: 64]"),
-        _JSON,
-        examples=["prefetch ghcr.io/team/app:v2", "prefetch nginx:1.27 --nodes zone --node node-3"],
-    ),
+    _prefetch,
     Forwarded("top", "Show a node's active transfers, live.", examples=["top --node node-3"]),
     Forwarded("members", "Show the members of the cluster as a node sees them.", _JSON),
     Forwarded(

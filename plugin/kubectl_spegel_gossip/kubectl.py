@@ -116,6 +116,11 @@ class Kubectl:
             return next(iter(listed), None)
         return dict(json.loads(found)) if found.strip() else None
 
+    def secret(self, name: str, *, namespace: str) -> Json | None:
+        flags = "--output=json", f"--namespace={namespace}", "--ignore-not-found"
+        found = self._get("secret", *flags, "--", name)
+        return dict(json.loads(found)) if found.strip() else None
+
     def _get(self, *arguments: str) -> str:
         # With this flag, kubectl would ignore the service account of the pod that it runs in.
         timeout = [f"--request-timeout={REQUEST_TIMEOUT}s"] if self.server else []

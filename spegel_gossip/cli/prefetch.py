@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -13,15 +15,20 @@ from spegel_gossip.cli.output import ProgressView, print_json, print_line, view
 from spegel_gossip.cli.pull_push import reference_argument
 from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import format_bytes
 
 POLL_INTERVAL: Final = 0.5
 """Seconds between progress updates."""
 
+MAX_LOGINS_BYTES: Final = 30_000
+"""Size of the logins for one image, as JSON. Quoted once more, they still fit in an admin request."""
+
 _ENDED = ("done", "failed")
 _CREDENTIALS = (
-    "the registry requires a login. Prefetch uses only the credentials in containerd's configuration, not "
-    "imagePullSecrets: see docs/tasks/prefetch.md#private-images"
+    "the registry requires a login: give the kubectl plugin a pull secret with --secret NAMESPACE/NAME, or "
+    "this command a file with --auth-file"
 )
 
 
@@ -41,26 +48,78 @@ _CREDENTIALS = (
     show_default=True,
     help="Maximum number of nodes that pull the image at the same time.",
 )
+@click.option(
+    "--auth-file",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Pull on this node with a login from this Docker config.json. The other nodes copy the image.",
+)
+# The kubectl plugin sends a Secret's logins on standard input, as JSON, and the Secret's name in this flag.
+@click.option("--stdin-secret", hidden=True)
 @admin_options
-def prefetch(image: str, nodes: str, at_once: int, as_json: bool, socket: Path) -> None:
+def prefetch(
+    *,
+    image: str,
+    nodes: str,
+    at_once: int,
+    auth_file: Path | None,
+    stdin_secret: str | None,
+    as_json: bool,
+    socket: Path,
+) -> None:
     """Pull IMAGE onto all nodes, those in this node's zone, or N nodes spread over the zones.
 
-    Each node pulls through its own mirror, so the registry sends each blob once. Only the credentials in
-    containerd's own configuration are used; an image that needs a pod's imagePullSecrets cannot be
-    prefetched.
+    Each node pulls through its own mirror, so the registry sends each blob once. Without --auth-file, only
+    the credentials in containerd's own configuration are used. With it, a pod still needs its pull secret.
 
     Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.
     """
-    arguments = {"image": str(reference_argument(image)), "nodes": nodes, "at_once": str(at_once)}
-    response: PrefetchShape = admin_post(socket, "/prefetch", arguments)
+    name = reference_argument(image)
+    arguments = {"image": str(name), "nodes": nodes, "at_once": str(at_once)}
+    source = f"the Secret {stdin_secret}" if stdin_secret else f"--auth-file {auth_file}" if auth_file else ""
+    if source:
+        logins = _read_logins(auth_file, name) if auth_file else sys.stdin.read(MAX_LOGINS_BYTES + 1)
+        if len(logins) > MAX_LOGINS_BYTES:
+            raise ConfigError(f"{source} has over {MAX_LOGINS_BYTES} bytes of logins for {name}: remove some")
+        arguments["logins"] = logins
+    response: PrefetchShape = admin_post(socket, "/prefetch/private" if source else "/prefetch", arguments)
     response = _follow(socket, response, is_silent=as_json)
     failed = [node for node in response["nodes"] if node["state"] == "failed"]
     if as_json:
         print_json(response)
     else:
         _summarize(response, failed)
+    if source and failed and len(response["nodes"]) == 1:
+        print_line(_explain_first_pull(name, failed[0], source), err=True)
+    elif not as_json and any(node["problem"] == "unauthorised" for node in failed):
+        print_line(_CREDENTIALS, err=True)
     if failed or not response["nodes"]:
         raise click.exceptions.Exit(1)
+
+
+def _read_logins(path: Path, image: Reference) -> str:
+    """Return the file's logins for an image as JSON, in the order in which to try them."""
+    # Imported here to keep a prefetch without a login fast.
+    import trio
+
+    from spegel_gossip.client.credentials import matching_logins
+
+    logins = [
+        {"username": one.username, "password": one.password, "identity_token": one.identity_token}
+        for one in trio.run(matching_logins, path, image.registry, image.repository)
+        if one.username or one.identity_token  # containerd ignores a ready-made bearer token
+    ]
+    if not logins:
+        raise ConfigError(
+            f"--auth-file: {path} has no login for {image.registry}/{image.repository}: log in to that "
+            "registry, or give another file"
+        )
+    return json.dumps(logins)
+
+
+def _explain_first_pull(image: Reference, node: PrefetchNodeShape, source: str) -> str:
+    advice = ": check its login, and the image's name" if node["problem"] == "unauthorised" else ""
+    return f"no other node was asked, because {node['name']} could not pull {image} with {source}{advice}"
 
 
 def _follow(socket: Path, response: PrefetchShape, *, is_silent: bool) -> PrefetchShape:
@@ -86,8 +145,6 @@ def _summarize(response: PrefetchShape, failed: list[PrefetchNodeShape]) -> None
         f"{response['image']}: {len(nodes) - len(failed)} of {len(nodes)} nodes have it; "
         f"{format_bytes(upstream)} from the registry, {format_bytes(peers)} from other nodes"
     )
-    if any(node["problem"] == "unauthorised" for node in failed):
-        print_line(_CREDENTIALS, err=True)
     bypassed = [node["name"] for node in nodes if _has_bypassed(node)]
     if bypassed:
         some = ", ".join(bypassed[:5])
@@ -121,6 +178,7 @@ def describe(node: PrefetchNodeShape) -> str:
         case "done":
             upstream, peers = format_bytes(node["upstream"]), format_bytes(node["peers"])
             sources = f"{upstream} from the registry, {peers} from nodes"
-            return f"{format_bytes(node['total'])} in {node['seconds']:.1f} s, {sources}"
+            remark = f"; {node['detail']}" if node["detail"] else ""
+            return f"{format_bytes(node['total'])} in {node['seconds']:.1f} s, {sources}{remark}"
         case state:
             return state

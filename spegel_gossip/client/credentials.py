@@ -158,15 +158,16 @@ class DockerConfig(RepositoryCredentialSource):
 
         The longest matching prefix wins, as in Podman and Kubernetes.
         """
+        return await _first_credentials(await self._lookups(registry, repository))
+
+    async def _lookups(self, registry: str, repository: str) -> list[Callable[[], Awaitable[Login | None]]]:
         if self._content is None:
             self._content = await trio.to_thread.run_sync(_read, self._path)
         entries = self._entries("auths", registry, repository)
         path_scoped = [partial(self._parse, key, entry) for key, path, entry in entries if path]
         registry_wide = [partial(self._parse, key, entry) for key, path, entry in entries if not path]
         # A path-scoped entry is more specific than a registry-wide helper.
-        return await _first_credentials(
-            [*path_scoped, partial(self._run_helper, registry, repository), *registry_wide]
-        )
+        return [*path_scoped, partial(self._run_helper, registry, repository), *registry_wide]
 
     async def _run_helper(self, registry: str, repository: str) -> Login | None:
         helpers = [(key, helper) for key, _, helper in self._entries("credHelpers", registry, repository)]
@@ -197,6 +198,24 @@ class DockerConfig(RepositoryCredentialSource):
         except ValueError:
             problem = '"auth" should be NAME:PASSWORD in base64: log in again, or correct the value'
             raise CredentialsError(f'{self._path}, "{key}": {problem}') from None
+
+
+async def matching_logins(path: Path, registry: str, repository: str) -> list[Login]:
+    """Return every login of a Docker config.json that applies to a repository, the best match first.
+
+    Raises:
+        CredentialsError: the file or a matching entry cannot be read, and no other entry has a login.
+    """
+    lookups = await DockerConfig(path)._lookups(registry, repository)
+    logins, errors = [], []
+    for lookup in lookups:
+        try:
+            logins.append(await lookup())
+        except CredentialsError as exc:
+            errors.append(exc)
+    if errors and not any(logins):
+        raise errors[0]
+    return [login for login in dict.fromkeys(logins) if login is not None]
 
 
 def _parse_auth_entry(entry: object) -> Login | None:

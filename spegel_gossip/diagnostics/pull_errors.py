@@ -12,7 +12,7 @@ from typing import Final
 
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
 from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome, ProbeResult
-from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
+from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.reference import Reference
 
 _STAGE: Final = re.compile(r'failed to pull and unpack image "[^"]*": (failed to resolve )?')
@@ -27,20 +27,23 @@ def is_unresolved(error: PullFailedError) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DiagnosingPuller:
-    """Wraps an `ImagePuller`. If an image cannot be resolved, queries the registry to report the cause."""
+    """Wraps a puller. If an image cannot be resolved, queries the registry to report the cause."""
 
-    puller: ImagePuller
+    puller: LoginPuller
     probe: Probe
 
-    async def pull(self, image: Reference) -> None:
+    async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
         try:
-            await self.puller.pull(image)
+            await self.puller.pull(image, login)
         except PullFailedError as exc:
             if _is_by_verifier(exc):
                 raise PullFailedError(PullProblem.FAILED, exc.detail) from None
             if not ((exc.problem is PullProblem.FAILED and is_unresolved(exc)) or _is_ambiguous(exc)):
                 raise
-            raise _refine(exc, await self.probe(image)) from None
+            result = await self.probe(image)
+            if login and exc.problem is PullProblem.UNKNOWN_IMAGE and result.outcome is ProbeOutcome.DENIED:
+                raise  # The probe has no login, so containerd knows better.
+            raise _refine(exc, result) from None
 
 
 def _is_by_verifier(error: PullFailedError) -> bool:

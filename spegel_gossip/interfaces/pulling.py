@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import base64
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, Protocol
+from urllib.parse import quote_plus
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.spares import Image, ReadChunk
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 
 PULL_TIMEOUT: Final = 3_600.0
@@ -67,6 +73,53 @@ class PullFailedError(SpegelGossipError):
         self.status = status
         self.own_words = own_words or detail
         super().__init__(detail)
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class PullLogin:
+    """The credentials for one pull. They stay in the memory of the node that was given them."""
+
+    username: str = ""
+    password: str = ""
+    identity_token: str = ""
+
+    def redact(self, text: str, image: Reference) -> str:
+        """Remove the secret from an error, in which a registry may quote the request.
+
+        A password that is a part of the image's name stays, because the gaps would spell it out.
+        """
+        basic = base64.b64encode(f"{self.username}:{self.password}".encode()).decode()
+        for secret in (basic if self.password else "", self.password, self.identity_token):
+            if secret not in str(image):
+                text = text.replace(secret, "***").replace(quote_plus(secret), "***")
+        return text
+
+
+class LoginPuller(Protocol):
+    async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
+        """Like `ImagePuller.pull`. A login replaces the node's own credentials."""
+
+
+class PrefetchStore(Protocol):
+    """Keeps images so that a pod's pull downloads nothing, but no pod starts without that pull.
+
+    Implemented by `PrefetchedImages`. Each `name` has a tag or a digest, not both. The methods raise
+    `ContentStoreError`.
+    """
+
+    async def has_pulled(self, name: Reference, root: Digest) -> bool:
+        """Return whether this node has the image under its own name, so that a copy would add nothing."""
+
+    async def pull_unnamed(
+        self,
+        name: Reference,
+        pull: Callable[[], Awaitable[None]],
+        describe: Callable[[Digest], Awaitable[Image]],
+    ) -> Digest:
+        """Run `pull`, turn the image into a copy unless the node had it before, and return its root."""
+
+    async def add(self, image: Image, read: ReadChunk) -> str:
+        """Store and unpack a copy. Return why it had to stay packed, or an empty string."""
 
 
 class ImagePuller(Protocol):

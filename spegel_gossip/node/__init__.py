@@ -15,6 +15,7 @@ advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
 ledger        feeds the pull ledger, and passes its reports to diagnostics
+prefetching   wiring for a prefetch with a pull secret
 resolution    wiring for image name resolution
 transfers     wiring for the swarm and the routes that serve peers
 storage       wiring for `--keep-layers` and for corrupt downloads

@@ -6,23 +6,28 @@ The admin server turns their exceptions into error responses.
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import structlog
 import trio
 
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
 from spegel_gossip.diagnostics.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape
+from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.prefetching import make_private_images
+from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose
 from spegel_gossip.replication.prefetch.jobs import Jobs
-from spegel_gossip.replication.prefetch.messages import PULL_PATH, PullStatus
+from spegel_gossip.replication.prefetch.messages import COPY_PATH, PULL_PATH, PullStatus
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.util.resources import run_in_thread
 
@@ -78,15 +83,30 @@ class KeyringControl:
 class PrefetchControl:
     """Implements `prefetch`: asks members to pull an image, and serves such requests from other nodes."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, tasks: Supervisor) -> None:
         self._parts = parts
-        self.jobs = Jobs(parts.puller, parts.ledger, may_pull=parts.config.content_filter.allows_image)
+        self.jobs = Jobs(
+            parts.puller,
+            parts.ledger,
+            may_pull=parts.config.content_filter.allows_image,
+            private=make_private_images(parts, tasks),
+        )
         self.campaigns = Campaigns(
             self.jobs, parts.peer_client, own_name=parts.config.node_name, peer=parts.lookup.peer
         )
         parts.peer_server.route(PULL_PATH, self.jobs.serve, method="POST")
+        parts.peer_server.route(COPY_PATH, self.jobs.serve_copy, method="POST")
 
-    async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
+    async def begin_with_logins(self, arguments: Mapping[str, str]) -> PrefetchShape:
+        """This has a route of its own, because an older node would ignore the argument `logins`."""
+        logins: list[PullLogin] = []
+        with suppress(ValueError, msgspec.DecodeError):  # Its message could quote a password.
+            logins = msgspec.json.decode(arguments.get("logins", ""), type=list[PullLogin])
+        if not logins:
+            raise ArgumentError("logins must be a JSON list of objects with a username and a password")
+        return await self.begin(arguments, logins)
+
+    async def begin(self, arguments: Mapping[str, str], logins: Sequence[PullLogin] = ()) -> PrefetchShape:
         image = Reference.parse(arguments.get("image", ""))
         at_once = arguments.get("at_once", str(MAX_AT_ONCE))
         if not (at_once.isascii() and at_once.isdigit()) or int(at_once) < 1:
@@ -96,8 +116,12 @@ class PrefetchControl:
             for member in self._parts.gossip.members()
             if member.state is MemberState.ALIVE
         ]
-        nodes = choose(members, arguments.get("nodes", "all"), own_zone=self._parts.config.zone, rng=_rng)
-        return _campaign_shape(self.campaigns.begin(image, nodes, at_once=int(at_once)))
+        config = self._parts.config
+        first = config.node_name if logins else ""
+        nodes = choose(members, arguments.get("nodes", "all"), own_zone=config.zone, rng=_rng, first=first)
+        if logins and all(node.name != first for node in nodes):
+            raise ArgumentError("this node is leaving the cluster: run the prefetch on another one")
+        return _campaign_shape(self.campaigns.begin(image, nodes, at_once=int(at_once), logins=logins))
 
     async def show(self, query: Mapping[str, str]) -> PrefetchShape:
         """Return the progress of prefetch `query["id"]`. A prefetch that is not polled gets cancelled."""

@@ -112,7 +112,7 @@ async def start(
     cluster = make_cluster_view(parts, reporter)
     snapshots = views.by_name() | {"explain": explainer.explain}
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
-    prefetching = PrefetchControl(parts)
+    prefetching = PrefetchControl(parts, tasks)
 
     # Start what can fail through misconfiguration before announcing this node to peers.
     admin = _make_admin(parts, snapshots, views, cluster, prefetching)
@@ -200,6 +200,7 @@ def _make_admin(
         | ({} if parts.pull_proof is None else {"/pull-proof": parts.pull_proof.prove})
         | {
             "/prefetch": prefetching.begin,
+            "/prefetch/private": prefetching.begin_with_logins,
             "/prefetch/stop": prefetching.stop,
         },
     )

@@ -105,12 +105,7 @@ def _make_receiver(
         on_evicted=lambda image: room.on_evicted(image),
     )
     room: Room = Room(spares)
-    # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
-    fetcher = PeerBlobFetcher(
-        Peers(
-            grantee, parts.peer_client, BACKGROUND_CONFIG, zone=config.zone, downloads=parts.ledger.background
-        )
-    )
+    fetcher = make_background_fetcher(parts, grantee)
     return SpareReceiver(
         store=spares,
         room=room,
@@ -121,6 +116,14 @@ def _make_receiver(
         prepare=lambda image: parts.resolver.catalog.expect_spare(image.name, image.root.digest),
         on_wrong_blob=fetcher.reject,
         is_paused=parts.declarations.is_paused,
+    )
+
+
+def make_background_fetcher(parts: Parts, grantee: Grantee) -> PeerBlobFetcher:
+    """Return a fetcher outside the swarm. It takes no fetch lease, and its transfers are not pulls."""
+    zone, downloads = parts.config.zone, parts.ledger.background
+    return PeerBlobFetcher(
+        Peers(grantee, parts.peer_client, BACKGROUND_CONFIG, zone=zone, downloads=downloads)
     )
 
 
@@ -163,7 +166,9 @@ class _Cluster:
 
 async def _remove_leftovers(store: ContainerdStore, config: NodeConfig) -> None:
     """Delete the kinds of spares that only an earlier run was set to keep, once containerd is reachable."""
-    remove = partial(remove_all, packed=config.min_copies == 1, warm=not config.warms_images)
+    remove = partial(
+        remove_all, packed=config.min_copies == 1, warm=not config.warms_images, prefetched=False
+    )
     while True:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):

@@ -90,6 +90,7 @@ TASKS: Final = {
     "warm-announcer": Task("announces new images for warming"),
     "warmer": Task("warms images"),
     "prefetch-jobs": Task("pulls images for `prefetch`"),
+    "prefetched-images": Task("removes a prefetched copy once its image is pulled"),
     "prefetch-campaigns": Task("coordinates `prefetch`"),
     **DIAGNOSTIC_TASKS,
 }

@@ -103,7 +103,7 @@ def test_a_missing_login_and_an_outage_are_reported_as_such(lab: Lab) -> None:
     assert ended.returncode == 1
     assert f"0 of {NODES} nodes have it" in ended.stdout
     assert ended.stderr.count("failed (unauthorised)") == NODES
-    assert "not imagePullSecrets" in ended.stderr
+    assert "--secret NAMESPACE/NAME" in ended.stderr
 
     lab.registry.stop()
 

@@ -302,6 +302,7 @@ class PrefetchNodeShape(TypedDict):
     """Why the pull failed, as the lower-case name of a `PullProblem`. Empty if it did not fail."""
 
     detail: str
+    """The error, or why a copy was not unpacked."""
 
 
 class PrefetchShape(TypedDict):

@@ -14,15 +14,17 @@ import trio
 
 from spegel_gossip.errors import DecodeError, SpegelGossipError
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
-from spegel_gossip.interfaces.pulling import PullProblem
+from spegel_gossip.interfaces.pulling import PullLogin, PullProblem
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerRefusedError, WireError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import (
+    COPY_PATH,
     ID_BYTES,
     PULL_PATH,
+    CopyRequest,
     PrefetchRequest,
     PullState,
     PullStatus,
@@ -62,6 +64,9 @@ class Campaign:
     scope: trio.CancelScope
     """Cancels the prefetch if the CLI sends no status request for `CLIENT_TIMEOUT` seconds."""
 
+    logins: Sequence[PullLogin] = ()
+    """If there are any, this node pulls with them, and the others copy the image afterwards."""
+
     @property
     def has_ended(self) -> bool:
         return all(status.has_ended for status in self.nodes.values())
@@ -86,7 +91,10 @@ class Campaigns:
         self._campaigns: dict[bytes, Campaign] = {}
         self._new_send, self._new = trio.open_memory_channel[Campaign](MAX_CAMPAIGNS)
 
-    def begin(self, image: Reference, nodes: Sequence[Peer], *, at_once: int) -> Campaign:
+    def begin(
+        self, image: Reference, nodes: Sequence[Peer], *, at_once: int, logins: Sequence[PullLogin] = ()
+    ) -> Campaign:
+        """Start a prefetch. With `logins`, this node must be one of the `nodes`."""
         if len(self._campaigns) >= MAX_CAMPAIGNS:
             ended = [id_ for id_, campaign in self._campaigns.items() if campaign.has_ended]
             if not ended:
@@ -100,6 +108,7 @@ class Campaigns:
             {node.name: PullStatus(state=PullState.WAITING) for node in nodes},
             {node.name: node.zone for node in nodes},
             trio.CancelScope(deadline=trio.current_time() + CLIENT_TIMEOUT),
+            logins,
         )
         self._new_send.send_nowait(campaign)
         self._campaigns[campaign.request.id] = campaign
@@ -119,43 +128,63 @@ class Campaigns:
 
     async def _run(self, campaign: Campaign) -> None:
         with campaign.scope:
-            await map_concurrently(
-                partial(self._poll_until_done, campaign), campaign.nodes, limit=campaign.at_once
-            )
+            if campaign.logins:
+                await self._pull_first(campaign)
+            waiting = [name for name, status in campaign.nodes.items() if not status.has_ended]
+            await map_concurrently(partial(self._poll_until_done, campaign), waiting, limit=campaign.at_once)
+        campaign.logins = ()
         for name, status in campaign.nodes.items():
             if not status.has_ended:
                 campaign.nodes[name] = PullStatus.failed(PullProblem.STOPPED, "the prefetch was stopped")
 
+    async def _pull_first(self, campaign: Campaign) -> None:
+        """Pull on this node. If that fails, no other node takes part, so the failure is reported once."""
+        request = campaign.request
+        await self._poll_until_done(campaign, self.own_name)
+        campaign.logins = ()
+        if (root := self.jobs.pulled_root(request.id)) is None:
+            campaign.nodes = {self.own_name: campaign.nodes[self.own_name]}
+        else:
+            campaign.request = CopyRequest(request.id, request.name, str(root))
+
     async def _poll_until_done(self, campaign: Campaign, name: str) -> None:
         responded_at = trio.current_time()
         while True:
-            status, now = await self._poll(campaign.request, name), trio.current_time()
+            status, now = await self._poll(campaign, name), trio.current_time()
             if status.problem is not PullProblem.UNREACHABLE or now >= responded_at + UNREACHABLE_TIMEOUT:
                 responded_at, campaign.nodes[name] = now, status
                 if status.has_ended:
                     return
             await trio.sleep(max(POLL_INTERVAL, len(campaign.nodes) / POLLS_PER_SECOND))
 
-    async def _poll(self, request: PrefetchRequest, name: str) -> PullStatus:
+    async def _poll(self, campaign: Campaign, name: str) -> PullStatus:
         if name == self.own_name:
-            return self.jobs.poll(request)
+            return self.jobs.poll(campaign.request, campaign.logins)
+        return await self._poll_peer(campaign.request, name)
+
+    async def _poll_peer(self, request: PrefetchRequest, name: str) -> PullStatus:
+        path = COPY_PATH if isinstance(request, CopyRequest) else PULL_PATH
         peer = self.peer(name)
         if peer is None:
             return PullStatus.failed(PullProblem.UNREACHABLE, "the node has left the cluster or is dead")
         try:
-            response = await self.client.call(peer, "POST", PULL_PATH, body=encode(request))
+            response = await self.client.call(peer, "POST", path, body=encode(request))
         except PeerRefusedError as exc:
             return PullStatus.failed(PullProblem.FAILED, f"the node rejected the request: {exc.reason}")
         except WireError as exc:
             return PullStatus.failed(PullProblem.UNREACHABLE, str(exc))
-        if response.status != 200:
-            return PullStatus.failed(
-                PullProblem.FAILED, f"the node returned HTTP {response.status}: check its log"
-            )
-        try:
-            return decode_untrusted(response.body, PullStatus, what="prefetch status")
-        except DecodeError as exc:
-            return PullStatus.failed(PullProblem.FAILED, f"the node sent a {exc}")
+        return _status_of(response.status, response.body)
+
+
+def _status_of(code: int, body: bytes) -> PullStatus:
+    if code == 404:
+        return PullStatus.failed(PullProblem.UNSUPPORTED, "the node's release is too old: upgrade its mirror")
+    if code != 200:
+        return PullStatus.failed(PullProblem.FAILED, f"the node returned HTTP {code}: check its log")
+    try:
+        return decode_untrusted(body, PullStatus, what="prefetch status")
+    except DecodeError as exc:
+        return PullStatus.failed(PullProblem.FAILED, f"the node sent a {exc}")
 
 
 class TooManyCampaignsError(SpegelGossipError):
@@ -166,11 +195,13 @@ class SelectionError(SpegelGossipError, ValueError):
     """The value of `--nodes` is invalid."""
 
 
-def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: random.Random) -> list[Peer]:
+def choose(
+    candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: random.Random, first: str = ""
+) -> list[Peer]:
     """Return the members that the value of `--nodes` selects, sorted by name.
 
     `all` selects every candidate, and `zone` selects the candidates in this node's zone. A number selects
-    that many at random, spread evenly over the zones.
+    that many at random, spread evenly over the zones, and beginning with the node called `first`.
 
     Raises:
         SelectionError: the selection is invalid.
@@ -189,7 +220,8 @@ def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: ra
         zones.setdefault(peer.zone, []).append(peer)
     for members in zones.values():
         rng.shuffle(members)
+        members.sort(key=lambda peer: peer.name != first)
     # Round-robin over the zones.
     ranked = [(rank, zone, peer) for zone, members in zones.items() for rank, peer in enumerate(members)]
-    ranked.sort(key=lambda entry: entry[:2])
+    ranked.sort(key=lambda entry: (entry[0], entry[2].name != first, entry[1]))
     return sorted((peer for _, _, peer in ranked[: int(selection)]), key=by_name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Final
 
@@ -13,16 +13,19 @@ from prometheus_client import Counter
 
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
-from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
+from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullLogin, PullProblem
 from spegel_gossip.ledger.pulls import Ledger, PullRecord
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_SIZE
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.messages import (
+    CopyRequest,
     PrefetchRequest,
     PullState,
     PullStatus,
 )
+from spegel_gossip.replication.prefetch.private import CopyProgress, PrivateImages
 
 PULLS = Counter(
     "spegel_gossip_prefetch_pulls",
@@ -47,6 +50,11 @@ SETTLE_INTERVAL: Final = 0.02
 @dataclass(slots=True)
 class _Job:
     request: PrefetchRequest
+    logins: Sequence[PullLogin] = ()
+    root: Digest | None = None
+    """The image that a pull with `logins` has got."""
+
+    copy: CopyProgress = field(default_factory=CopyProgress)
     state: PullState = PullState.WAITING
     started_at: float = 0.0
     ended_at: float = math.inf
@@ -70,6 +78,9 @@ class Jobs:
     may_pull: Callable[[Reference], bool]
     """Returns whether this node's registry filters allow an image to be mirrored."""
 
+    private: PrivateImages | None = None
+    """None on a node that serves an image layout."""
+
     def __post_init__(self) -> None:
         self._jobs: dict[bytes, _Job] = {}
         self._has_work = trio.Event()
@@ -79,7 +90,15 @@ class Jobs:
         status = self.poll(decode_untrusted(request.body, PrefetchRequest, what="prefetch request"))
         await exchange.respond(200, body=encode(status), sealed=True)
 
-    def poll(self, request: PrefetchRequest) -> PullStatus:
+    async def serve_copy(self, request: PeerRequest, exchange: PeerExchange) -> None:
+        status = self.poll(decode_untrusted(request.body, CopyRequest, what="request for a copy"))
+        await exchange.respond(200, body=encode(status), sealed=True)
+
+    def pulled_root(self, id_: bytes) -> Digest | None:
+        """Return the digest of the image that a pull with logins has got, or None if it has got none."""
+        return None if (job := self._jobs.get(id_)) is None else job.root
+
+    def poll(self, request: PrefetchRequest, logins: Sequence[PullLogin] = ()) -> PullStatus:
         """Return the progress of the requested image pull, queuing the pull if the request's id is new."""
         now = trio.current_time()
         job = self._jobs.get(request.id)
@@ -102,7 +121,7 @@ class Jobs:
                         f"{MAX_JOBS} prefetches are already queued on this node: try again later",
                     )
                 del self._jobs[finished[0]]
-            job = self._jobs[request.id] = _Job(request)
+            job = self._jobs[request.id] = _Job(request, logins)
             self._has_work.set()
         job.scope.deadline = now + POLL_TIMEOUT
         return self._status(job, now)
@@ -133,11 +152,10 @@ class Jobs:
             with job.scope:
                 # The deadline may have passed while the job was queued.
                 await trio.lowlevel.checkpoint()
-                await self.puller.pull(image)
-                problem, detail = PullProblem.NONE, ""
+                problem, detail = PullProblem.NONE, await self._get_image(job)
         except PullFailedError as exc:
             problem, detail = exc.problem, exc.detail
-        job.ended_at, job.pull = trio.current_time(), self._pull_of(job)
+        job.ended_at, job.pull, job.logins = trio.current_time(), self._pull_of(job), ()
         with trio.move_on_after(0 if problem else SETTLE_TIMEOUT):
             while job.pull and self.ledger.is_unfinished(job.pull):  # noqa: ASYNC110
                 await trio.sleep(SETTLE_INTERVAL)
@@ -149,7 +167,26 @@ class Jobs:
         else:
             log.info("prefetch done", image=str(image))
 
+    async def _get_image(self, job: _Job) -> str:
+        """Pull or copy the image. Return a remark for the operator, or an empty string."""
+        request = job.request
+        if not (job.logins or isinstance(request, CopyRequest)):
+            await self.puller.pull(request.image)
+        elif self.private is None:
+            raise PullFailedError(
+                PullProblem.UNSUPPORTED,
+                "this node serves an image layout: put the login into its user's Docker config, "
+                "and prefetch without a secret",
+            )
+        elif isinstance(request, CopyRequest):
+            return await self.private.copy(request.image, Digest.parse(request.root), job.copy)
+        else:
+            job.root = await self.private.pull(request.image, job.logins)
+        return ""
+
     def _pull_of(self, job: _Job) -> PullRecord | None:
+        if isinstance(job.request, CopyRequest):
+            return None
         image = job.request.image
         pull = self.ledger.latest(image if image.digest is None else replace(image, tag=None))
         return pull if pull is not None and pull.requested_at >= job.started_at else None
@@ -158,11 +195,15 @@ class Jobs:
         pull = self._pull_of(job) if job is self._current else job.pull
         upstream, peers = (0, 0) if pull is None else (pull.from_registry, pull.from_peers)
         here = job.stored_bytes if pull is None else upstream + peers
+        total = here + (0 if pull is None else self.ledger.remaining_bytes(pull))
+        if isinstance(job.request, CopyRequest):
+            here = peers = job.copy.received
+            total = here if job.state is PullState.DONE else max(here, job.copy.expected)
         seconds = 0.0 if job.state is PullState.WAITING else min(now, job.ended_at) - job.started_at
         return PullStatus(
             state=job.state,
             here=here,
-            total=min(here + (0 if pull is None else self.ledger.remaining_bytes(pull)), MAX_SIZE),
+            total=min(total, MAX_SIZE),
             upstream=upstream,
             peers=peers,
             milliseconds=max(0, int(seconds * 1000)),

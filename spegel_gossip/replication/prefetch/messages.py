@@ -14,9 +14,13 @@ from msgspec.structs import force_setattr
 
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct
 from spegel_gossip.interfaces.pulling import MAX_DETAIL, PullProblem
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 
 PULL_PATH: Final = "/prefetch/pull"
+
+COPY_PATH: Final = "/prefetch/copy"
+"""A path of its own, because an older release would skip the added field and pull the image."""
 
 ID_BYTES: Final = 16
 MAX_IMAGE: Final = 1_024
@@ -52,6 +56,17 @@ class PrefetchRequest(WireStruct, frozen=True):
     @property
     def image(self) -> Reference:
         return Reference.parse(self.name)
+
+
+class CopyRequest(PrefetchRequest, frozen=True):
+    """Asks a node to copy an image from its peers, one of which has pulled it with a login."""
+
+    root: Annotated[str, Meta(max_length=MAX_IMAGE)]
+    """The digest to which the name was resolved."""
+
+    def __post_init__(self) -> None:
+        Reference.parse(self.name)
+        Digest.parse(self.root)
 
 
 class PullStatus(WireStruct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ only on the k8s.io namespace.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -16,7 +17,7 @@ import grpc
 import trio
 
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
-from spegel_gossip.interfaces.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
+from spegel_gossip.interfaces.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.api import cri_pb2
@@ -55,7 +56,7 @@ class ContainerdPuller:
         self._link = link
         self._limiter = trio.CapacityLimiter(max_threads)
 
-    async def pull(self, image: Reference) -> None:
+    async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
         """Make containerd pull an image, and wait for it. Cancelling the call also cancels the pull."""
         if self._config.namespace != NAMESPACE:
             raise PullFailedError(
@@ -64,11 +65,12 @@ class ContainerdPuller:
                 f"--containerd-namespace is {self._config.namespace}",
             )
         try:
-            call = await self._link.call(lambda service: _start_pull(service, str(image)))
+            call = await self._link.call(lambda service: _start_pull(service, str(image), login))
         except ContentStoreUnavailableError as exc:
             raise PullFailedError(PullProblem.UNAVAILABLE, str(exc)) from exc
+        redact = str if login is None else partial(login.redact, image=image)
         try:
-            await run_in_thread(_wait, call, limiter=self._limiter, abandon_on_cancel=True)
+            await run_in_thread(_wait, call, redact, limiter=self._limiter, abandon_on_cancel=True)
         finally:
             call.cancel()
 
@@ -93,8 +95,13 @@ def _ingests_of(digest: Digest, service: ContainerdService) -> list[str]:
     return [ingest.ref for ingest in service.ingests() if ingest.ref.endswith(str(digest))]
 
 
-def _start_pull(service: ContainerdService, image: str) -> Any:  # noqa: ANN401  # grpc's future
+def _start_pull(service: ContainerdService, image: str, login: PullLogin | None) -> Any:  # noqa: ANN401  # grpc's future
     request = cri_pb2.PullImageRequest(image=cri_pb2.ImageSpec(image=image))
+    # As from the kubelet, it names no server, so containerd offers it to the mirror too.
+    if login is not None and login.identity_token:
+        request.auth.identity_token = login.identity_token  # containerd would ignore it beside a username
+    elif login is not None:
+        request.auth.username, request.auth.password = login.username, login.password
     try:
         return service.cri_images.PullImage.future(request, timeout=PULL_TIMEOUT)
     except (grpc.RpcError, ValueError) as exc:
@@ -102,21 +109,21 @@ def _start_pull(service: ContainerdService, image: str) -> Any:  # noqa: ANN401 
         raise PullFailedError(PullProblem.UNAVAILABLE, f"lost the connection to containerd: {exc}") from exc
 
 
-def _wait(call: Any) -> None:  # noqa: ANN401  # grpc's future
+def _wait(call: Any, redact: Callable[[str], str]) -> None:  # noqa: ANN401  # grpc's future
     with suppress(grpc.FutureCancelledError):
         try:
             call.result()
         except grpc.RpcError as exc:
-            raise _translate_error(exc) from exc
+            raise _translate_error(exc, redact) from None
 
 
-def _translate_error(exc: Exception) -> PullFailedError:
+def _translate_error(exc: Exception, redact: Callable[[str], str] = str) -> PullFailedError:
     """Convert a CRI error to a `PullFailedError`.
 
     Status codes vary between containerd versions, so the error message is matched too.
     """
     code = exc.code() if isinstance(exc, grpc.Call) else None
-    details = str(exc.details() if isinstance(exc, grpc.Call) else exc)
+    details = redact(str(exc.details() if isinstance(exc, grpc.Call) else exc))
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return PullFailedError(
             PullProblem.UNSUPPORTED,

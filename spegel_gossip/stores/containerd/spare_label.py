@@ -5,10 +5,12 @@ The label is a JSON array that other releases also read, so fields may only be a
 
 from __future__ import annotations
 
+import hashlib
 import json
 from typing import Final
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
@@ -16,6 +18,24 @@ from spegel_gossip.stores.inventory import ImageRecord
 
 SPARE_PREFIX: Final = "spare.invalid/"
 SPARE_LABEL: Final = "spegel-gossip/spare-of"
+
+PREFETCHED: Final = "pre-"
+"""Begins the last part of a prefetched copy's name. A longer prefix could exceed the limit of a name."""
+
+
+def spare_name(image: Image, kind: str, separator: str = "/") -> str:
+    """Return the containerd image name under which a copy of `image` is stored.
+
+    The name includes the repository, so that operators recognize the copy in `ctr images ls`. A long
+    repository is truncated, because names are limited to 255 characters.
+    """
+    repository = image.name.repository[:200].rstrip("/._-")
+    return f"{SPARE_PREFIX}{repository}{separator}{kind}{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
+
+
+def is_prefetched(record_name: str) -> bool:
+    is_copy = record_name.startswith(SPARE_PREFIX) and ":" not in record_name
+    return is_copy and record_name.rpartition("/")[2].startswith(PREFETCHED)
 
 
 def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:

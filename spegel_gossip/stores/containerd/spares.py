@@ -11,7 +11,6 @@ For a warm image it sees a `placeholder`.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -40,7 +39,14 @@ from spegel_gossip.stores.containerd.placeholder import placeholder
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
 from spegel_gossip.stores.containerd.space import DEFAULT_SPARE_BUDGET, DiskSpace, SpaceLimits, unpacked_size
-from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
+from spegel_gossip.stores.containerd.spare_label import (
+    SPARE_LABEL,
+    SPARE_PREFIX,
+    encode_spare,
+    is_prefetched,
+    spare_name,
+)
+from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.findings import Finding
 
@@ -52,7 +58,8 @@ SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spar
 
 LEASE: Final = "spegel-gossip-spare"
 WARM_LEASE: Final = "spegel-gossip-warm"
-"""The containerd leases that protect a packed and a warm image from garbage collection while they are copied.
+PREFETCH_LEASE: Final = "spegel-gossip-prefetch"
+"""The containerd leases that protect each kind of image from garbage collection while it is copied.
 
 Every copy of a kind uses the same name, so that it can find and delete a lease left behind by a crash.
 """
@@ -70,16 +77,42 @@ The second record would remain after the mirror deletes its copy of the image.
 _WARM: Final = "warm-"
 
 
-def remove_all(service: ContainerdService, *, packed: bool = True, warm: bool = True) -> int:
+def remove_all(
+    service: ContainerdService, *, packed: bool = True, warm: bool = True, prefetched: bool = True
+) -> int:
     """Delete the spares of the chosen kinds, and return their number. This call blocks."""
     names = [record.name for record in service.images() if record.name.startswith(SPARE_PREFIX)]
-    names = [name for name in names if (warm if _is_warm(name) else packed)]
+    names = [
+        name for name in names if (prefetched if is_prefetched(name) else warm if _is_warm(name) else packed)
+    ]
     for name in names:
         service.delete_image(name)
     if packed and warm:  # Otherwise a copy may be in progress, and the next one deletes a stale lease.
         service.delete_lease(LEASE)
         service.delete_lease(WARM_LEASE)
+    if prefetched:
+        service.delete_lease(PREFETCH_LEASE)
     return len(names)
+
+
+async def write_blob(store: ContainerdStore, blob: Descriptor, read: ReadChunk, lease: str) -> None:
+    """Write a blob to containerd, under a lease that protects the blob from garbage collection.
+
+    A blob that already exists is only added to the lease.
+    """
+    link = store.link
+    with closing(await link.call(lambda service: service.writer(blob, lease=lease))) as writer:
+        await link.run(writer.open)
+        while writer.offset < blob.size:
+            await link.run(writer.write, await read(blob, writer.offset))
+        await link.run(writer.commit)
+    await store.size(blob.digest)  # Lists the blob without waiting for containerd's event.
+
+
+def spare_labels(image: Image, stand_in: Sequence[Descriptor]) -> dict[str, str]:
+    """Return the labels of a copy's record, which name the image and protect its blobs."""
+    labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate((*image.blobs, *stand_in))}
+    return labels | _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -224,7 +257,7 @@ class ContainerdSpares:
         try:
             await self._store.link.call(lambda service: service.create_lease(lease))
             for blob in reversed((*image.manifests, *image.parts[:1]) if image.is_warm else image.blobs):
-                await self._write(blob, read, lease)
+                await write_blob(self._store, blob, read, lease)
             await (self._add_warm(image, read) if image.is_warm else self._create(image))
         finally:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
@@ -265,7 +298,7 @@ class ContainerdSpares:
             manifest,
             config.diff_ids,
             lease=WARM_LEASE,
-            fetch=partial(self._write, read=read, lease=WARM_LEASE),
+            fetch=partial(write_blob, self._store, read=read, lease=WARM_LEASE),
             check_room=self._check_room,
         )
         documents = placeholder(image, config.platform)
@@ -274,7 +307,7 @@ class ContainerdSpares:
             return documents[blob][offset:]
 
         for blob in documents:
-            await self._write(blob, read_document, WARM_LEASE)
+            await write_blob(self._store, blob, read_document, WARM_LEASE)
         await self._create(image, tuple(documents), snapshot_label)
 
     def _check_room(self) -> None:
@@ -362,12 +395,7 @@ class ContainerdSpares:
         snapshot_label: Mapping[str, str] | None = None,
     ) -> None:
         """Create a spare's record. `stand_in` is the manifest and config that CRI lists in its place."""
-        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate((*image.blobs, *stand_in))}
-        labels |= {
-            **(snapshot_label or {}),
-            **_CRI_MANAGED,
-            SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at),
-        }
+        labels = {**spare_labels(image, stand_in), **(snapshot_label or {})}
         # The target is the platform's manifest: CRI would not list an index for another architecture.
         target = stand_in[0] if stand_in else image.manifest
         await self._store.link.call(lambda service: service.create_image(_record_name(image), target, labels))
@@ -386,19 +414,6 @@ class ContainerdSpares:
 
     async def _delete(self, image: Image) -> None:
         await self._store.link.call(lambda service: service.delete_image(_record_name(image)))
-
-    async def _write(self, blob: Descriptor, read: ReadChunk, lease: str) -> None:
-        """Write a blob to containerd, under a lease that protects the blob from garbage collection.
-
-        A blob that already exists is only added to the lease.
-        """
-        link = self._store.link
-        with closing(await link.call(lambda service: service.writer(blob, lease=lease))) as writer:
-            await link.run(writer.open)
-            while writer.offset < blob.size:
-                await link.run(writer.write, await read(blob, writer.offset))
-            await link.run(writer.commit)
-        await self._store.size(blob.digest)  # Lists the blob without waiting for containerd's event.
 
     def _spares(self) -> list[Image]:
         return [local.image for local in self.images.values() if local.is_spare]
@@ -449,14 +464,7 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
 
 
 def _record_name(image: Image, separator: str = "/") -> str:
-    """Return the containerd image name under which a spare of `image` is stored.
-
-    The name includes the repository, so that operators recognize the copy in `ctr images ls`. A long
-    repository is truncated, because names are limited to 255 characters.
-    """
-    repository = image.name.repository[:200].rstrip("/._-")
-    suffix = _WARM * image.is_warm + hashlib.sha256(image.key.encode()).hexdigest()[:32]
-    return f"{SPARE_PREFIX}{repository}{separator}{suffix}"
+    return spare_name(image, _WARM * image.is_warm, separator)
 
 
 def _is_warm(record_name: str) -> bool:

@@ -58,7 +58,8 @@ def running() -> FakeNode:
 async def run(
     running: FakeNode, tmp_path: Path, nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]
 ) -> Run:
-    server = AdminServer(tmp_path / "admin.sock", {"/prefetch": running.show}, {"/prefetch": running.begin})
+    commands = dict.fromkeys(("/prefetch", "/prefetch/private"), running.begin)
+    server = AdminServer(tmp_path / "admin.sock", {"/prefetch": running.show}, commands)
     await nursery.start(server.run)
 
     async def run_command(*arguments: str) -> tuple[int, str, str]:
@@ -98,8 +99,27 @@ async def test_a_failed_node_fails_the_command_with_a_remedy(running: FakeNode, 
     assert "1 of 2 nodes have it" in out
     assert "a: already present" in err
     assert "b: failed (unauthorised): 401" in err
-    assert "not imagePullSecrets" in err
+    assert "--secret NAMESPACE/NAME" in err
     assert "\x1b" not in err
+
+
+async def test_only_the_matching_logins_of_an_auth_file_reach_the_node(
+    running: FakeNode, run: Run, tmp_path: Path
+) -> None:
+    auths = {
+        "https://index.docker.io/v1/": {"username": "ada", "password": "hub"},
+        "docker.io/library": {"identitytoken": "token"},
+        "ghcr.io": {"username": "ada", "password": "other"},
+    }
+    (tmp_path / "auth.json").write_text(json.dumps({"auths": auths}), encoding="utf-16")
+    running.answers = [answer(node("a", "done"), ended=True)]
+
+    assert (await run("app:v1", f"--auth-file={tmp_path}/auth.json"))[0] == 0
+    code, _, err = await run("quay.io/app:v1", f"--auth-file={tmp_path}/auth.json")
+
+    logins = json.loads(running.arguments["logins"])
+    assert [one["password"] or one["identity_token"] for one in logins] == ["token", "hub"]
+    assert (code, "has no login for quay.io/app" in err) == (2, True)
 
 
 async def test_a_node_that_bypasses_the_mirror_is_reported(running: FakeNode, run: Run) -> None:

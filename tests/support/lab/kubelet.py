@@ -22,7 +22,7 @@ class PullOutcome:
 
 
 def _field(number, data):
-    # The product's own messages have no credentials, so these fields are encoded here.
+    # The product's own messages lack some calls, so their fields are encoded here.
     return bytes([number << 3 | 2]) + BytesValue(value=data).SerializeToString()[1:]
 
 

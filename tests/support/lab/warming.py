@@ -32,10 +32,10 @@ def warm(node):
         return [str(record.target.digest) for record in service.images() if _is_warm(record.name)]
 
 
-def placeholder_id(node):
-    """Return the ID under which CRI lists a node's only warm image."""
+def placeholder_id(node, is_wanted=_is_warm):
+    """Return the ID under which CRI lists a node's only warm image, or only copy with a wanted name."""
     rows = [line.split() for line in node.containerd.ctr("images", "ls").splitlines()]
-    (digest,) = (row[2] for row in rows if _is_warm(row[0]))
+    (digest,) = (row[2] for row in rows if is_wanted(row[0]))
     return json.loads(node.containerd.blob_path(digest).read_bytes())["config"]["digest"]
 
 

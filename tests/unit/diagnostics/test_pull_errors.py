@@ -27,7 +27,7 @@ PULL = 'failed to pull and unpack image "registry.lab/app:v1": '
     ],
 )
 async def test_the_probe_corrects_only_ambiguous_errors(reported, detail, outcome, expected):
-    async def pull(_image):
+    async def pull(_image, _login):
         raise PullFailedError(PullProblem[reported], PULL + detail)
 
     async def probe(_image):

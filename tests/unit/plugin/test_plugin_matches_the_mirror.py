@@ -7,7 +7,8 @@ from pathlib import Path
 import click
 
 import imagebuild
-from kubectl_spegel_gossip import diagnosis, main, session
+from kubectl_spegel_gossip import diagnosis, main, pull_secrets, session
+from spegel_gossip.cli import prefetch
 from spegel_gossip.cli.main import cli
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.diagnostics.doctor import image
@@ -15,6 +16,7 @@ from spegel_gossip.diagnostics.doctor import image
 NOT_FOR_A_LAPTOP = {"run", "demo", "pull", "push", "serve", "gc", "cleanup", "untaint"}
 SET_BY_THE_CHART = {"config", *SETTINGS}
 CHOOSE_THE_MIRROR = {"node", "namespace", "release_name", "context", "kubeconfig"}
+GIVE_A_LOGIN = {"secret", "auth_file", "stdin_secret"}
 
 
 def surface(group, *, skip, ignore):
@@ -34,8 +36,8 @@ def surface(group, *, skip, ignore):
 
 
 def test_the_plugin_has_the_mirrors_commands_and_flags():
-    assert surface(main.cli, skip={"why", "dashboard"}, ignore=CHOOSE_THE_MIRROR) == surface(
-        cli, skip=NOT_FOR_A_LAPTOP, ignore=SET_BY_THE_CHART
+    assert surface(main.cli, skip={"why", "dashboard"}, ignore=CHOOSE_THE_MIRROR | GIVE_A_LOGIN) == surface(
+        cli, skip=NOT_FOR_A_LAPTOP, ignore=SET_BY_THE_CHART | GIVE_A_LOGIN
     )
 
 
@@ -46,6 +48,7 @@ def test_the_help_lists_every_command():
 def test_shared_constants_agree():
     assert session.PYTHON == imagebuild.PYTHON
     assert diagnosis.SLOW_SECONDS == image.SLOW_SECONDS
+    assert pull_secrets.MAX_LOGINS_BYTES == prefetch.MAX_LOGINS_BYTES
 
 
 def test_the_help_needs_only_click_and_no_unix_module():

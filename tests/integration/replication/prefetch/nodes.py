@@ -16,10 +16,11 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import Campaigns
 from spegel_gossip.replication.prefetch.jobs import Jobs
-from spegel_gossip.replication.prefetch.messages import PULL_PATH
+from spegel_gossip.replication.prefetch.messages import COPY_PATH, PULL_PATH
 from spegel_gossip.swim.address import Address
 
 
@@ -43,6 +44,26 @@ class ScriptedPuller:
             raise self.failure
 
 
+ROOT = Digest.of(b"the image that a login gets")
+
+
+@dataclass
+class ScriptedPrivateImages:
+    """Like `ScriptedPuller`, and records what each call was given."""
+
+    puller: ScriptedPuller
+    given: list[object] = field(default_factory=list)
+
+    async def pull(self, image, logins):
+        self.given += logins
+        await self.puller.pull(image)
+        return ROOT
+
+    async def copy(self, _image, root, _progress):
+        self.given.append(root)
+        return ""
+
+
 @dataclass
 class PrefetchNode:
     name: str
@@ -62,18 +83,21 @@ class Nodes:
         self._keyring = make_keyring()
         self.peers: dict[str, Peer] = {}
 
-    async def start(self, name: str) -> PrefetchNode:
+    async def start(self, name: str, *, is_old: bool = False) -> PrefetchNode:
         runtime, puller = Runtime(), ScriptedPuller()
         jobs = Jobs(
             puller,
             runtime.ledger,
             may_pull=lambda image: image.registry != "private.example.com",
+            private=ScriptedPrivateImages(puller),
         )
         credentials = Credentials(name=name, boot=1, cluster="test", keyring=self._keyring)
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
         server.route(PULL_PATH, jobs.serve)
+        if not is_old:
+            server.route(COPY_PATH, jobs.serve_copy)
         self._nursery.start_soon(jobs.run)
         await self._nursery.start(server.run)
         client = PeerClient(credentials, clock=time.time)

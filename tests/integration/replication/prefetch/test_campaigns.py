@@ -4,9 +4,9 @@ import pytest
 import trio
 import trio.testing
 
-from integration.replication.prefetch.nodes import Nodes, PrefetchNode
+from integration.replication.prefetch.nodes import ROOT, Nodes, PrefetchNode
 from integration.routing.lookup.nodes import until_true
-from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
+from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import (
@@ -48,6 +48,21 @@ async def test_every_node_pulls_and_is_polled_until_it_finishes(nodes: Nodes) ->
     assert states == {"a": PullState.DONE, "b": PullState.DONE, "c": PullState.FAILED}
     assert campaign.nodes["c"].problem is PullProblem.UNKNOWN_IMAGE
     assert [node.puller.begun for node in started] == [[str(APP)]] * 3
+
+
+async def test_peers_get_only_the_digest_and_an_old_release_never_pulls(nodes: Nodes) -> None:
+    first, peer, old = [await nodes.start(name, is_old=name == "c") for name in "abc"]
+    login = PullLogin("ada", "secret")
+    campaign = nodes.campaigns(first).begin(APP, list(nodes.peers.values()), at_once=8, logins=[login])
+    await until_true(lambda: bool(first.puller.begun))
+    assert campaign.nodes["b"].state is PullState.WAITING
+    first.puller.may_end.set()
+
+    await until_ended(campaign)
+
+    assert [node.jobs.private.given for node in (first, peer, old)] == [[login], [ROOT], []]
+    assert [status.problem.name for status in campaign.nodes.values()] == ["NONE", "NONE", "UNSUPPORTED"]
+    assert (begun([peer, old]), campaign.logins) == (0, ())
 
 
 async def test_concurrent_pulls_are_limited(nodes: Nodes) -> None:

@@ -26,6 +26,14 @@ def test_a_number_is_spread_over_the_zones(seed: int) -> None:
     assert len(set(names("5", seed=seed))) == 5
 
 
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_the_node_that_pulls_with_a_login_is_always_chosen(count: int) -> None:
+    chosen = choose(NODES, str(count), own_zone="z", rng=random.Random(1), first="z2")
+
+    assert "z2" in [one.name for one in chosen]
+    assert len({one.zone for one in chosen}) == count
+
+
 def test_a_number_above_the_cluster_size_selects_every_node() -> None:
     assert names("99") == names("all")
 

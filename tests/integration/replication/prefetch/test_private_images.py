@@ -1,0 +1,56 @@
+"""A copy's failures that the lab's alike and honest nodes cannot bring about."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from fakes.memory_store import MemoryStore
+from lab import images
+from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
+from spegel_gossip.interfaces.routing import NoHolderError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.replication.prefetch.private import CopyProgress, PrivateImages
+
+INDEX = images.index(1, ("amd64", "arm64"))
+AMD64 = INDEX.manifests[0]
+
+
+@pytest.mark.parametrize(
+    ("architecture", "sent", "problem", "said"),
+    [
+        ("arm64", AMD64.head, PullProblem.UNSUPPORTED, "no node has the image for linux/arm64.*--node"),
+        ("s390x", AMD64.head, PullProblem.UNSUPPORTED, "has no image for linux/s390x"),
+        ("amd64", INDEX.root.head, PullProblem.FAILED, "another manifest"),
+    ],
+    ids=["another platform than the first node", "a platform that the image lacks", "a wrong manifest"],
+)
+async def test_a_node_that_cannot_copy_says_why(autojump_clock, architecture, sent, problem, said):
+    held, rejected = {INDEX.root.digest: INDEX.root.head, AMD64.digest: sent}, []
+
+    async def read(digest, **_):
+        if (content := held.get(str(digest))) is None:
+            raise NoHolderError(digest)
+        return content, len(content)
+
+    async def nothing(*_):
+        pass
+
+    private = PrivateImages(
+        puller=None,
+        copies=SimpleNamespace(has_pulled=nothing),
+        content=MemoryStore(),
+        fetcher=SimpleNamespace(read=read),
+        platform=Platform("linux", architecture),
+        wall_clock=float,
+        is_paused=bool,
+        wait_for_peer=nothing,
+        prepare=nothing,
+        on_wrong_blob=rejected.append,
+    )
+
+    with pytest.raises(PullFailedError, match=said) as raised:
+        await private.copy(Reference.parse("r.io/app:v1"), Digest.parse(INDEX.root.digest), CopyProgress())
+
+    assert (raised.value.problem, bool(rejected)) == (problem, problem is PullProblem.FAILED)
