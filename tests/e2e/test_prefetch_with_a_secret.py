@@ -20,10 +20,11 @@ WRONG = ("lab", "a-wrong-password")
 
 
 @pytest.fixture
-def private_lab(running_lab):
-    running_lab.registry.start(is_private=True)
-    running_lab.nodes[0].wait_settled()
-    return running_lab
+def private_lab(lab):
+    lab.registry.start(is_private=True)
+    lab.start_nodes()
+    lab.nodes[0].wait_settled()
+    return lab
 
 
 @pytest.fixture
@@ -99,6 +100,7 @@ def test_a_wrong_login_fails_once_and_is_recorded_nowhere(private_lab, prefetch)
     assert base64.b64encode(":".join(WRONG).encode()) not in written
 
 
+@pytest.mark.matrix
 def test_each_matching_login_is_tried_on_the_node_that_was_asked(private_lab, prefetch):
     node, logins = private_lab.nodes[2], {"registry.lab/team": WRONG, "*.lab": LOGIN}
     reference = private_lab.registry.push(images.image(4), "team/second", "v1")
@@ -108,6 +110,21 @@ def test_each_matching_login_is_tried_on_the_node_that_was_asked(private_lab, pr
 
     assert (ended.returncode, list(results(ended))) == (0, [node.name])
     assert [one["problem"] for one in results(missing).values()] == ["unknown_image"]
+
+
+def test_an_image_that_a_node_had_before_keeps_its_name(private_lab, prefetch):
+    first, second, _ = private_lab.nodes
+    reference = private_lab.registry.push(images.image(9), "team/preloaded", "v1")
+    for node in (first, second):
+        node.containerd.pull(reference, local=True, arguments=["--user", ":".join(LOGIN)])
+
+    assert prefetch(first, reference).returncode == 0
+
+    held = [
+        (reference in one.containerd.images(), len(copies(one, "team/preloaded")))
+        for one in private_lab.nodes
+    ]
+    assert held == [(True, 0), (True, 0), (False, 1)]
 
 
 def test_a_copy_survives_a_restart_and_the_kubelet_can_remove_it(private_lab, prefetch):

@@ -37,12 +37,16 @@ from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import ContainerdService
 from spegel_gossip.stores.containerd.spare_label import PREFETCHED, is_prefetched, spare_name
 from spegel_gossip.stores.containerd.spares import CLEANUP_TIMEOUT, PREFETCH_LEASE, spare_labels, write_blob
-from spegel_gossip.stores.inventory import ImageRecord
 
 EVENT_TIMEOUT: Final = 2.0
 """Seconds to wait for the store's event about a pulled image, from which the cluster learns the tag."""
 
 EVENT_POLL_INTERVAL: Final = 0.01
+
+
+def _is_named(name: Reference, root: Digest, targets: dict[str, Digest]) -> bool:
+    """An image that was preloaded with `ctr` has only its tag."""
+    return root in (targets.get(str(name)), targets.get(str(pinned(name, root))))
 
 
 class PrefetchedImages:
@@ -64,7 +68,7 @@ class PrefetchedImages:
         self._may_be_pulled = trio.Event()
 
     async def has_pulled(self, name: Reference, root: Digest) -> bool:
-        return await self._record(pinned(name, root)) is not None
+        return _is_named(name, root, await self._targets())
 
     async def pull_unnamed(
         self,
@@ -73,26 +77,29 @@ class PrefetchedImages:
         describe: Callable[[Digest], Awaitable[Image]],
     ) -> Digest:
         async with self._lock:
-            before = {record.name for record in await self._link.call(ContainerdService.images)}
+            before = await self._targets()
             self._reported.clear()
             await pull()
             with trio.CancelScope(shield=True):
-                if (record := await self._record(name)) is None:
+                after = await self._targets()
+                if (root := after.get(str(name))) is None:
                     raise ContentStoreError(
                         "the image was removed right after its pull: check the disk space"
                     )
-                root = record.target.digest
-                if str(pinned(name, root)) not in before:
-                    await self._replace_names(name, root, describe, before)
+                if not _is_named(name, root, before):
+                    # CRI also names an image by its ID, which no other name can look like.
+                    ids = {
+                        one
+                        for one in after.keys() - before
+                        if after[one] == root and Digest.parse_or_none(one)
+                    }
+                    await self._replace_names(name, root, describe, ids)
         return root
 
     async def _replace_names(
-        self, name: Reference, root: Digest, describe: Callable[[Digest], Awaitable[Image]], before: set[str]
+        self, name: Reference, root: Digest, describe: Callable[[Digest], Awaitable[Image]], ids: set[str]
     ) -> None:
         """Swap the records that CRI has made for a placeholder. They go even if that fails."""
-        records = await self._link.call(ContainerdService.images)
-        # CRI also names an image by its ID, which no other name can look like.
-        ids = {one.name for one in records if one.target.digest == root and Digest.parse_or_none(one.name)}
         try:
             with trio.move_on_after(EVENT_TIMEOUT):
                 while name not in self._reported:  # noqa: ASYNC110 - it takes milliseconds
@@ -100,7 +107,7 @@ class PrefetchedImages:
             async with self._lease():
                 await self._create(await describe(root), {})  # The config protects a pull's snapshots.
         finally:
-            for one in {str(name), str(pinned(name, root))} | (ids - before):
+            for one in {str(name), str(pinned(name, root)), *ids}:
                 await self._link.call(partial(ContainerdService.delete_image, name=one))
 
     async def add(self, image: Image, read: ReadChunk) -> str:
@@ -163,8 +170,8 @@ class PrefetchedImages:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await self._link.call(delete)
 
-    async def _record(self, name: Reference) -> ImageRecord | None:
-        return await self._link.call(lambda service: service.image(str(name)))
+    async def _targets(self) -> dict[str, Digest]:
+        return {one.name: one.target.digest for one in await self._link.call(ContainerdService.images)}
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageRemoved):
