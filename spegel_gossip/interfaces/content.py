@@ -7,7 +7,7 @@ that a containerd outage is never mistaken for a miss.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
@@ -71,9 +71,6 @@ class PartialStatus:
     offset: int
     total: int
     """The blob's full size in bytes, or 0 if the size is not known yet."""
-
-    written_at: float | None = field(default=None, compare=False)
-    """The Unix time of the latest write, if the store can see the file."""
 
 
 @dataclass(frozen=True, slots=True)

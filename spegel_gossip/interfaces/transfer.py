@@ -87,9 +87,6 @@ class BlobStream(Protocol):
             RoutingError, SlotYieldedError: the caller must end its own response early.
         """
 
-    def sent(self, offset: int) -> None:
-        """Record that the caller has just written the blob up to `offset` to its client."""
-
     def blocked(self, *, is_blocked: bool) -> None:
         """Record that the caller has begun or ceased to wait for its client, which is not a peer's fault."""
 

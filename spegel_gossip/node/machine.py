@@ -13,7 +13,9 @@ from spegel_gossip.net.splice.file_copy import ThreadTime
 from spegel_gossip.net.wire.sockets import PeerSockets, open_peer_sockets
 from spegel_gossip.node.listeners import listen_for_status, reserve
 from spegel_gossip.stores.containerd.config import OpenChannel
+from spegel_gossip.swarm.contention import CpuDelay
 from spegel_gossip.swim.address import Address
+from spegel_gossip.transfer.cpu_delay import read_cpu_delay
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,5 +31,6 @@ class Machine:
     open_containerd_channel: OpenChannel | None = None
 
     wall_clock: Callable[[], float] = time.time
+    cpu_delay: Callable[[], CpuDelay | None] = read_cpu_delay
     thread_time: ThreadTime = field(default_factory=ThreadTime)
     rng: random.Random = field(default_factory=random.Random)

@@ -85,7 +85,7 @@ class PullPath:
         """Probe a registry, and mark the result if containerd may try other hosts."""
         result = await self.prober.probe(name, depth, skips_caches=skips_caches, on_progress=on_progress)
         # The first two never decide about an outage.
-        if skips_caches or depth is Depth.BLOB or result.outcome <= ProbeOutcome.INCONCLUSIVE:
+        if skips_caches or depth.is_blob or result.outcome <= ProbeOutcome.INCONCLUSIVE:
             return result
         knows_hosts = await run_in_thread(self.knows_hosts, name.registry, abandon_on_cancel=True)
         return result if knows_hosts else replace(result, has_unknown_hosts=True)

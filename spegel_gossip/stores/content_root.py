@@ -141,14 +141,13 @@ class ContentRoot:
         """Return the path of the file that a download in progress writes to."""
         return f"{self._ingests}/{ingest_id}/{INGEST_DATA}"
 
-    def ingest_progress(self, ingest_id: str) -> tuple[int, float]:
-        """Return the bytes that a download in progress has written, and the Unix time of its latest write.
+    def ingest_progress(self, ingest_id: str) -> int:
+        """Return the bytes that a download in progress has written.
 
         Raises:
             OSError: the file does not exist, or the disk failed.
         """
-        status = os.stat(self.ingest_data(ingest_id))  # noqa: PTH116 - creating a Path costs more
-        return status.st_size, status.st_mtime
+        return os.stat(self.ingest_data(ingest_id)).st_size  # noqa: PTH116 - creating a Path costs more
 
     def _ingest_file(self, ingest_id: str, name: str) -> str:
         try:

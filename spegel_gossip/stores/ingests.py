@@ -26,7 +26,6 @@ class IngestDirectory:
     digest: Digest
     total: int = 0
     offset: int = 0
-    written_at: float | None = None
     has_data: bool = False
     """Whether the download's data file has appeared. The file disappears again when the download ends."""
 
@@ -133,7 +132,7 @@ class Ingests:
             # The total is written after the ref, so the first scan may miss it.
             ingest.total = root.ingest_total(ingest_id)
         try:
-            ingest.offset, ingest.written_at = root.ingest_progress(ingest_id)
+            ingest.offset = root.ingest_progress(ingest_id)
             if not ingest.has_data and self._observer is not None:
                 self._observer.on_data_created(root, ingest)
             ingest.has_data = True
@@ -242,7 +241,7 @@ class Ingests:
         if committing is not None:
             self._inventory.set_partial(digest, PartialStatus(committing, committing))
         elif ingest is not None:
-            self._inventory.set_partial(digest, PartialStatus(ingest.offset, ingest.total, ingest.written_at))
+            self._inventory.set_partial(digest, PartialStatus(ingest.offset, ingest.total))
         else:
             self._inventory.set_partial(digest, None)
 

@@ -16,8 +16,9 @@ Terms used in this package:
 
 On every node:
 
-    node      one member's state machine, which connects the rest
-    messages  what members tell each other
+    contention  how much a node with busy CPUs stretches its deadlines and timeouts
+    node        one member's state machine, which connects the rest
+    messages    what members tell each other
 
 On a node that downloads a blob:
 
@@ -27,8 +28,8 @@ On a node that downloads a blob:
     slots     this node's leases, and containerd's download queue
     pulls     groups the requests into pulls, and reports them to their registry's owner
     pull      one pull's state machine, and `transitions`, its table
-    schedule  how long a pull can afford to wait
-    writes    how fast containerd stores what it is sent
+    estimate  how long a pull can still wait, and `schedule`, the arithmetic of its deadline
+    workload  the blobs that a pull needs
     bandwidth how fast this node's link is, and each source's
     history   the rates that registries have given the cluster
 

@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from spegel_gossip.swarm.history import CAP_TTL, HISTORY_TTL, LAP_SECONDS, MAX_REGISTRIES
+from spegel_gossip.swarm.history import HISTORY_TTL
+from spegel_gossip.swarm.messages import TICK_INTERVAL
 from spegel_gossip.swarm.pieces import MAX_PIECE
+from spegel_gossip.swarm.state import Fetch
 from spegel_gossip.util.bounded import BoundedTable
 
 SLOW_RATIO: Final = 3.0
@@ -22,9 +24,6 @@ SLOW_RATIO: Final = 3.0
 MIN_RUNS: Final = 3
 MAX_RUNS: Final = 8
 """A source's usual rate is the median of its latest runs."""
-
-SUSTAINED_SECONDS: Final = LAP_SECONDS / 2
-"""A download that ends sooner may not have reached the node's limit."""
 
 MAX_TIMED_SOURCES: Final = 256
 
@@ -37,8 +36,6 @@ class _TimedSource:
     """Only long runs count, because a rate limiter lets a short burst through."""
 
     timed_at: float = -math.inf
-    beaten_at: float = -math.inf
-    """When a trial last beat the source while its link was slow."""
 
 
 class Bandwidth:
@@ -46,7 +43,6 @@ class Bandwidth:
 
     def __init__(self) -> None:
         self._sources: BoundedTable[str, _TimedSource] = BoundedTable(MAX_TIMED_SOURCES)
-        self._sustained_at: BoundedTable[str, float] = BoundedTable(MAX_REGISTRIES)
 
     def run_timed(self, name: str, count: int, seconds: float, now: float) -> None:
         source = self._sources[name] = self._source(name, now)
@@ -54,24 +50,9 @@ class Bandwidth:
         source.usual = median(source.runs) if len(source.runs) >= MIN_RUNS else 0.0
         source.best, source.timed_at = max(source.best, rate * (count >= MAX_PIECE)), now
 
-    def lap_timed(self, registry: str, seconds: float, now: float) -> None:
-        if seconds >= SUSTAINED_SECONDS:
-            self._sustained_at[registry] = now
-
-    def beaten(self, names: Collection[str], now: float) -> None:
-        """Record that the registry was faster than these sources."""
-        for name in names:
-            if self.slow_rate([name], now):
-                self._sources[name].beaten_at = now
-
     def best(self, now: float) -> float:
         """Return the best rate of any link, which this node's own link can therefore carry."""
         return max((source.best for source in self._fresh(now)), default=0.0)
-
-    def is_tested(self, registry: str, now: float) -> bool:
-        """Return whether this node could have reached its limit, at this registry or with two peers."""
-        is_sustained = now < self._sustained_at.get(registry, -math.inf) + HISTORY_TTL
-        return is_sustained or sum(source.best > 0 for source in self._fresh(now)) > 1
 
     def slow_rate(self, names: Collection[str], now: float) -> float | None:
         """Return the usual rate of the fastest of some sources, if other links are far faster.
@@ -85,10 +66,17 @@ class Bandwidth:
         is_outdone = any(other.usual >= SLOW_RATIO * usual for other in self._fresh(now))
         return usual if is_outdone and self.best(now) >= SLOW_RATIO * best else None
 
-    def beaten_rate(self, names: Collection[str], now: float) -> float | None:
-        """Return `slow_rate` if a trial has also beaten each of the sources lately."""
-        were_beaten = all(now < self._source(name, now).beaten_at + CAP_TTL for name in names)
-        return self.slow_rate(names, now) if were_beaten else None
+    def unused_link(self, reading: Collection[Fetch], now: float) -> float | None:
+        """Return the rate of this node's link, if an entry point's own link holds a pull far below it.
+
+        Behind a slow registry, an entry point sends its pieces as fast as any peer, and is idle in between.
+        """
+        # An entry point has about as many readers as a reader has sources.
+        uplinks = [rate * len(one.sources) for one in reading if (rate := self.slow_rate(one.origins, now))]
+        flow = sum((one.offset - one.start) / max(TICK_INTERVAL, now - one.started_at) for one in reading)
+        uplink, link = max(uplinks, default=math.inf), self.best(now)
+        # A full uplink carries more than the flow, because it sends some pieces twice.
+        return link if uplink <= SLOW_RATIO * flow <= link and uplink <= link / 2 else None
 
     def _source(self, name: str, now: float) -> _TimedSource:
         source = self._sources.get(name)

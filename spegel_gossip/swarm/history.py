@@ -50,8 +50,7 @@ class Stopwatch:
         """`total` counts the bytes that all of this node's leases have written."""
         self._waited, self._lap_began = waited, (now, offset, total)
         self.rates: Rates | None = None
-        self.seconds = 0.0
-        """`rates` is the result of the latest lap, and `seconds` its duration."""
+        """The result of the latest lap."""
 
     def lap(self, now: float, *, offset: int, total: int, is_done: bool) -> Rates | None:
         """Return the rates of the lap that this write ends, if any. A short download is one lap."""
@@ -63,7 +62,7 @@ class Stopwatch:
             return None
         latency = self.rates.latency if self.rates else max(0.0, self._waited - seconds * STEP_BYTES / count)
         self.rates = Rates((total - began_total) / seconds, count / seconds, latency)
-        self._lap_began, self.seconds = (now, offset, total), seconds
+        self._lap_began = now, offset, total
         return self.rates
 
 

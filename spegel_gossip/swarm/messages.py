@@ -83,7 +83,7 @@ class Report(WireStruct, frozen=True, tag=40):
     """A number that differs between a node's concurrent requests, so that each gets another holder."""
 
     limit: Unsigned = 0
-    """The most bytes per second that a lease holder can download, or 0 if it does not know."""
+    """Reserved. Releases 0.8.0 and 0.9.0 send it."""
 
     reach_ms: Unsigned = 0
     """The round-trip time beyond which the reader prefers the registry to a peer, or 0 for no limit."""
@@ -125,7 +125,7 @@ class Deal(WireStruct, frozen=True, tag=41):
     """Release 0.4.0 sends a flag here."""
 
     wait_ms: Unsigned = 0
-    """A lower bound on the time until one of `origins` has the whole blob, computed from `Report.limit`."""
+    """Reserved, like `Report.limit`."""
 
     pause_ms: Unsigned = 0
     """How long the reader should send no routine report. See `pacing`."""
@@ -194,6 +194,9 @@ class PullReport(WireStruct, frozen=True, tag=43):
     largest: Unsigned = 0
     """The size of the pull's largest blob, which tells the images of one repository apart."""
 
+    ceiling: Unsigned = 0
+    """The pull's own contribution to `Estimate.ceiling`."""
+
 
 class Turn(WireStruct, frozen=True, tag=44):
     id: Unsigned
@@ -215,6 +218,9 @@ class Turn(WireStruct, frozen=True, tag=44):
 
     pause_ms: Unsigned = 0
     """As in a `Deal`."""
+
+    ceiling: Unsigned = 0
+    """The highest `PullReport.ceiling` among the image's pulls."""
 
 
 Message = Report | Deal | PullReport | Turn

@@ -13,6 +13,7 @@ from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.interfaces.routing import SITE_RADIUS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.messages import (
     MAX_NAMES,
     REPORT_INTERVAL,
@@ -50,7 +51,7 @@ class SwarmNode:
     """Coordinates this node's downloads, and those of the blobs that it owns on the ring.
 
     After each call, the driver sends `outbox`, acts on the requests in `changed`, and starts the work in
-    `region.searches` and `pulls.checks`.
+    `region.searches` and `pulls.checks`. Before each tick, it updates `contention`.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class SwarmNode:
         directory: Directory,
         rng: random.Random,
         *,
+        contention: Contention | None = None,
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
         distance: Callable[[str], float] = lambda _name: 0.0,
@@ -71,6 +73,7 @@ class SwarmNode:
         Args:
             directory: knows the members, the ring and the holders
             rng: picks message ids
+            contention: shared with the connections to peers, whose timeouts it stretches too
             can_yield: see `Slots`
             can_reach: returns False for a member to which connections have recently failed
             distance: returns the round-trip time to a member, in seconds
@@ -86,13 +89,14 @@ class SwarmNode:
         self._run_bytes: BoundedTable[str, int] = BoundedTable(MAX_BLOBS)
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
         self._progress_at = self._reported_at = self._opened_at = -math.inf
-        pacer = Pacer()
+        pacer, self.contention = Pacer(), contention or Contention()
         self.owner = Owner(directory, pacer, distance)
         self.slots = Slots(can_yield=can_yield)
         self.pulls = Pulls(
             directory.name,
             self._ids,
             pacer,
+            self.contention,
             choose_owner=lambda key, now: OwnerChoice(self._owners_of(key, now)),
             was_silent=self._was_silent,
             send=self._send,
@@ -226,10 +230,6 @@ class SwarmNode:
         """Record whether the response is waiting for containerd to read it."""
         fetch.is_blocked = is_blocked
 
-    def sent(self, fetch: Fetch, offset: int, now: float) -> None:
-        """Record the moment from which containerd can read the blob up to `offset`."""
-        fetch.sends.append((offset, now))
-
     def delivered(self, fetch: Fetch, offset: int) -> None:
         """Record that containerd has been sent the blob up to `offset`."""
         fetch.offset = offset
@@ -266,13 +266,11 @@ class SwarmNode:
 
     # The store.
 
-    def ingest_changed(self, digest: Digest, offset: int, now: float, *, age: float | None = None) -> None:
-        """Record how many bytes of a blob containerd has written, the last of them `age` seconds ago."""
+    def ingest_changed(self, digest: Digest, offset: int, now: float) -> None:
+        """Record how many bytes of a blob containerd has written."""
         if (supply := self.supplies.get(digest)) is not None:
             supply.stored = max(supply.stored, offset)
         if (fetch := self.fetches.get(digest) or self._committing.get(digest)) is not None:
-            if fetch.is_open and age is not None:
-                self.pulls.of(fetch).stored(fetch, offset, now - age)
             if offset > fetch.stored:
                 fetch.owner.progressed(now)
             fetch.stored = offset
@@ -348,7 +346,7 @@ class SwarmNode:
             self._review(fetch, now)
         if now >= self._reported_at + REPORT_INTERVAL:
             self._reported_at = now
-            self.owner.expire(now)
+            self.owner.expire(now, self.contention.multiplier)
             self._report_ingests(now)
 
     def _send(self, name: str, message: Message, now: float) -> None:
@@ -379,7 +377,7 @@ class SwarmNode:
         if owner.name and owner.must_decide and fetch.found is None:
             self._search(fetch, now, ttl=LOOKUP_TTL)
         elif owner.name:
-            owner.sent(now)
+            owner.sent(now, self.contention.multiplier)
             fetch.report_id = fetch.report_id or next(self._ids)
             self._tell(fetch, NodeRole.WAITING if fetch.is_small else NodeRole.READING, now)
         elif fetch.sources and self._reports:
@@ -418,7 +416,6 @@ class SwarmNode:
             must_decide=fetch.owner.must_decide,
             wants_pieces=fetch.wants_pieces,
             slot=fetch.slot,
-            limit=self.pulls.limit_of(fetch, now) if role is NodeRole.FETCHING else 0,
             reach_ms=math.ceil(fetch.reach * 1000) if fetch.reach < math.inf else 0,
             holders=tuple(map(name_hash, fetch.found or ())),
             is_impatient=fetch.is_impatient,
@@ -459,9 +456,6 @@ class SwarmNode:
             self._names(deal.holders), key=lambda name: (pull.has_failed(name), self._was_silent(name, now))
         )
         fetch.origins = tuple(self._names(deal.origins))
-        if pull.outpaces_origins(fetch, deal.wait_ms / 1000, now):
-            unusable |= dict.fromkeys(fetch.origins, Failure.FINAL)
-            fetch.failed |= unusable
         self._set_sources(fetch, sources, holders)
         # Without an entry point, the sources run dry. By the time a lease is offered, it is too late to wait.
         is_running_dry = pull.schedule.is_slipping and not (deal.origins or deal.holders)
@@ -516,19 +510,15 @@ class SwarmNode:
         if fetch.ending is not None or not fetch.remaining:
             return
         self._move_window(fetch)
-        pull, slots = self.pulls.of(fetch), self.slots
+        pull = self.pulls.of(fetch)
         fetch.is_impatient = pull.is_impatient
-        fetch.has_early_headers |= slots.needs_headers(fetch, now)
-        can_step_aside = not fetch.is_manifest and slots.can_step_aside(fetch)
-        is_full = self.pulls.is_full
-        blocks_trial = pull.trial is not None and is_full and slots.blocks(fetch, pull.trial.lease)
-        is_in_the_way = blocks_trial or slots.is_in_the_way(fetch, now, is_full=is_full)
-        must_fetch_itself = fetch.is_manifest and fetch.has_deal and slots.must_fetch_itself(fetch, now)
-        must_free_slot = (blocks_trial and not can_step_aside) or self._blocks_other_pull(fetch)
-        if pull.prefers_registry(fetch) or must_fetch_itself or must_free_slot:
+        fetch.has_early_headers |= self.slots.needs_headers(fetch, now)
+        trial = pull.trial.lease if pull.trial else None
+        ending = self.slots.ending_for(fetch, now, trial=trial, is_full=self.pulls.is_full)
+        if ending is Ending.REGISTRY or pull.prefers_registry(fetch) or self._blocks_other_pull(fetch):
             self._take_lease(fetch, now)
-        elif fetch.has_deal and can_step_aside and is_in_the_way:
-            self._finish(fetch, Ending.STEP_ASIDE)
+        elif ending is Ending.STEP_ASIDE:
+            self._finish(fetch, ending)
         elif pull.is_impatient and not fetch.wants_pieces:
             fetch.wants_pieces = True
             if fetch.is_small and len(fetch.sources) > 1:
@@ -546,7 +536,7 @@ class SwarmNode:
         pull = self.pulls.of(fetch)
         return (
             pull.fallback is Fallback.LAST_RESORT
-            and len(pull.fetches) >= pull.slots
+            and len(pull.workload.fetches) >= pull.workload.slots
             and pull.schedule.stalled_for >= SLACK
             and self._opened_at > fetch.started_at + QUEUE_TIMEOUT
         )

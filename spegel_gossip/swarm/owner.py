@@ -19,12 +19,7 @@ from msgspec.structs import replace
 from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.interfaces.routing import SITE_RADIUS
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.messages import (
-    MAX_DOWNLOADS_LISTED,
-    MAX_U64,
-    DownloadProgress,
-    SwarmState,
-)
+from spegel_gossip.routing.directory.messages import MAX_DOWNLOADS_LISTED, DownloadProgress, SwarmState
 from spegel_gossip.swarm.mesh import SOURCES, Mesh
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, NodeRole, Report, Verdict
 from spegel_gossip.swarm.pacing import Pacer
@@ -93,22 +88,15 @@ class Participant:
     def can_serve(self) -> bool:
         return self.role is NodeRole.HOLDING or self.report.can_serve
 
-    @property
-    def expires_at(self) -> float:
-        """When the owner forgets this node, unless it reports again.
+    def has_expired(self, now: float, multiplier: float) -> bool:
+        """Return whether the node has been silent for so long that the owner forgets it.
 
         A lease holder that has confirmed its lease and can serve bytes gets longer, because its readers
         decide how long they can wait.
         """
         has_readers = self.report.role is NodeRole.FETCHING and self.can_serve
-        return max(self.reported_at, self.paused_until) + (LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT)
-
-    @property
-    def wait_ms(self) -> int:
-        """A lower bound on the time until this lease holder has the whole blob, or 0 if unknown."""
-        report = self.report
-        is_known = self.role is NodeRole.FETCHING and report.limit
-        return min(MAX_U64, max(0, report.size - report.offset) * 1000 // report.limit) if is_known else 0
+        timeout = LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT
+        return now >= max(self.reported_at, self.paused_until) + timeout * multiplier
 
     def is_repeated_by(self, report: Report, now: float) -> bool:
         """Return whether a report was sent again while its deal, which has a pause, was under way."""
@@ -263,15 +251,18 @@ class Owner:
             rollout.put(self._holder(rollout, name, now))
             self._serve_unserved(rollout, now)
 
-    def expire(self, now: float) -> None:
-        """Forget the downloads that are no longer reported, and the blobs that have none."""
+    def expire(self, now: float, multiplier: float) -> None:
+        """Forget the downloads that are no longer reported, and the blobs that have none.
+
+        `multiplier` is that of `contention`.
+        """
         for rollout in list(self.rollouts.values()):
             for node in list(rollout.nodes.values()):
-                if node.role is not NodeRole.HOLDING and node.expires_at <= now:
+                if node.role is not NodeRole.HOLDING and node.has_expired(now, multiplier):
                     self._forget(rollout, node.name, "silent")
                 elif node.role is NodeRole.HOLDING and node.name not in self._directory.members:
                     rollout.remove(node.name)
-            if all(node.expires_at <= now for node in rollout.nodes.values()):
+            if all(node.has_expired(now, multiplier) for node in rollout.nodes.values()):
                 del self.rollouts[rollout.key]
 
     # Decisions.
@@ -352,13 +343,7 @@ class Owner:
                 node, reader
             )
 
-        origins = self._origins(rollout, reader, upstream.zone)
-        deal = Deal(
-            reader.report.id,
-            Verdict.READ,
-            origins=tuple(name_hash(node.name) for node in origins),
-            wait_ms=min((node.wait_ms for node in origins), default=0),
-        )
+        deal = Deal(reader.report.id, Verdict.READ, origins=self._origins(rollout, reader, upstream.zone))
         if upstream.report.is_queued:
             return replace(deal, is_queued=True)  # links would carry nothing yet
         names = self._own_copy(rollout, reader, upstream.zone)
@@ -376,10 +361,10 @@ class Owner:
                     one.name for one in rollout.holders[zone].values() if self._is_usable(one, reader)
                 )
 
-    def _origins(self, rollout: Rollout, reader: Participant, zone: Zone) -> list[Participant]:
+    def _origins(self, rollout: Rollout, reader: Participant, zone: Zone) -> tuple[int, ...]:
         usable = (node for node in rollout.entry_points[zone].values() if self._is_usable(node, reader))
-        origins = list(islice(usable, SOURCES + 1))
-        return origins if len(origins) <= SOURCES else []
+        origins = tuple(name_hash(node.name) for node in islice(usable, SOURCES + 1))
+        return origins if len(origins) <= SOURCES else ()
 
     def _own_copy(self, rollout: Rollout, reader: Participant, zone: Zone) -> list[str]:
         """Return a holder that serves this blob to no other reader, if there is one for every reader."""

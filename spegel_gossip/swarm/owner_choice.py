@@ -87,9 +87,10 @@ class OwnerChoice:
         if not self._unanswered and self.due_at < self.paused_until:
             self.due_at = min(self.paused_until, now + MAX_IDLE_PAUSE)
 
-    def sent(self, now: float) -> None:
+    def sent(self, now: float, multiplier: float = 1.0) -> None:
+        """Record a report. `multiplier` is that of `contention`."""
         self._unanswered += 1
-        self.due_at = now + self._resend_interval
+        self.due_at = now + self._resend_interval * multiplier
 
     def answered(self, now: float, *, pause_ms: int, interval: float | None = None) -> None:
         pause = min(pause_ms / 1000, MAX_PAUSE)

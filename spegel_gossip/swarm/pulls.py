@@ -5,18 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.bandwidth import Bandwidth
+from spegel_gossip.swarm.contention import Contention
+from spegel_gossip.swarm.estimate import PATIENCE, Conditions
 from spegel_gossip.swarm.history import History
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pacing import Pacer
-from spegel_gossip.swarm.pull import LAST_RESORT_PATIENCE, PATIENCE, Conditions, Pull
+from spegel_gossip.swarm.pieces import STEP_BYTES
+from spegel_gossip.swarm.pull import LAST_RESORT_PATIENCE, Pull
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Fallback, Fetch, Lease, Upstream
@@ -30,6 +33,15 @@ STARVED_INTERVAL: Final = 2 * TICK_INTERVAL
 
 FAILURE_MEMORY: Final = 600.0
 """Seconds for which a failed download is remembered: twice the kubelet's longest wait before a retry."""
+
+
+class BlobProbe(NamedTuple):
+    """A request to probe whether the registry would send a blob."""
+
+    pull: Pull
+    digest: Digest
+    is_timed: bool = False
+    """Whether to time the blob's first `STEP_BYTES` too. Unlike a trial, a probe can be cut short."""
 
 
 @dataclass(slots=True)
@@ -49,7 +61,7 @@ class _Entry:
         It then neither falls behind nor starts a trial, or the whole herd would leave for the registry.
         `OwnerChoice` bounds the wait.
         """
-        fetches = self.pull.fetches
+        fetches = self.pull.workload.fetches
         return self.is_in_herd and bool(fetches) and not any(fetch.has_deal for fetch in fetches)
 
 
@@ -61,6 +73,7 @@ class Pulls:
         name: str,
         ids: Iterator[int],
         pacer: Pacer,
+        contention: Contention,
         *,
         choose_owner: Callable[[PackedKey, float], OwnerChoice],
         was_silent: Callable[[str, float], bool],
@@ -71,12 +84,12 @@ class Pulls:
     ) -> None:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
-        self._pacer, self._on_decision = pacer, on_decision
+        self._pacer, self._contention, self._on_decision = pacer, contention, on_decision
         self.history = History(name_hash(name), on_history_changed)
         self.bandwidth = Bandwidth()
         self.active: dict[int, _Entry] = {}
-        self.checks: list[tuple[Pull, Digest]] = []
-        """The blobs whose registry the driver must probe. It passes each result to `checked`."""
+        self.checks: list[BlobProbe] = []
+        """The probes that the driver must send. It passes each result to `checked`."""
 
         self.is_stopping = False
         """Whether the node has left the cluster, so that no owner answers it."""
@@ -95,12 +108,12 @@ class Pulls:
 
     @property
     def slots(self) -> int:
-        return max((entry.pull.slots for entry in self.active.values()), default=DEFAULT_SLOTS)
+        return max((entry.pull.workload.slots for entry in self.active.values()), default=DEFAULT_SLOTS)
 
     @property
     def is_full(self) -> bool:
         """Whether requests to the mirror fill all of containerd's download slots."""
-        return sum(len(entry.pull.fetches) for entry in self.active.values()) >= self.slots
+        return sum(len(entry.pull.workload.fetches) for entry in self.active.values()) >= self.slots
 
     def of(self, fetch: Fetch) -> Pull:
         """Return the pull of an open request."""
@@ -109,7 +122,7 @@ class Pulls:
     def join(self, upstream: Upstream, now: float, *, is_manifest: bool) -> Pull:
         """Return the pull to which a new request belongs. A manifest after other blobs starts a new one."""
         pull = self._latest.get(upstream)
-        if pull is None or (is_manifest and pull.has_blobs):
+        if pull is None or (is_manifest and pull.workload.has_blobs):
             if not self.active:
                 self._ticked_at, self._lag = now, 0.0
             pull = Pull(
@@ -143,15 +156,9 @@ class Pulls:
         self._ingested += count
         rates = lease.written(offset, now, total=self._ingested)
         if entry := self.active.get(lease.fetch.pull_id):
-            if rates and lease.stopwatch and (registry := entry.pull.upstream.registry):
+            if rates and (registry := entry.pull.upstream.registry):
                 self.history.measured(registry, rates, now)
-                self.bandwidth.lap_timed(registry, lease.stopwatch.seconds, now)
             entry.pull.ingested(lease, count, now)
-
-    def limit_of(self, fetch: Fetch, now: float) -> int:
-        """Return the value for `Report.limit`."""
-        limit = entry.pull.limit(now) if (entry := self.active.get(fetch.pull_id)) else math.inf
-        return math.ceil(limit) if limit < math.inf else 0
 
     def lease_failed(self, lease: Lease, now: float) -> None:
         if entry := self.active.get(lease.fetch.pull_id):
@@ -168,10 +175,11 @@ class Pulls:
         """Find out, once for each pull, whether the registry could replace the sources that have failed."""
         if not (entry := self.active[fetch.pull_id]).was_probed:
             entry.was_probed = True
-            self.checks.append((entry.pull, fetch.digest))
+            self.checks.append(BlobProbe(entry.pull, fetch.digest))
 
-    def checked(self, pull: Pull, now: float, *, is_serving: bool) -> None:
-        pull.probed(now, self._take_lease, is_serving=is_serving)
+    def checked(self, pull: Pull, now: float, *, is_serving: bool, rate: float = math.inf) -> None:
+        """Record a probe's result. A timed one has a `rate`, which this node's busy CPUs may have lowered."""
+        pull.probed(now, self._take_lease, is_serving=is_serving, rate=rate * self._contention.multiplier)
 
     # Messages and time.
 
@@ -204,7 +212,9 @@ class Pulls:
             if self.is_starved:  # a probe would take a starved mirror longer than the whole slack
                 self.checked(pull, now, is_serving=True)
             else:
-                self.checks.append((pull, pull.wanted.digest))
+                # Behind a lease holder, a trial may only compete with it for one uplink.
+                is_timed = not pull.wanted.holders and pull.wanted.remaining >= STEP_BYTES
+                self.checks.append(BlobProbe(pull, pull.wanted.digest, is_timed))
 
     def tick(self, now: float, leases: list[Lease]) -> None:
         """Advance each pull. `leases` are this node's unfinished ones."""
@@ -212,7 +222,7 @@ class Pulls:
         self._lag = min(SLACK, max(-SLACK, self._lag + seconds - STARVED_INTERVAL))
         entries = {entry.pull: entry for entry in self.active.values()}
         leased = {pull: [lease for lease in leases if lease.fetch.pull_id == pull.id] for pull in entries}
-        downloads = {pull: min(pull.slots, len(pull.fetches) + len(leased[pull])) for pull in entries}
+        downloads = {pull: pull.workload.downloads(len(leased[pull])) for pull in entries}
         total = sum(downloads.values())
         for pull, entry in entries.items():
             if downloads[pull]:
@@ -220,7 +230,14 @@ class Pulls:
             if downloads[pull] or self.is_starved or pull.state not in {State.READING, State.LEFT}:
                 is_failing = now < self._failing_until.get(pull.upstream[:2], -math.inf)
                 share = max(1, downloads[pull]) / max(1, total)
-                node = Conditions(leased[pull], share, is_failing, self.is_stopping, self.is_starved)
+                node = Conditions(
+                    leased[pull],
+                    share,
+                    is_failing,
+                    self.is_stopping,
+                    self.is_starved,
+                    self._contention.multiplier,
+                )
                 pull.tick(now, 0.0 if entry.awaits_busy_owner else seconds, node)
             if pull.state is State.READING:
                 entry.owner.progressed(now)
@@ -236,10 +253,11 @@ class Pulls:
         """Report a pull to its registry's owner. If no owner responds, this node grants its own turns."""
         while entry.owner.is_silent or self._was_silent(entry.owner.name, now):
             entry.owner.advance()
-        entry.owner.sent(now)
+        entry.owner.sent(now, self._contention.multiplier)
         entry.has_news, report = False, pull.report(now)
         if pull.fallback is Fallback.WHEN_LATE and not report.measurements:
             # The owner may be as new as this node, but a holder has used the registry.
-            for source in {name for fetch in pull.fetches for name in fetch.holders[:1]} - {entry.owner.name}:
+            holders = {name for fetch in pull.workload.fetches for name in fetch.holders[:1]}
+            for source in holders - {entry.owner.name}:
                 self._send(source, PullReport(pull.id, report.registry, report.repository), now)
         self._send(entry.owner.name or self._name, report, now)

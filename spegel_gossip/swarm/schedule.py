@@ -3,9 +3,6 @@
 A pull has a deadline: `FACTOR` times what the registry would need for all of its blobs, plus `SLACK`. It is
 *late* when the registry could only just deliver the rest by then, and it is still falling behind. The
 schedule compares quantities, and never asks why a pull is slow.
-
-With no mirror, containerd would also have to unpack the layers. A download that takes no longer than that at
-most doubles the pull's time, so the deadline is never shorter than the unpacking.
 """
 
 from __future__ import annotations
@@ -25,12 +22,6 @@ SLACK: Final = BOUND / 2
 
 RESERVE: Final = 1 / 3
 """A margin on the registry's time for the remaining bytes, because a herd is slower than one download."""
-
-UNPACK_RATIO: Final = 4.0
-"""How many times longer containerd needs to unpack a layer than to store it, on the same CPUs and disk.
-
-Storing hashes and writes each byte once. Unpacking inflates it to about three, and does the same with those.
-"""
 
 SLIP_TIMEOUT: Final = SLACK / 2
 """Seconds that a pull may lose before it looks for better peers."""
@@ -65,13 +56,8 @@ class Work(NamedTuple):
     remaining: Collection[int]
     """The bytes of each blob that have not arrived yet."""
 
-    in_transit: int
-    """Bytes by which healthy peers can trail the registry."""
-
     round_trips: int
     slots: int
-    write_pace: float = 0.0
-    """The seconds that containerd needs to store a byte."""
 
 
 class Schedule:
@@ -101,15 +87,18 @@ class Schedule:
         """Record bytes and whole blobs, from any source."""
         self._received, self._completed = self._received + received, self._completed + completed
 
-    def advance(self, seconds: float, rates: Rates, *, requests: int, in_transit: int) -> None:
+    def advance(
+        self, seconds: float, rates: Rates, *, requests: int, in_transit: int, multiplier: float = 1.0
+    ) -> None:
         """Charge the `seconds` for which the pull has waited for its peers since the last call.
 
         Bytes that arrived without such a wait are charged what they would have taken with no mirror, as soon
-        as that is known. The deadline counts them too.
+        as that is known. The deadline counts them too. `in_transit` is the bytes by which healthy peers can
+        trail the registry. `multiplier` stretches the deadline, but no stall, which containerd times too.
         """
         rate = rates.for_requests(requests)
         worth = self._received / rate + self._completed * rates.latency / requests
-        self.waited += seconds
+        self.waited += (charged := seconds / multiplier)
         count, round_trips = self._unpriced
         if not seconds:
             count, round_trips = count + self._received, round_trips + self._completed / requests
@@ -122,8 +111,8 @@ class Schedule:
             self._since_stall, self.stalled_for = 0, 0.0
         self._received = self._completed = 0
         # Bytes arrive in bursts, so the bucket keeps the credit for one.
-        behind = max(self.behind + seconds - FACTOR * worth, -FACTOR * in_transit / rate - rates.latency)
-        self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for)
+        behind = max(self.behind + charged - FACTOR * worth, -FACTOR * in_transit / rate - rates.latency)
+        self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for / multiplier)
 
     def forgive(self) -> None:
         """Give a new source time to deliver. The deadline stays."""
@@ -136,9 +125,8 @@ class Schedule:
     def spare(self, work: Work, rates: Rates, *, reserve: float = RESERVE) -> float:
         """Return the seconds for which the pull can still wait without a byte."""
         download = rates.seconds_for(work.sizes, work.slots) + work.round_trips * rates.latency
-        unpacking = UNPACK_RATIO * work.write_pace * sum(work.sizes)
-        rest = max(rates.seconds_for(work.remaining, work.slots), work.write_pace * sum(work.remaining))
-        return max(FACTOR * download, unpacking) + SLACK - self.waited - rest * (1 + reserve)
+        rest = rates.seconds_for(work.remaining, work.slots)
+        return FACTOR * download + SLACK - self.waited - rest * (1 + reserve)
 
     def is_late(self, spare: float) -> bool:
         return self.behind >= SLACK and spare <= 0

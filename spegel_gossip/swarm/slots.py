@@ -13,7 +13,7 @@ import math
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.state import MAX_BLOBS, Fetch, Lease
+from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Fetch, Lease
 from spegel_gossip.util.bounded import BoundedTable
 
 DEFAULT_SLOTS: Final = 3
@@ -44,7 +44,21 @@ class Slots:
         """Record how the mirror has declined a download. It is likely to decline the next in the same way."""
         self._is_redirecting = is_redirected
 
-    def can_step_aside(self, fetch: Fetch) -> bool:
+    def ending_for(self, fetch: Fetch, now: float, *, trial: Lease | None, is_full: bool) -> Ending | None:
+        """Return how a request must end to free its slot, or None if it may keep it.
+
+        `trial` is that of the request's pull. `is_full` tells whether the mirror's requests fill all slots.
+        """
+        blocks_trial = trial is not None and is_full and self._blocks(fetch, trial)
+        if fetch.is_manifest:
+            must_end = blocks_trial or (fetch.has_deal and self._must_fetch_itself(fetch, now))
+            return Ending.REGISTRY if must_end else None
+        if not self._can_step_aside(fetch):
+            return Ending.REGISTRY if blocks_trial else None
+        must_end = fetch.has_deal and (blocks_trial or self._is_in_the_way(fetch, now, is_full=is_full))
+        return Ending.STEP_ASIDE if must_end else None
+
+    def _can_step_aside(self, fetch: Fetch) -> bool:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and (empty < MAX_EMPTY_RESPONSES or fetch.has_bytes)
 
@@ -60,23 +74,23 @@ class Slots:
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
         return self._can_yield and empty < MAX_EMPTY_RESPONSES + (fetch.start == 0)
 
-    def is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
+    def _is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
         """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
 
         If the mirror's requests fill all slots (`is_full`), a redirected lease has lost its own to an error.
         """
         overdue = (lease for lease in self.leases.values() if now >= lease.queued_at + QUEUE_TIMEOUT)
         queued = (lease for lease in overdue if is_full or not self._keeps_slot(lease))
-        return _waits_for_queue(fetch, now) or any(self.blocks(fetch, lease) for lease in queued)
+        return _waits_for_queue(fetch, now) or any(self._blocks(fetch, lease) for lease in queued)
 
-    def blocks(self, fetch: Fetch, lease: Lease) -> bool:
+    def _blocks(self, fetch: Fetch, lease: Lease) -> bool:
         """Return whether a request is ahead of a waiting lease in containerd's queue.
 
         A request that stepped aside after the lease was queued is behind it.
         """
         return lease.is_waiting and self._ended.get(fetch.digest, (-math.inf, 0))[0] < lease.queued_at
 
-    def must_fetch_itself(self, fetch: Fetch, now: float) -> bool:
+    def _must_fetch_itself(self, fetch: Fetch, now: float) -> bool:
         """Return whether to stop waiting for a manifest. A second copy costs less than a blocked slot."""
         is_waiting = any(lease.is_waiting for lease in self.leases.values())
         return not fetch.sources and (is_waiting or _waits_for_queue(fetch, now))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -15,7 +14,6 @@ from spegel_gossip.swarm.history import Stopwatch
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
 from spegel_gossip.swarm.schedule import Rates
-from spegel_gossip.swarm.writes import MAX_SENDS, Sends
 
 MAX_BLOBS: Final = 1_024
 """Capacity of each table by blob: a node's leases, its early ends, and the sizes in one pull."""
@@ -97,8 +95,6 @@ class Fetch:
 
     stored: int = 0
     """The number of bytes that containerd has written."""
-
-    sends: Sends = field(default_factory=lambda: deque(maxlen=MAX_SENDS))
 
     @property
     def is_open(self) -> bool:

@@ -36,6 +36,7 @@ class Reason(StrEnum):
     UNMEASURED = auto()
     RECOVERED = auto()
     TURN_GRANTED = auto()
+    PROBE_LOST = auto()
     TRIAL_STARTED = auto()
     REGISTRY_FAILED = auto()
     TRIAL_LOST = auto()
@@ -60,6 +61,7 @@ TRANSITIONS: Final = {
     Reason.UNMEASURED: Transition((_READING,), _ASKING, "the registry's rate was unknown"),
     Reason.RECOVERED: Transition((_ASKING, _PROBING), _READING, "the pull no longer needed a trial"),
     Reason.TURN_GRANTED: Transition((_ASKING,), _PROBING, "the registry's ring owner granted a turn"),
+    Reason.PROBE_LOST: Transition((_PROBING,), _READING, "a timed probe showed that a trial would lose"),
     Reason.TRIAL_STARTED: Transition((_PROBING,), _TRYING, "one blob went to the registry"),
     Reason.REGISTRY_FAILED: Transition((_PROBING, _TRYING), _READING, "the registry failed to send a blob"),
     Reason.TRIAL_LOST: Transition((_TRYING,), _READING, "the registry was less than twice as fast"),

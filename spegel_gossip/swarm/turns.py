@@ -54,6 +54,13 @@ class PullTurns:
                 entry.turns += 1
         if entry.turns:
             self._pulls[member, report.id] = entry
-        lost = min(sum(one.report.lost for one in entries if one.report.largest == report.largest), MAX_U64)
-        spent = min(sum(one.report.spent for one in entries), MAX_U64)
-        return Turn(report.id, known, entry.turns > report.trials, (), spent, lost, request=report.request)
+        herd = [one.report for one in entries if one.report.largest == report.largest]
+        return Turn(
+            report.id,
+            known,
+            is_granted=entry.turns > report.trials,
+            spent=min(sum(one.report.spent for one in entries), MAX_U64),
+            lost=min(sum(one.lost for one in herd), MAX_U64),
+            request=report.request,
+            ceiling=max((one.ceiling for one in herd), default=0),
+        )

@@ -88,9 +88,6 @@ class PeerDownload:
                 self._stream = HolderStream(self._wanted.digest, source, opened, self._sources, self._peers)
                 return self._stream
 
-    def sent(self, offset: int) -> None:
-        self._sources.sent(offset)
-
     def blocked(self, *, is_blocked: bool) -> None:
         self._sources.blocked(is_blocked=is_blocked)
 
@@ -102,7 +99,8 @@ class PeerDownload:
             metrics.IN_FLIGHT.labels("received").dec(self._has_begun)
 
     async def _request(self, offset: int, peer: Peer) -> BlobResponse:
-        wanted, time_limit = replace(self._wanted, start=offset), self._peers.config.first_byte_timeout
+        wanted = replace(self._wanted, start=offset)
+        time_limit = self._peers.stretched(self._peers.config.first_byte_timeout)
         try:
             return await open_blob(self._peers.client, peer, wanted, time_limit=time_limit)
         except InvalidRangeError as exc:
@@ -127,7 +125,6 @@ class HolderStream:
         self.peer, self.opened = peer, opened
         self.head = opened.response.head
         self.length = opened.stop - opened.start
-        self.stall_timeout = peers.config.stall_timeout
         self._digest, self._sources, self._peers = digest, sources, peers
         self._counted = 0
         self._since_piece = 0, 0.0
@@ -138,6 +135,10 @@ class HolderStream:
             peer, partial(self._interrupt, StopReason.REROUTED, "the download changed its sources")
         )
         self.on_received(len(self.head), waited=0.0)
+
+    @property
+    def stall_timeout(self) -> float:
+        return self._peers.stretched(self._peers.config.stall_timeout)
 
     @property
     def is_wanted(self) -> bool:
@@ -154,7 +155,7 @@ class HolderStream:
         self._sources.received(count)
         moved, seconds = self._since_piece
         self._since_piece = (0, 0.0) if moved + count >= MIN_PIECE else (moved + count, seconds + waited)
-        if self._since_piece[1] >= self._peers.config.slow_timeout:
+        if self._since_piece[1] >= self._peers.stretched(self._peers.config.slow_timeout):
             self._interrupt(StopReason.SLOW, "the peer sent the blob too slowly")
 
     def failure(self) -> HolderFailedError:

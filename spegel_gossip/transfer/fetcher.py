@@ -65,7 +65,11 @@ class PeerBlobFetcher:
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
         started_at, data, peers = trio.current_time(), b"", self._peers
         sources = await self._sources(digest, start=0, may_lease=may_lease, is_manifest=True)
-        ask = partial(manifest_from, digest, peers.client, time_limit=peers.config.first_byte_timeout)
+
+        async def ask(holder: Peer) -> bytes:
+            time_limit = peers.stretched(peers.config.first_byte_timeout)
+            return await manifest_from(digest, peers.client, holder, time_limit=time_limit)
+
         try:
             with metrics.HELD.track_inprogress():
                 holder, data = await first_response(sources, ask)

@@ -107,7 +107,7 @@ class PeerLink:
         if (self.state.is_asking or self._sock is None) and now >= self._heard_at + BATCH_TIMEOUT:
             with suppress(OSError):
                 self._wake_at(1)
-            if now >= self._heard_at + SILENCE_TIMEOUT:
+            if now >= self._heard_at + self._peers.stretched(SILENCE_TIMEOUT):
                 # Bytes that have arrived meanwhile get one more turn to lift the deadline.
                 self._scope.deadline = min(self._scope.deadline, now + BATCH_TIMEOUT)
 

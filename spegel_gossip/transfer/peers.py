@@ -12,6 +12,7 @@ from spegel_gossip.interfaces.routing import BlobRouter, Peer
 from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.transitions import Decision
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
@@ -41,6 +42,7 @@ class Peers:
         *,
         zone: str = "",
         downloads: Downloads | None = None,
+        contention: Contention | None = None,
     ) -> None:
         self.router = router
         self.client = client
@@ -50,8 +52,13 @@ class Peers:
         """When each peer last sent a byte, for any request."""
 
         self._downloads = downloads or Downloads()
+        self._contention = contention or Contention()
         self._zone = zone
         self._zones: set[str] = set()
+
+    def stretched(self, timeout: float) -> float:
+        """Return how long to wait for a peer, which is longer while this node's own CPUs are busy."""
+        return timeout * self._contention.multiplier
 
     def received(self, digest: Digest, peer: Peer, count: int, *, is_partial: bool = False) -> None:
         """Record bytes that a peer contributed to a blob."""
@@ -85,7 +92,7 @@ class Peers:
         """
         reason = failure.reason
         silence = trio.current_time() - self.heard_at.get(name, -math.inf)
-        if failure.is_silence and silence < self.config.first_byte_timeout:
+        if failure.is_silence and silence < self.stretched(self.config.first_byte_timeout):
             reason = StopReason.BUSY
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.debug if reason in _ROUTINE else log.info

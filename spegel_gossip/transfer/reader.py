@@ -93,9 +93,6 @@ class Reader:
     def received(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=True)
 
-    def sent(self, offset: int) -> None:
-        self._engine.sent(self._fetch, offset, trio.current_time())
-
     def blocked(self, *, is_blocked: bool) -> None:
         self._engine.blocked(self._fetch, is_blocked=is_blocked)
         if is_blocked:  # pieces are wanted before each wait, when the window has moved furthest

@@ -221,7 +221,7 @@ def early_end(response: PeerResponse, stall_timeout: float) -> HolderFailedError
     poll.register(response.socket.fileno(), select.POLLIN)
     if poll.poll(0):
         return HolderFailedError(StopReason.ENDED, "the peer closed the connection mid-transfer")
-    return HolderFailedError(StopReason.STALLED, f"the peer sent no data for {stall_timeout:g} s")
+    return HolderFailedError(StopReason.STALLED, f"the peer sent no data for {stall_timeout:.3g} s")
 
 
 async def send_request(
@@ -256,7 +256,7 @@ async def send_request(
         raise HolderFailedError(StopReason.UNREACHABLE, exc.reason, is_port_closed=is_closed) from exc
     except WireError as exc:
         raise HolderFailedError(StopReason.WRONG_ANSWER, exc.reason) from exc
-    raise HolderFailedError(StopReason.UNREACHABLE, f"the peer did not respond within {time_limit:g} s")
+    raise HolderFailedError(StopReason.UNREACHABLE, f"the peer did not respond within {time_limit:.3g} s")
 
 
 async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> None:

@@ -44,9 +44,6 @@ class HolderSearch:
     def received(self, count: int) -> None:  # noqa: ARG002
         self._give_up_at = math.inf
 
-    def sent(self, offset: int) -> None:
-        pass
-
     def blocked(self, *, is_blocked: bool) -> None:
         pass
 

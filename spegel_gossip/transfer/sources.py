@@ -35,9 +35,6 @@ class Sources(Protocol):
     def received(self, count: int) -> None:
         """Record bytes of the stream."""
 
-    def sent(self, offset: int) -> None:
-        """See `BlobStream.sent`."""
-
     def blocked(self, *, is_blocked: bool) -> None:
         """See `BlobStream.blocked`."""
 

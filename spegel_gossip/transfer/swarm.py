@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -27,8 +26,9 @@ from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.interfaces.routing import Peer, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm import messages
+from spegel_gossip.swarm.contention import CpuDelay
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.pull import Pull
+from spegel_gossip.swarm.pulls import BlobProbe
 from spegel_gossip.swarm.state import Fetch, Upstream
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.peers import Peers
@@ -39,8 +39,16 @@ from spegel_gossip.util.concurrency import Supervise, unsupervised
 T = TypeVar("T")
 
 
-async def _is_assumed_to_serve(_digest: Digest) -> bool:
-    return True
+class BlobAccess(NamedTuple):
+    """The result of a `BlobProbe`."""
+
+    is_serving: bool = True
+    rate: float = math.inf
+    """The most bytes per second that a download would get."""
+
+
+async def _assume_access(_probe: BlobProbe) -> BlobAccess:
+    return BlobAccess()
 
 
 class Swarm:
@@ -53,9 +61,9 @@ class Swarm:
         send: Callable[[str, bytes], None],
         upstream_of: Callable[[Digest], Upstream] = lambda _digest: Upstream(),
         layers_after: Callable[[Digest], dict[Digest, int]] = lambda _digest: {},
-        registry_serves: Callable[[Digest], Awaitable[bool]] = _is_assumed_to_serve,
+        probe_registry: Callable[[BlobProbe], Awaitable[BlobAccess]] = _assume_access,
         save_history: Callable[[], Awaitable[None]] = trio.sleep_forever,
-        wall_clock: Callable[[], float] = time.time,
+        cpu_delay: Callable[[], CpuDelay | None] = lambda: None,
     ) -> None:
         """Create the driver.
 
@@ -66,14 +74,14 @@ class Swarm:
             send: sends a routing message to a member
             upstream_of: returns where containerd would get a blob that it has requested
             layers_after: returns the sizes of the layers that containerd needs after that blob
-            registry_serves: probes whether the registry would send the blob
+            probe_registry: finds out whether the registry would send a blob, and how fast
             save_history: a task that runs as long as the driver
-            wall_clock: the clock that dates containerd's files
+            cpu_delay: returns how long the mirror has gone without a CPU
         """
         self.engine, self.peers = engine, peers
         self._store, self._send, self._save_history = store, send, save_history
-        self._upstream_of, self._registry_serves = upstream_of, registry_serves
-        self._layers_after, self._wall_clock = layers_after, wall_clock
+        self._upstream_of, self._probe_registry = upstream_of, probe_registry
+        self._layers_after, self._cpu_delay = layers_after, cpu_delay
         self._readers: dict[Fetch, Reader] = {}
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
@@ -94,7 +102,9 @@ class Swarm:
             task_status.started()
             while True:
                 if self.engine.is_idle and not self.uploads.by_blob:
+                    self.engine.contention.update(None, trio.current_time())
                     await self._wakeup.park()
+                    self.engine.contention.update(self._cpu_delay(), trio.current_time())
                 await trio.sleep(messages.TICK_INTERVAL)
                 self._tick(trio.current_time())
 
@@ -164,8 +174,7 @@ class Swarm:
         now = trio.current_time()
         match event:
             case PartialChanged(digest, status):
-                age = None if status.written_at is None else max(0.0, self._wall_clock() - status.written_at)
-                self.engine.ingest_changed(digest, status.offset, now, age=age)
+                self.engine.ingest_changed(digest, status.offset, now)
             case BlobAdded(digest):
                 self.engine.ingest_ended(digest, now, is_done=True)
                 self.peers.suspects.forget_senders(digest)
@@ -196,6 +205,7 @@ class Swarm:
             self._wakeup.unpark()
 
     def _tick(self, now: float) -> None:
+        self.engine.contention.update(self._cpu_delay(), now)
         self.engine.tick(now)
         self.engine.changed.update(dict.fromkeys(self._readers))
         self.flush()
@@ -213,10 +223,9 @@ class Swarm:
         self.engine.found(digest, (peer.name for peer in holders), trio.current_time())
         self.flush()
 
-    async def _check_registry(self, check: tuple[Pull, Digest]) -> None:
-        pull, digest = check
-        is_serving = await self._registry_serves(digest)
-        self.engine.pulls.checked(pull, trio.current_time(), is_serving=is_serving)
+    async def _check_registry(self, probe: BlobProbe) -> None:
+        is_serving, rate = await self._probe_registry(probe)
+        self.engine.pulls.checked(probe.pull, trio.current_time(), is_serving=is_serving, rate=rate)
         self.flush()
 
     def _export_metrics(self) -> None:

@@ -9,12 +9,14 @@ import heapq
 import itertools
 import math
 import select
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from unittest import mock
 
 import trio
 from greenlet import getcurrent, greenlet
 from trio._core import _run as scheduler
+
+from spegel_gossip.swarm.contention import CpuDelay
 
 PROCESS = contextvars.ContextVar("process", default=None)
 
@@ -115,6 +117,23 @@ class Process:
         self._period = 0
         self._used = 0.0
         self.is_restricted = cpu is not None
+        self._held_at = self._waited = 0.0
+
+    def delay(self):
+        """Return what the kernel would count. A limit's share of it is left out, as is a freeze."""
+        return CpuDelay(waiting=self._waited, throttled=0.0)
+
+    @contextmanager
+    def preempted(self):
+        """Give the CPU to other programs. The mirror waits for it from when one of its tasks could run."""
+        began_at = self._clock.now
+        self.freeze()
+        try:
+            yield
+        finally:
+            if self._held:
+                self._waited += self._clock.now - max(began_at, self._held_at)
+            self.thaw()
 
     def charge(self, seconds):
         if self._cpu is not None:
@@ -128,6 +147,8 @@ class Process:
             return True
         if not (self._held or self._freezes):
             self._clock.call_at((self._period + 1) * QUOTA_PERIOD, self._release)
+        if not self._held:
+            self._held_at = self._clock.now
         self._held.append(task)
         return False
 

@@ -72,7 +72,9 @@ class Run:
     needed_bytes: int = 0
     """The size of one copy of each blob that a pull began to download."""
     fetched: Counter = field(default_factory=Counter)
-    """The bytes of each `Layer` that the containerds got from registries and caches."""
+    """The bytes of each `Layer` that containerds and probes got from registries and caches."""
+    probed: Counter = field(default_factory=Counter)
+    """The probes' share of `fetched`."""
 
 
 def run(scenario, catalog, *, has_mirrors, patience=None):
@@ -144,7 +146,12 @@ class Cluster:
         started = set().union(*(node.puller.started for node in self.nodes))
         self.result.needed_bytes = sum(len(self.catalog.blobs[digest]) for digest in started)
         for layer, part in self.catalog.layers.items():
-            self.result.fetched[layer] = sum(node.puller.fetched[part["digest"]] for node in self.nodes)
+            probed = self.result.probed[layer] = sum(
+                one.probed[part["digest"]] for one in self._registries.values()
+            )
+            self.result.fetched[layer] = probed + sum(
+                node.puller.fetched[part["digest"]] for node in self.nodes
+            )
 
     def _set_up(self, stack):
         for number, settings in enumerate(self.scenario.registries, 1):
@@ -397,6 +404,7 @@ class SimulatedNode:
                 self.containerd, f"{self._cluster.directory}/certs.d"
             ),
             wall_clock=self._wall_clock,
+            cpu_delay=self.process.delay,
             thread_time=self._cluster.clock,
             rng=random.Random(self._rng.random()),
         )
@@ -411,7 +419,7 @@ class SimulatedNode:
     async def compete_for_cpu(self, time_slice):
         rng = random.Random(f"{self._cluster.scenario.seed} {self.number} busy")  # the same in both runs
         while True:
-            with self.fault("mirror hangs"), self.fault("containerd hangs"):
+            with self.process.preempted(), self.fault("containerd hangs"):
                 await trio.sleep(rng.uniform(0, BUSY_SLICES * time_slice))
             await trio.sleep(time_slice)
 

@@ -2,7 +2,7 @@
 
 A layer costs one copy for each region, or none if a node there holds it from the start. Each lasting fault
 may cost two more. A pause that the bound can absorb costs nothing, and neither do CPUs that are busy on all
-nodes, if unpacking takes most of the time.
+nodes.
 """
 
 import math
@@ -21,9 +21,6 @@ MIN_SIZE = MB
 MEASURING_SECONDS = 5
 RECOVERY_SECONDS = 10
 """For how long nodes avoid a peer that has failed."""
-
-BOUND_BY_UNPACKING = 3
-"""How many times longer than the download unpacking must take, so that a busy node can afford its peers."""
 
 DETOUR = 0.05
 """A peer is in another region if a round trip to it takes this much longer than one to the registry."""
@@ -62,7 +59,12 @@ class _Rollout:
         text = f"{image.name} costs {copies:.2f} copies, against a limit of {limit:.2f}"
         if copies <= limit:
             return
-        if self._is_in_doubt() and (copies - limit) * image.size <= TRIAL_BYTES:
+        if (
+            copies - sum(self._verdict.mirrored.probed[one] for one in set(image.layers)) / image.size
+            <= limit
+        ):
+            yield Finding(EXCEPTED_COST, "timed probes", text)
+        elif self._is_in_doubt() and (copies - limit) * image.size <= TRIAL_BYTES:
             yield Finding(EXCEPTED_COST, "finding out the registry's rate", text)
         elif copies <= limit + 1 and self._is_due_to_zones(judge, limit):
             yield Finding(EXCEPTED_COST, "zones share one uplink", text)
@@ -109,7 +111,7 @@ class _Rollout:
         if sum(one.duration for one in pauses) > self._affordable_pause():
             pauses = []
         busy = [one for one in self._faults if name_of(one, None).endswith("cpu busy")]
-        if len(busy) < len(scenario.nodes) or not all(map(self._is_bound_by_unpacking, scenario.nodes)):
+        if len(busy) < len(scenario.nodes):
             busy = []
         losses = {Corrupt: "corrupt copy", Remove: "removed copy", ChangeRate: "registry changes its rate"}
         return [
@@ -131,9 +133,6 @@ class _Rollout:
         return min(rates, default=math.inf) < min(
             self._registry_rate(), max(one.route or math.inf for one in nodes)
         )
-
-    def _is_bound_by_unpacking(self, node):
-        return BOUND_BY_UNPACKING * node.unpack <= min(self._registry_rate(), node.ingest)
 
     def _affordable_pause(self):
         """Return half of the least time that the largest layer takes from the registry."""

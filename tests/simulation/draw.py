@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from simulation.dice import Dice
 from simulation.mishaps import Mishaps
-from simulation.rollouts import BusyHerd, Rollout, SlowHolder, SlowLeaseHolder
+from simulation.rollouts import BusyHerd, Rollout, SlowHolder, SlowLeaseHolder, ThinUplink
 from simulation.scenario import Site
 
-RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 16: SlowLeaseHolder}
+RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 14: ThinUplink, 16: SlowLeaseHolder}
 """By the seed's remainder after division by 20."""
 
 SITES_CHANCE = 0.25

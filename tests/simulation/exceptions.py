@@ -15,6 +15,7 @@ HEADINGS = {
     "a fault that it escapes without mirrors": "A short delay exposes a pull to something else",
     "a pull that it escapes without mirrors": "A short delay exposes a pull to something else",
     "a retry without mirrors gets a newer image": "A short delay exposes a pull to something else",
+    "timed probes": "A late pull times the registry",
     "finding out the registry's rate": "The registry is unmeasured",
     "pulls leave for an unmeasured registry": "The registry is unmeasured",
     "a fault costs each zone a copy": "Zones cost extra copies",

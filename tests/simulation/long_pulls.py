@@ -261,3 +261,22 @@ HALVES = Image("registry.test/halves:v1", layers("halves", 50 * MB, 55 * MB), he
 two_layers_hide_the_rate_of_the_link = Scenario(
     (replace(FAST, up=10), *[FAST] * 4), (HALVES,), tuple(herd(HALVES, range(1, 5)))
 )
+busy_reader_leaves_a_slow_holder = measured(
+    [Node(up=2), Node(unpack=200)], HELD, NodeFault(4, 1, "cpu busy"), *herd(HELD, [1]), rate=200
+)
+idle_reader_leaves_a_busy_lease_holder = measured(
+    [Node(ingest=200), Node()], APP, *busy(1), *herd(APP, [0]), *herd(APP, [1], at=9), rate=200
+)
+THIN = Image("registry.test/thin:v1", layers("thin", *[2.5 * MB] * 3))
+thin_uplink = Scenario((Node(),) * 3, (THIN,), tuple(herd(THIN, range(3), at=0)), (Registry(rate=2),))
+thin_uplink_to_a_private_image = replace(  # probes have no login, so one layer is the trial
+    thin_uplink,
+    images=(replace(THIN, is_private=True),),
+    events=tuple(replace(one, has_login=True) for one in thin_uplink.events),
+)
+OTHER = Image("registry.test/other:v1", layers("other", *[10 * MB] * 3))
+SIXTEEN = Image("registry.test/sixteen:v1", layers("sixteen", 16 * MB))
+uplink_is_shared_with_another_pull = replace(
+    measured([Node()] * 4, SIXTEEN, *herd(OTHER, [3]), *herd(SIXTEEN, range(3), at=6), rate=20),
+    images=(*SAMPLES, OTHER, SIXTEEN),
+)

@@ -4,6 +4,7 @@ import hashlib
 import json
 import random
 import re
+from collections import Counter
 from dataclasses import dataclass, replace
 
 import trio
@@ -102,6 +103,8 @@ class RegistryModel:
         self._tags = {}
         self._contents = {}
         self._private = set()
+        self.probed = Counter()
+        """The bytes of each blob that mirrors have requested, even if they did not wait for all."""
         self.faults = {}
         """For each active `RegistryFault`: the host that it affects, or None for all."""
 
@@ -165,4 +168,7 @@ class RegistryModel:
         media_type = self._contents[repository][digest]["mediaType"]
         media_type = media_type if kind == "manifests" else "application/octet-stream"
         headers = {"content-type": media_type, "docker-content-digest": digest}
-        return Response(200, headers, self._catalog.blobs[digest]).for_range(request)
+        response = Response(200, headers, self._catalog.blobs[digest]).for_range(request)
+        if request.headers["user-agent"].endswith("(probe)"):
+            self.probed[digest] += len(response.body)
+        return response

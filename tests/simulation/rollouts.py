@@ -202,5 +202,27 @@ class SlowLeaseHolder(Dice):
         )
 
 
+class ThinUplink(Dice):
+    """A site's nodes share one slow link to a registry, which is unmeasured or also serves another pull."""
+
+    def scenario(self):
+        rate, count = self._pick(2, 2, 5, 20), self._pick(3, 3, 5)
+        size, shares = self._pick(15, 30) * min(rate, 5) * MBIT, self._pick([1], [1, 1, 1], [1, 5, 2, 2])
+        image = Image("registry.test/app:v1", layers("app", *(size * one / sum(shares) for one in shares)))
+        other = Image("registry.test/other:v1", layers("other", *[size] * self._pick(1, 3)))
+        before = [*measuring_pulls(), Pull(4.5, count, other.name)] * (rate == 20)
+        spread = self._pick(0.1, 2)
+        pulls = [Pull(round(5 + self._rng.uniform(0, spread), 2), one, image.name) for one in range(count)]
+        return Scenario(
+            (Node(**self._containerd()),) * (count + 1),
+            (*SAMPLES, other, image),
+            (*before, *pulls),
+            (Registry(rate=rate, latency=self._pick(0.01, 0.04), has_logins=self._chance(0.5)),),
+            can_redirect=self._chance(0.75),
+            age=2,
+            seed=self._seed,
+        )
+
+
 def _scaled(sizes, scale):
     return [size if size < MB else round(size * scale, -3) for size in sizes]

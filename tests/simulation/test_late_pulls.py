@@ -6,6 +6,7 @@ from simulation import late_pulls
 from simulation.oracle import judge
 from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, Scenario, layers
 from simulation.verdict import EXCEPTED
+from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.schedule import SLACK
 
 SITUATIONS = {name: value for name, value in vars(late_pulls).items() if isinstance(value, Scenario)}
@@ -16,7 +17,7 @@ def test_a_late_pull_goes_to_the_registry(name):
     verdict = judge(SITUATIONS[name])
     assert verdict.findings == []
     assert {one.circumstance for one in verdict.exceptions if one.rule == EXCEPTED} <= {"own mirror starved"}
-    assert verdict.copies <= 2.01
+    assert verdict.copies <= 2.01 + SAMPLE_BYTES / verdict.mirrored.needed_bytes  # and one timed probe
 
 
 def test_a_wait_behind_other_pulls_counts_against_the_deadline():

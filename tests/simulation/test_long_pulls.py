@@ -5,7 +5,7 @@ import pytest
 from simulation import long_pulls
 from simulation.oracle import judge
 from simulation.verdict import EXCEPTED
-from spegel_gossip.swarm.pull import PATIENCE
+from spegel_gossip.swarm.estimate import PATIENCE
 
 
 @pytest.mark.parametrize(
@@ -16,10 +16,10 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("own_disk_pauses", 0),
         ("own_disk_is_slow", 0),
         ("registry_pauses", 1),
-        ("registry_slows_down", 3),
+        ("registry_slows_down", 1.1),
         ("registry_was_slow_once", 1),
-        pytest.param("busy_readers", 2, marks=pytest.mark.slow),
-        ("busy_cold_herd", 3),
+        pytest.param("busy_readers", 0, marks=pytest.mark.slow),
+        ("busy_cold_herd", 1),
         ("lease_holder_pauses", 1),
         ("lease_holder_pauses_before_its_first_write", 1),
         ("lease_holder_is_lost", 1.2),
@@ -54,6 +54,11 @@ from spegel_gossip.swarm.pull import PATIENCE
         ("slow_node_leads_the_first_herd", 2),
         ("slow_registry_in_the_first_herd", 1),
         ("crossed_leases_queue_again", 1),
+        ("busy_reader_leaves_a_slow_holder", 1),
+        ("idle_reader_leaves_a_busy_lease_holder", 2),
+        ("thin_uplink", 1.15),
+        ("thin_uplink_to_a_private_image", 1.34),
+        ("uplink_is_shared_with_another_pull", 1.07),
     ],
 )
 def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):

@@ -35,6 +35,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     Progress,
     query_for,
 )
+from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES, time_sample
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.errors import InvalidManifestError
@@ -170,6 +171,7 @@ class _Exchange:
         self._progress = Progress.NONE
         self._response_seconds = 0.0
         self._status = 0
+        self._rate = math.inf
         self._is_block_page = False
         self._digest: Digest | None = None
         self.certificate_error: ssl.SSLCertVerificationError | None = None
@@ -200,6 +202,7 @@ class _Exchange:
             lookup_seconds=self._dialer.lookup_seconds,
             response_seconds=self._response_seconds,
             seconds=trio.current_time() - began_at,
+            rate=self._rate,
         )
 
     def _is_like_containerd(self) -> bool:
@@ -247,7 +250,7 @@ class _Exchange:
         if self._depth.is_check:
             if (status := (await self._call("GET", self._api_url(""))).status) == 200:
                 self._advance(Progress.RESPONDED)
-        elif self._depth is Depth.BLOB:
+        elif self._depth.is_blob:
             response = await self._authorized("GET", f"blobs/{self._name.digest}")
             status = response.status
             if status >= 400 and host_of(response.url) != host_of(self._endpoint.url):
@@ -321,8 +324,8 @@ class _Exchange:
         fixed = {"host": host_of(url)}
         if token:
             fixed["authorization"] = f"Bearer {token}"
-        if self._depth is Depth.BLOB and url != self._token_url:
-            fixed["range"] = "bytes=0-0"
+        if self._depth.is_blob and url != self._token_url:
+            fixed["range"] = f"bytes=0-{SAMPLE_BYTES - 1 if self._depth is Depth.SAMPLE else 0}"
         configured = self._endpoint.headers if _is_same_origin(url, self._endpoint.url) else ()
         defaults = [header for header in _HEADERS.items() if header[0] not in dict(configured)]
         headers = [*fixed.items(), *defaults, *(header for header in configured if header[0] not in fixed)]
@@ -335,10 +338,14 @@ class _Exchange:
         async with pool.stream(
             method, url, headers=self._headers(url, token), extensions={"trace": self._trace}
         ) as response:
-            async for chunk in response.aiter_stream():
-                body += chunk
-                if len(body) > MAX_MANIFEST_BYTES:
-                    break
+            if self._depth is Depth.SAMPLE and response.status == 206:
+                self._advance(Progress.RESPONDED)
+                self._rate = await time_sample(response.aiter_stream(), self._dialer.round_trip)
+            else:
+                async for chunk in response.aiter_stream():
+                    body += chunk
+                    if len(body) > MAX_MANIFEST_BYTES:
+                        break
         self._deadline.deadline = math.inf
         self._response_seconds = max(self._response_seconds, trio.current_time() - began_at)
         self._status = response.status

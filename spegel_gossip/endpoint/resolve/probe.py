@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
@@ -44,6 +45,13 @@ class Depth(Enum):
 
     BLOB = auto()
     """`GET` of the first byte of the blob with the name's digest."""
+
+    SAMPLE = auto()
+    """A timed `GET` of that blob's beginning. See `sample`."""
+
+    @property
+    def is_blob(self) -> bool:
+        return self in {Depth.BLOB, Depth.SAMPLE}
 
     @property
     def is_check(self) -> bool:
@@ -142,6 +150,9 @@ class ProbeResult:
 
     seconds: float = 0.0
     """The duration of all requests to the host."""
+
+    rate: float = math.inf
+    """The most bytes per second that a download would get, according to a sample."""
 
     @property
     def failures(self) -> tuple[ProbeResult, ...]:

@@ -24,7 +24,15 @@ from spegel_gossip.endpoint.resolve.decision import (
     effective_policy,
 )
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
-from spegel_gossip.endpoint.resolve.probe import Depth, EndpointsOf, Probe, ProbeOutcome, SecondOpinion
+from spegel_gossip.endpoint.resolve.probe import (
+    Depth,
+    EndpointsOf,
+    OnProgress,
+    Probe,
+    ProbeOutcome,
+    ProbeResult,
+    SecondOpinion,
+)
 from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
 from spegel_gossip.endpoint.resolve.report import RegistryReporter
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
@@ -361,13 +369,12 @@ class Resolver:
         """Return the name under which the runtime last requested a blob or manifest."""
         return self._requested_as.get(digest)
 
-    async def fails_blob(self, digest: Digest) -> bool:
-        """Return whether the registry responds to a probe of a requested blob with a server error."""
+    async def probe_blob(self, digest: Digest, depth: Depth, on_progress: OnProgress) -> ProbeResult | None:
+        """Probe the registry for a requested blob. Return None if its name may not be probed."""
         name = self._requested_as.get(digest)
         if name is None or not self._may_probe(name):
-            return False
-        result = await self._probe(name, Depth.BLOB)
-        return result.status >= 500
+            return None
+        return await self._probe(name, depth, on_progress=on_progress)
 
     def lacks_registry(self, digest: Digest) -> bool:
         """Return whether a requested blob or manifest belongs to a running pull that the cluster resolved.

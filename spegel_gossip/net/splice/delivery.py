@@ -140,8 +140,6 @@ class BodyWriter:
         self.on_blocked: Callable[..., None] = lambda **_: None
         """Called before and after each wait for the client, like `BlobStream.blocked`."""
 
-        self.on_sent: Callable[[], None] = lambda: None
-
         self.moved = 0
         self._permitted = 0
         self._throttle = throttle
@@ -198,7 +196,6 @@ class BodyWriter:
         self.moved += count
         if count:
             self.queue_limit = self._queues.renew(self._sock)
-            self.on_sent()
         self._progress_at = trio.current_time()
 
     async def wait_writable(self) -> None:

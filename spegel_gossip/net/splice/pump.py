@@ -255,7 +255,6 @@ class Pump:
 
     async def _send_stream(self, writer: BodyWriter, stream: BlobStream, offset: int, count: int) -> None:
         sent_before, writer.on_blocked = writer.moved, stream.blocked
-        writer.on_sent = lambda: stream.sent(offset + writer.moved - sent_before)
         while (moved := writer.moved - sent_before) < count:
             try:
                 segment = await stream.next_segment(offset + moved)

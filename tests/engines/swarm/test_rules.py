@@ -109,8 +109,7 @@ def ignore_zones(patch):
 
 
 def never_step_aside(patch):
-    patch.setattr(slots.Slots, "is_in_the_way", lambda *_, **__: False)
-    patch.setattr(slots.Slots, "must_fetch_itself", lambda *_: False)
+    patch.setattr(slots.Slots, "ending_for", lambda *_, **__: None)
 
 
 def never_be_late(patch):
@@ -120,7 +119,7 @@ def never_be_late(patch):
 
 def ignore_lost_bytes(patch):
     build = turns.Turn
-    patch.setattr(turns, "Turn", lambda *fields, **more: build(*fields[:5], **more))
+    patch.setattr(turns, "Turn", lambda *fields, **more: build(*fields, **more | {"lost": 0}))
 
 
 RULES = {

@@ -171,9 +171,6 @@ class ScriptedStream:
         self.nursery.start_soon(_feed, sending, given[script.head :], script.ending)
         return segment
 
-    def sent(self, offset: int) -> None:
-        pass
-
     def blocked(self, *, is_blocked: bool) -> None:
         pass
 

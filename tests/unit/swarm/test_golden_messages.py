@@ -54,6 +54,10 @@ MESSAGES = {
         "pull report": PullReport(1, "registry.test", "app", SOLO, 8, 9, True, request=12, largest=7_000),
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000),
     },
+    "0.10.0": {
+        "pull report": PullReport(1, "registry.test", "app", SOLO, 8, 9, True, largest=7_000, ceiling=6_000),
+        "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000, 6_000),
+    },
 }
 LATEST = {name: release for release in MESSAGES for name, message in MESSAGES[release].items() if message}
 

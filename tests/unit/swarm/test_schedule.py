@@ -2,21 +2,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spegel_gossip.swarm.schedule import BOUND, FACTOR, UNPACK_RATIO, Rates, Schedule, Work
+from spegel_gossip.swarm.schedule import BOUND, FACTOR, Rates, Schedule, Work
 
 RATES = Rates(total=1e6, per_blob=1e6)
 TICK = 0.1
 
 
-def run(size, pace, *, waits=TICK, write_pace=0.0):
+def run(size, pace, *, waits=TICK, multiplier=1):
     """Return the seconds and the bytes left when a pull ends or is late. `pace` is a share of `RATES`."""
     schedule, seconds, remaining = Schedule(), 0.0, size
     while remaining:
-        if schedule.is_late(schedule.spare(Work([size], [remaining], 0, 1, 3, write_pace), RATES)):
+        if schedule.is_late(schedule.spare(Work([size], [remaining], 1, 3), RATES)):
             break
         count = min(remaining, int(pace(seconds) * RATES.total * TICK))
         schedule.record(received=count)
-        schedule.advance(waits, RATES, requests=1, in_transit=0)
+        schedule.advance(waits, RATES, requests=1, in_transit=0, multiplier=multiplier)
         seconds, remaining = seconds + TICK, remaining - count
     return seconds, remaining
 
@@ -27,16 +27,9 @@ def test_a_pull_that_leaves_when_it_is_late_keeps_the_bound(size, pace):
     assert seconds + remaining / RATES.total <= FACTOR * size / RATES.total + BOUND
 
 
-@given(st.integers(1, 10_000_000), st.floats(0, 2), st.floats(0, 3e-6))
-def test_a_pull_that_waits_as_long_as_it_will_unpack_keeps_the_bound(size, pace, write_pace):
-    seconds, remaining = run(size, lambda _: pace, write_pace=write_pace)
-    per_byte, unpacking = max(1 / RATES.total, write_pace), UNPACK_RATIO * write_pace * size
-    assert seconds + remaining * per_byte + unpacking <= FACTOR * (size * per_byte + unpacking) + BOUND
-
-
-@pytest.mark.parametrize(("write_pace", "is_late"), [(0, True), (2e-6, False)])
-def test_a_slow_download_is_affordable_if_containerd_is_slow_too(write_pace, is_late):
-    _, remaining = run(10_000_000, lambda _: 0.2, write_pace=write_pace)
+@pytest.mark.parametrize(("multiplier", "is_late"), [(1, True), (3, False)])
+def test_a_slow_download_is_affordable_on_a_busy_node(multiplier, is_late):
+    _, remaining = run(10_000_000, lambda _: 0.2, multiplier=multiplier)
     assert bool(remaining) == is_late
 
 

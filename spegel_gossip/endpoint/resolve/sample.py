@@ -1,0 +1,37 @@
+"""Times the beginning of a blob, to tell whether a download from the registry would be slow.
+
+A short download is slower than a long one. The result therefore errs on the high side: it may show that the
+registry is slow, but never that it is fast.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterable
+from typing import Final
+
+import trio
+
+SAMPLE_BYTES: Final = 1 << 20
+SAMPLE_TIMEOUT: Final = 1.0
+"""A sample ends after this many bytes or seconds."""
+
+INITIAL_WINDOW: Final = 14_600
+"""The bytes that TCP sends in its first round trip. Slow start doubles them with each further one."""
+
+NOISE: Final = 0.05
+"""Seconds that the mirror's own work and a short queue may add to a sample."""
+
+
+async def time_sample(body: AsyncIterable[bytes], round_trip: float) -> float:
+    """Return the most bytes per second that a download would get, or infinity if the sample cannot tell."""
+    started_at, count = trio.current_time(), 0
+    with trio.move_on_after(SAMPLE_TIMEOUT):
+        async for chunk in body:
+            count += len(chunk)
+            if count > SAMPLE_BYTES:  # the server has ignored the end of the range
+                break
+    slow_start = round_trip * math.log2(1 + count / INITIAL_WINDOW)
+    seconds = trio.current_time() - started_at - slow_start - NOISE
+    # A response that stops within its first window shows a pause, and no rate.
+    return count / seconds if seconds > 0 and count > INITIAL_WINDOW else math.inf

@@ -1,0 +1,51 @@
+"""A node that is slow itself must not blame its peers: the swarm's version of Lifeguard's local health.
+
+On a node whose CPUs are busy, the mirror spends most of its time waiting for one. containerd waits too, so a
+pull would be slow with no mirror as well. The multiplier stretches the pull's deadline and the timeouts for
+peers, so that this time does not count.
+
+A CPU limit holds back only the mirror, while containerd runs freely. The time that it takes does count.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+MAX_MULTIPLIER: Final = 8.0
+"""As in Lifeguard. Even the busiest node thus leaves a slow peer in the end."""
+
+AVERAGE_INTERVAL: Final = 1.0
+"""The time constant of the moving average, in seconds."""
+
+
+class CpuDelay(NamedTuple):
+    """The seconds that the mirror has lost so far."""
+
+    waiting: float
+    """Its event loop could have run, but had no CPU."""
+
+    throttled: float
+    """It had used up its CPU limit. Depending on the kernel, `waiting` includes this time."""
+
+
+class Contention:
+    def __init__(self) -> None:
+        self.multiplier = 1.0
+        """How many seconds pass for each one that the mirror does not spend waiting for a busy CPU."""
+
+        self._latest: tuple[float, CpuDelay] | None = None
+        self._elapsed = self._lost = 0.0
+
+    def update(self, delay: CpuDelay | None, now: float) -> None:
+        """Record a reading. None means that there is none, and resets the multiplier."""
+        latest, self._latest = self._latest, None if delay is None else (now, delay)
+        if delay is None or latest is None:
+            self.multiplier, self._elapsed, self._lost = 1.0, 0.0, 0.0
+            return
+        at, earlier = latest
+        lost = delay.waiting - earlier.waiting - max(0.0, delay.throttled - earlier.throttled)
+        decay = math.exp((at - now) / AVERAGE_INTERVAL)
+        self._elapsed, self._lost = decay * self._elapsed + now - at, decay * self._lost + lost
+        share = max(0.0, self._lost / self._elapsed) if self._elapsed else 0.0
+        self.multiplier = 1 / max(1 - share, 1 / MAX_MULTIPLIER)

@@ -1,0 +1,50 @@
+"""Reads from the kernel how long the mirror has waited for a CPU, and how long its limit has throttled it."""
+
+from __future__ import annotations
+
+import os
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from spegel_gossip.swarm.contention import CpuDelay
+
+MAX_FILE_BYTES: Final = 4_096
+
+_THROTTLED_UNITS: Final = {"throttled_usec": 1e-6, "throttled_time": 1e-9}
+"""The counters of cgroup v2 and v1, and their units in seconds."""
+
+
+def read_cpu_delay(proc: str = "/proc/thread-self", cgroups: str = "/sys/fs/cgroup") -> CpuDelay | None:
+    """Return the calling thread's delays, or None if the kernel does not show both."""
+    try:
+        waiting = int(_read(f"{proc}/schedstat").split()[1]) / 1e9
+        words = _read(_statistics_file(_read(f"{proc}/cgroup"), cgroups)).split()
+        counters = dict(zip(words[::2], words[1::2], strict=True))
+        # A cgroup without the CPU controller has neither the counter nor a limit.
+        throttled = sum(int(counters.get(name, 0)) * unit for name, unit in _THROTTLED_UNITS.items())
+    except (OSError, ValueError, LookupError):
+        return None
+    return CpuDelay(waiting, throttled)
+
+
+@lru_cache(1)
+def _statistics_file(memberships: str, cgroups: str) -> str:
+    """Return the file with the CPU statistics of the cgroup that `memberships` names."""
+    lines = (line.split(":", 2) for line in memberships.splitlines())
+    paths = {controller: path for _, controllers, path in lines for controller in controllers.split(",")}
+    mount, path = (Path(cgroups, "cpu"), paths["cpu"]) if "cpu" in paths else (Path(cgroups), paths[""])
+    group = mount / path.lstrip("/")
+    if not group.is_dir():  # a container's mount may begin at its own cgroup
+        group = mount
+    # From Linux 6.6, the first file also counts the limits of the cgroup's ancestors.
+    local = group / "cpu.stat.local"
+    return str(local if local.exists() else group / "cpu.stat")
+
+
+def _read(path: str) -> str:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.fsdecode(os.read(descriptor, MAX_FILE_BYTES))
+    finally:
+        os.close(descriptor)
