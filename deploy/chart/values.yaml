@@ -85,7 +85,7 @@ spegelGossip:
   mirroredRegistries: []
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
-  # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|registry|cluster. The first match
+  # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|login|registry|cluster. The first match
   # wins (docs/tasks/policies.md).
   resolvePolicies: []
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.

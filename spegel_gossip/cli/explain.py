@@ -12,6 +12,7 @@ from spegel_gossip.cli.inspect import admin_options, key_argument
 from spegel_gossip.cli.output import human_seconds, print_json, print_line
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import (
+    DecisionShape,
     ExplainedHolderShape,
     ExplainedOwnerShape,
     ExplainedPartShape,
@@ -46,6 +47,10 @@ def explain(image: str, as_json: bool, socket: Path) -> None:
     if "tag" in response:
         print_line()
         _print_tag(response["tag"])
+    elif "inputs" in response.get("resolution", ()):
+        print_line()
+        print_line(f"name {response['image']}")
+        _print_resolution(response["resolution"])
     for part in response["parts"]:
         print_line()
         _print_part(
@@ -123,12 +128,19 @@ def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
         print_line(f"  nodes waiting for a download source: {part['waiting']}")
 
 
-def _print_tag(tag: ExplainedTagShape) -> None:
-    decision = tag["decision"]
-    print_line(f"tag {tag['name']} -> {tag['digest'] or 'unknown'}")
+def _print_resolution(decision: DecisionShape) -> None:
     print_line(f"  from {decision['source']}: {decision['why']}")
     if decision.get("remedy"):
         print_line(f"  {decision['remedy']}")
+    elif decision.get("unknown_login"):
+        print_line("  no outage cover: the policy `login` knows no pull secret that has pulled this image")
+    if inputs := decision.get("inputs"):
+        print_line(f"  decided by {'; '.join(f'{name}: {value}' for name, value in inputs.items())}")
+
+
+def _print_tag(tag: ExplainedTagShape) -> None:
+    print_line(f"tag {tag['name']} -> {tag['digest'] or 'unknown'}")
+    _print_resolution(tag["decision"])
     print_line(
         f"  ring owners that track the tag: {', '.join(_owner(owner) for owner in tag['owners']) or 'none'}"
     )

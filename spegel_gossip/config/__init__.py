@@ -365,7 +365,8 @@ class NodeConfig:
         "REGEX=POLICY",
         "Choose whether the registry or the cluster resolves image names that match REGEX. With POLICY "
         "`fallback`, the cluster resolves them only during a registry outage, under a rate limit on a public "
-        "repository, and for imported or retagged images. With `registry`, the cluster never resolves them. "
+        "repository, and for imported or retagged images. With `login`, it also requires a pull secret with "
+        "which the registry has already served the image. With `registry`, the cluster never resolves them. "
         "With `cluster`, the cluster resolves the images that it holds, without checking credentials. The "
         "first matching rule applies.",
         default=ResolvePolicies(),

@@ -28,7 +28,7 @@ from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import MAX_CONCURRENT_LOOKUPS
 from spegel_gossip.endpoint.manifests import Tags
 from spegel_gossip.endpoint.resolve.candidates import Candidate
-from spegel_gossip.endpoint.resolve.decision import RegistryState
+from spegel_gossip.endpoint.resolve.decision import UNKNOWN_LOGIN, covers_outages
 from spegel_gossip.endpoint.responses import TagPolicyError
 from spegel_gossip.endpoint.rules import ExcludedError, check_name
 from spegel_gossip.errors import ConfigError, SpegelGossipError
@@ -50,6 +50,7 @@ MAX_PARTS: Final = 256
 MAX_PLATFORMS: Final = 4
 """Maximum number of platforms listed for a multi-platform image that does not support this machine."""
 
+_USE_KNOWN_LOGIN: Final = "use a pull secret with which the image has been pulled, or wait for the registry"
 _ALLOW_TAG: Final = "set a --tag-policy that lets the cluster resolve this tag"
 
 
@@ -183,9 +184,8 @@ class Explainer:
                 decision["remedy"] = _ALLOW_TAG
             elif known is None and report.digest is None:
                 decision = self._not_found(NoHolderError(name), report)
-                registry = self._parts.resolver.upstreams.last_assessment(reference)
-                if registry.state is RegistryState.DOWN:
-                    decision["why"] += f", and the registry is down ({registry.detail})"
+                if (error := self._parts.resolver.report.outage_of(reference)) is not None:
+                    decision["why"] += f", and the registry is down ({error})"
             return decision, known
         policy, now = self._parts.config.tag_policies.policy_of(name), self._parts.clock.now()
         try:
@@ -203,12 +203,19 @@ class Explainer:
         return self._parts.config.store is Store.CONTAINERD
 
     async def _resolve(self, name: Reference) -> tuple[DecisionShape, Candidate | None]:
-        candidate, is_served, why = await self._parts.resolver.preview(name)
+        preview = await self._parts.resolver.preview(name)
+        candidate, situation, verdict = preview.candidate, preview.situation, preview.verdict
+        decision = from_registry(verdict.why)
         if candidate is None:
-            return from_registry(why), None
-        holder = "local" if candidate.digest in self._parts.store.blobs() else "peer"
-        decision: DecisionShape = {"source": holder if is_served else "upstream", "members": [], "why": why}
-        if not is_served and self._parts.resolver.covers_outages_of(name):
+            return decision, None
+        decision["inputs"] = situation.describe()
+        if verdict.action.is_served:
+            decision["source"] = "local" if candidate.digest in self._parts.store.blobs() else "peer"
+        elif situation.has_grant is False:
+            decision["unknown_login"] = True
+            if preview.was_refused:
+                decision |= {"why": UNKNOWN_LOGIN, "remedy": _USE_KNOWN_LOGIN}
+        elif covers_outages(situation.policy):
             decision["outage_cover"] = True
         return decision, candidate
 

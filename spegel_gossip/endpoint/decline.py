@@ -115,7 +115,7 @@ class Decliner:
     def __init__(
         self,
         next_host: NextHost,
-        is_slow_to_fail: Callable[[str], bool],
+        is_slow_to_fail: Callable[[Reference], bool],
         store: ContentStore,
         *,
         download_slots: Callable[[], int] = lambda: DEFAULT_SLOTS,
@@ -178,7 +178,7 @@ class Decliner:
             return _bad_gateway(miss) if url is None else _redirect(miss, url)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")
-        if self._is_slow_to_fail(name.registry):
+        if self._is_slow_to_fail(name):
             return _failed_request(miss, name, "is temporarily unavailable (timeout)")
         if isinstance(request, BlobRequest) or (url := await self._next_url(name, exchange.request)) is None:
             return _failed_request(miss, name)

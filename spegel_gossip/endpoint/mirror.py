@@ -82,11 +82,12 @@ class Mirror:
         range_header: str | None,
         client: Client,
         may_hang: bool,
+        login: str | None = None,
     ) -> RegistryResponse:
         """Return the response to a request. The caller sends it and closes its body.
 
         The If-Range header is ignored, because a blob's content never changes. `may_hang` is whether the
-        client would wait forever for a silent registry.
+        client would wait forever for a silent registry. `login` is from `Logins`.
 
         Raises:
             SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
@@ -118,13 +119,19 @@ class Mirror:
             manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
         else:
             manifest, why = await self._manifest_for_runtime(
-                request, resolver, is_head=is_head, may_hang=may_hang
+                request, resolver, is_head=is_head, may_hang=may_hang, login=login
             )
         self._record_references(request, (manifest.digest, *manifest.children))
         return _manifest_response(manifest).with_decision(why)
 
     async def _manifest_for_runtime(
-        self, request: ManifestRequest, resolver: Resolver, *, is_head: bool, may_hang: bool
+        self,
+        request: ManifestRequest,
+        resolver: Resolver,
+        *,
+        is_head: bool,
+        may_hang: bool,
+        login: str | None,
     ) -> tuple[VerifiedManifest, str]:
         """Return the manifest that a container runtime requested, and a short reason for serving it.
 
@@ -133,10 +140,10 @@ class Mirror:
         """
         name = request.name
         if name.digest is not None and not is_head:
-            manifest = await resolver.fetch_manifest(name, name.digest, self._manifests)
+            manifest = await resolver.fetch_manifest(name, name.digest, self._manifests, login=login)
             return manifest, _BY_DIGEST[manifest.outcome]
         try:
-            return await resolver.resolve(name, self._manifests, may_hang=may_hang)
+            return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
         except DeferredToRegistryError as deferred:
             # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
             self._record_references(request, () if deferred.known is None else (deferred.known,))

@@ -21,6 +21,7 @@ from spegel_gossip.endpoint.clients import (
 )
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
+from spegel_gossip.endpoint.logins import TOKEN_PATH, Logins, is_download
 from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.pause import PauseGate
 from spegel_gossip.endpoint.resolve.resolver import Resolver
@@ -122,6 +123,9 @@ class RegistryServer:
         self._pump = pump
         self._gate = PauseGate(is_paused)
         self._is_mirror = resolver is not None
+        self._logins = Logins(
+            lambda name: resolver is not None and resolver.checks_login(name) and not is_paused()
+        )
         self._decliner = decliner
         self._default_registry = config.default_registry
         self._tags_of = tags_of
@@ -145,6 +149,9 @@ class RegistryServer:
         client = identify(user_agent_of(request))
         if method != "other" and request.path in PROBE_PATHS:
             await respond_to_probe(exchange, self._health)
+            return
+        if self._is_mirror and request.path == TOKEN_PATH:
+            await self._logins.issue_token(exchange)
             return
         response = None
         with exchange.cancel_on_disconnect():
@@ -199,6 +206,7 @@ class RegistryServer:
 
     async def _respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
         """Return the response to any request. An unexpected exception is logged and becomes a 500."""
+        exchange.request, token = self._logins.take_token(exchange.request)
         request, kind, decliner = exchange.request, Kind.OTHER, self._decliner
         containerd = ContainerdRelease.of(user_agent_of(request))
         parsed: DistributionRequest | None = None
@@ -221,7 +229,10 @@ class RegistryServer:
                     return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)
                 if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):
                     return response
-            return await self._look_up(parsed, request, client, containerd, until_sent)
+                if containerd and token is None and (response := self._logins.challenge(parsed, request)):
+                    return response
+            login = self._logins.login_of(token) if request.method == "HEAD" or is_download(request) else None
+            return await self._look_up(parsed, request, client, containerd, until_sent, login=login)
         except Exception as exc:
             response = error_response(exc, kind)
             if response.status == 500:
@@ -238,6 +249,8 @@ class RegistryServer:
         client: Client,
         containerd: ContainerdRelease | None,
         until_sent: ExitStack,
+        *,
+        login: str | None,
     ) -> RegistryResponse:
         """Prepare for the request, and return the content. A miss raises an exception."""
         is_head = request.method == "HEAD"
@@ -257,6 +270,7 @@ class RegistryServer:
             may_hang=containerd is not None and not containerd.has_response_timeout,
             range_header=request.headers.get("range"),
             client=client,
+            login=login,
         )
         self._gate.served(parsed, client, is_head=is_head)
         return response

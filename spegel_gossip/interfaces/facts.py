@@ -74,6 +74,9 @@ class FactKind(StrEnum):
     PRIVATE = "private"
     """The upstream registry denied anonymous access to this repository."""
 
+    GRANTED = "granted"
+    """The registry has served an image for the login that is hashed in the subject, or for some login."""
+
     REACHED = "reached"
     """The upstream registry, or a pull-through cache in front of it, responded to a health probe."""
 
@@ -117,7 +120,7 @@ _REBUILT: Final = frozenset({
 
 _SHARED: Final = frozenset({
     FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.LISTED, FactKind.UNLISTED, FactKind.PUBLIC,
-    FactKind.PRIVATE, FactKind.PROGRESS, FactKind.SERVER_REACHED,
+    FactKind.PRIVATE, FactKind.PROGRESS, FactKind.SERVER_REACHED, FactKind.GRANTED,
 })  # fmt: skip
 """The kinds that nodes copy from each other. Only a higher version can correct a copy, not a withdrawal.
 
@@ -134,7 +137,7 @@ def is_shared_topic(topic: str) -> bool:
 class FactKey:
     kind: FactKind
     subject: str
-    """The topic, followed by ` at URL` if only one of the registry's hosts has shown the fact."""
+    """The topic, followed by ` at ` and a host's URL or a login's hash if the fact concerns only that."""
 
     platform: str = ""
     """The `os/architecture` that the entry applies to, or empty for all platforms."""

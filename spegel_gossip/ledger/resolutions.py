@@ -57,6 +57,12 @@ class DeferredPull:
     is_watched: bool = True
     """Whether the client requests from the mirror every manifest that it downloads."""
 
+    login: str | None = None
+    """Stands for the pull's login, where the mirror sees that."""
+
+    lacks_grant: bool = False
+    """Whether the cluster would have resolved the name for another login."""
+
     is_registry_down: bool = False
     could_connect: bool = True
 
@@ -82,6 +88,10 @@ class DeferredPull:
     def is_resolved(self) -> bool:
         """Whether the registry seems to have returned a digest for this pull."""
         return bool(self.fetched - self.accounted_for)
+
+    def has_failed(self, now_ms: int) -> bool:
+        """Return whether the pull is unresolved, and old enough for the kubelet to retry it."""
+        return not self.is_resolved and now_ms - self.resolved_at_ms >= RETRY_AFTER * 1000
 
     def may_have_stored(self, digest: Digest, stored_at_ms: int) -> bool:
         age_ms = stored_at_ms - self.resolved_at_ms
@@ -112,6 +122,9 @@ class _Repository:
         default_factory=lambda: BoundedTable(MAX_UNFINISHED_PULLS)
     )
 
+    awaiting_retry: list[DeferredPull] = field(default_factory=list)
+    """The pulls that no later attempt has been matched to. Each stands for one pod, if it has failed."""
+
     def add(self, pull: DeferredPull) -> None:
         """Track a pull. At the limit, forget the oldest one that a later pull repeats, or else the oldest.
 
@@ -119,6 +132,7 @@ class _Repository:
         """
         self.pulls = [one for one in self.pulls if pull.resolved_at_ms - one.resolved_at_ms <= MAX_PULL_MS]
         self.pulls.append(pull)
+        self.awaiting_retry = [*self.awaiting_retry, pull][-MAX_UNFINISHED_PULLS:]
         if len(self.pulls) > MAX_UNFINISHED_PULLS:
             latest = {(one.name, frozenset(one.fetched)): one for one in self.pulls}.values()
             self.pulls.remove(next((one for one in self.pulls if one not in latest), self.pulls[0]))
@@ -128,6 +142,7 @@ class _Repository:
 
         Such a pull may still store an older image, which must not be dated by its end.
         """
+        self.awaiting_retry = [one for one in self.awaiting_retry if one.name != name or not one.is_resolved]
         for pull in self.pulls:
             if pull.name == name and pull.resolved_at_ms <= until_ms:
                 pull.fetched, pull.is_superseded, pull.is_overtaken = pull.fetched - digests, True, True
@@ -138,11 +153,15 @@ class Resolutions:
     def __init__(self) -> None:
         self._repositories: BoundedTable[str, _Repository] = BoundedTable(MAX_REPOSITORIES)
         self._manifests: BoundedTable[Digest, tuple[Reference, int]] = BoundedTable(MAX_MANIFESTS)
+        self._latest_held: BoundedTable[str, DeferredPull] = BoundedTable(MAX_REPOSITORIES)
+        """By registry."""
 
     def deferred(self, pull: DeferredPull) -> None:
         repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
         repository.add(pull)
         repository.cluster_pulls.pop(pull.name, None)
+        if pull.is_held:
+            self._latest_held[pull.name.registry] = pull
 
     def resolved_by_cluster(self, name: Reference, pull: ClusterPull) -> None:
         repository = self._repositories[repository_of(name)] = self._get(name)
@@ -154,14 +173,35 @@ class Resolutions:
         pulls = self._get(name).cluster_pulls.values()
         return [one for one in pulls if digest in one.digests and now_ms - one.resolved_at_ms <= MAX_PULL_MS]
 
-    def is_retry(self, name: Reference, now_ms: int) -> bool:
-        """Return whether an attempt to resolve `name` has failed, long enough ago for the kubelet to retry.
+    def failed_attempt(self, name: Reference, now_ms: int, login: str | None = None) -> DeferredPull | None:
+        """Return the failed attempt that a pull of `name` would be the kubelet's retry of.
 
-        An attempt that followed an answered probe does not count, because a rate limit may have given the
-        probe its turn. Otherwise every retry would fail in the same way.
+        Behind a queue of pods that fail slowly, a retry comes much later than the kubelet's back-off says.
         """
-        failed = self._failed(name, now_ms)
-        return bool(failed) and not failed[-1].was_probed
+        for pull in self._get(name).awaiting_retry:
+            is_recent = now_ms - pull.resolved_at_ms <= MAX_PULL_MS
+            if (pull.name, pull.login) == (name, login) and is_recent and pull.has_failed(now_ms):
+                return pull
+        return None
+
+    def take_failed_attempt(
+        self, name: Reference, now_ms: int, login: str | None = None
+    ) -> DeferredPull | None:
+        """Like `failed_attempt`, for a pull that begins now. No other pull is then taken for that retry."""
+        if (pull := self.failed_attempt(name, now_ms, login)) is not None:
+            self._get(name).awaiting_retry.remove(pull)
+        return pull
+
+    def has_latest_pull_failed(self, registry: str, now_ms: int) -> bool:
+        """Return whether the latest held name that was left to a registry without a probe has failed."""
+        pull = self._latest_held.get(registry)
+        if pull is None or pull.was_probed or pull.is_overtaken:
+            return False
+        return pull.has_failed(now_ms) and now_ms - pull.resolved_at_ms < PULL_TTL * 1000
+
+    def lacked_grant(self, name: Reference, now_ms: int) -> bool:
+        """Return whether the latest unfinished pull of `name` had a login that the cluster refused."""
+        return any(pull.lacks_grant for pull in self._recent(name, now_ms)[-1:])
 
     def is_under_way(self, name: Reference, now_ms: int) -> bool:
         """Return whether the registry has recently resolved a pull of `name` that has not finished."""
@@ -171,18 +211,11 @@ class Resolutions:
         """Yield the names that the cluster holds, and that containerd keeps failing to resolve."""
         for repository in self._repositories.values():
             for name in dict.fromkeys(pull.name for pull in repository.pulls if pull.is_held):
-                if len(self._failed(name, now_ms)) >= FAILING_AFTER:
+                if sum(pull.has_failed(now_ms) for pull in self._recent(name, now_ms)) >= FAILING_AFTER:
                     yield name
 
     def last_attempt_at_ms(self, name: Reference) -> int:
         return max((pull.resolved_at_ms for pull in self._get(name).pulls if pull.name == name), default=0)
-
-    def _failed(self, name: Reference, now_ms: int) -> list[DeferredPull]:
-        return [
-            pull
-            for pull in self._recent(name, now_ms)
-            if not pull.is_resolved and now_ms - pull.resolved_at_ms >= RETRY_AFTER * 1000
-        ]
 
     def _recent(self, name: Reference, now_ms: int) -> list[DeferredPull]:
         return [
@@ -234,6 +267,11 @@ class Resolutions:
         best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
         if best is not None:
             repository.supersede(name, best.resolved_at_ms, best.fetched)
+            repository.awaiting_retry = [
+                one
+                for one in repository.awaiting_retry
+                if one.name != name or one.resolved_at_ms > stored_at_ms
+            ]
             parts = {digest, *children}
             for pull in repository.pulls:
                 pull.is_overtaken |= pull.name == name and pull.resolved_at_ms <= stored_at_ms

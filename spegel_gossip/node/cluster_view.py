@@ -34,7 +34,11 @@ class Reporter:
     def __init__(self, parts: Parts, spares: Callable[[], Iterable[Image]]) -> None:
         self._parts = parts
         self.inventory = ImageInventory(
-            parts.store, parts.config.content_filter, spares, parts.resolver.catalog.current
+            parts.store,
+            parts.config.content_filter,
+            spares,
+            parts.resolver.catalog.current,
+            parts.resolver.lacks_login,
         )
         self.traffic = Traffic(
             parts.config.node_name,

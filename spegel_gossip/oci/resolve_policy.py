@@ -20,6 +20,9 @@ class ResolvePolicy(StrEnum):
     Names of images that were imported rather than pulled are always resolved by the cluster.
     """
 
+    LOGIN = "login"
+    """Like `FALLBACK`, but only for a login with which the registry has already served the image."""
+
     REGISTRY = "registry"
     """Resolve image names only at the upstream registry, which therefore authorises every pull."""
 
@@ -63,4 +66,4 @@ def _parse_rule(rule: str) -> tuple[re.Pattern[str], ResolvePolicy]:
     try:
         return pattern, ResolvePolicy(policy.strip().lower())
     except ValueError:
-        raise ConfigError(f"{policy!r} is not a policy: use fallback, registry or cluster") from None
+        raise ConfigError(f"{policy!r} is not a policy: use fallback, login, registry or cluster") from None

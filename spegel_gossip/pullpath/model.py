@@ -80,10 +80,13 @@ class PullPath:
         depth: Depth = Depth.RESOLVE,
         *,
         skips_caches: bool = False,
+        repeats: ProbeResult | None = None,
         on_progress: OnProgress | None = None,
     ) -> ProbeResult:
         """Probe a registry, and mark the result if containerd may try other hosts."""
-        result = await self.prober.probe(name, depth, skips_caches=skips_caches, on_progress=on_progress)
+        result = await self.prober.probe(
+            name, depth, skips_caches=skips_caches, repeats=repeats, on_progress=on_progress
+        )
         # The first two never decide about an outage.
         if skips_caches or depth.is_blob or result.outcome <= ProbeOutcome.INCONCLUSIVE:
             return result

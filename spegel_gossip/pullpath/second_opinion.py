@@ -44,36 +44,20 @@ class ContainerdOpinion:
         self.tester = tester
 
     async def ask(self, name: Reference, failure: ProbeResult) -> Opinion | None:
-        """A `SecondOpinion` from one test pull for each failed host, or two if the first does not tell."""
-        if not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
+        """A `SecondOpinion` from one test pull, or from two if the first does not tell."""
+        endpoint = failure.endpoint
+        if endpoint is None or not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
             return None
         listed = await run_in_thread(self._path.hosts, name.registry, abandon_on_cancel=True)
-        deadline = trio.current_time() + TEST_TIMEOUT
-        opinions: list[Opinion | None] = []
-        hosts: dict[str, FailedHost] = {}
-        for one in failure.failures:
-            if (endpoint := one.endpoint) is not None:
-                others = [other for other in listed.endpoints if _place(other) != _place(endpoint)]
-                hosts.setdefault(endpoint.url, FailedHost(endpoint, one, others))
+        others = [other for other in listed.endpoints if _place(other) != _place(endpoint)]
+        # A redirect would give up after the `dial_timeout` of the mirror's entry.
+        may_redirect = not (listed.mirror_has_dial_timeout and failure.has_timed_out)
+        return await self._test_host(name, FailedHost(endpoint, failure, others), may_redirect=may_redirect)
 
-        async def test(host: FailedHost) -> None:
-            # A redirect would give up after the `dial_timeout` of the mirror's entry.
-            may_redirect = not (listed.mirror_has_dial_timeout and host.failure.has_timed_out)
-            opinions.append(opinion := await self._test_host(name, host, deadline, may_redirect=may_redirect))
-            if opinion is None or not opinion.is_failure:
-                nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            for host in hosts.values():
-                nursery.start_soon(test, host)
-        ranked = (Opinion.GOT_FURTHER, Opinion.UNSURE, None, Opinion.SERVER_ERROR)
-        return next((opinion for opinion in ranked if opinion in opinions), Opinion.NO_RESPONSE)
-
-    async def _test_host(
-        self, name: Reference, host: FailedHost, deadline: float, *, may_redirect: bool
-    ) -> Opinion | None:
-        pull, failure = partial(self.tester.pull, name, host, deadline=deadline), host.failure
+    async def _test_host(self, name: Reference, host: FailedHost, *, may_redirect: bool) -> Opinion | None:
         began_at = trio.current_time()
+        deadline = began_at + TEST_TIMEOUT
+        pull, failure = partial(self.tester.pull, name, host, deadline=deadline), host.failure
         alone = result = await pull(Route.ALONE) if may_redirect else Result.NOT_REDIRECTED
         if alone is Result.BAD_HANDSHAKE and failure.progress is Progress.NONE:
             return Opinion.GOT_FURTHER

@@ -9,11 +9,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from spegel_gossip.endpoint.resolve.decision import Action, Origin, decide
+from spegel_gossip.endpoint.resolve.decision import Origin, Situation
 from spegel_gossip.endpoint.resolve.dial import CONNECT_TIMEOUT
-from spegel_gossip.endpoint.resolve.outage import IDLE_TIMEOUT, MEMORY, TEST_INTERVAL
+from spegel_gossip.endpoint.resolve.outage import IDLE_TIMEOUT, MEMORY, RUN_LENGTH, TEST_INTERVAL
 from spegel_gossip.endpoint.resolve.probe import (
-    CHECK_PATIENCE,
     PROBE_PATIENCE,
     TEST_TIMEOUT,
     Depth,
@@ -21,6 +20,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     ProbeOutcome,
     ProbeResult,
     Progress,
+    Step,
 )
 from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
 from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT, Upstreams
@@ -28,6 +28,7 @@ from spegel_gossip.ledger.resolutions import ClusterPull, DeferredPull, Resoluti
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
 SERVER = RegistryEndpoint("https://registry.test/v2")
 DIGEST = Digest.of(b"image")
@@ -103,6 +104,10 @@ def now_ms():
     return int((trio.current_time() + 1e9) * 1000)
 
 
+async def yes():
+    return True
+
+
 def alone(result):
     return replace(result, server=result, hosts=(result,))
 
@@ -121,21 +126,17 @@ class Node:
         self.requests.append(depth)
         self.faults -= depth is not Depth.CONNECT
         seconds, outcome, progress, status = self._respond(name, depth, self.current.path)
-        is_connected = outcome is not ProbeOutcome.UNREACHABLE
-        is_silent = is_connected and seconds >= (CHECK_PATIENCE if depth.is_check else PROBE_PATIENCE)
-        so_far = Progress.NONE if self.current.path is Path.LOST_DNS_PACKET else Progress.CONNECTED
-        pending = ProbeResult(ProbeOutcome.FAILED, "test", min(progress, so_far), SERVER, is_silent=True)
-        on_progress(alone(replace(pending, is_pending=True)))
-        if depth.is_check and is_silent:
-            seconds, outcome, progress, status = (
-                CHECK_PATIENCE,
-                ProbeOutcome.INCONCLUSIVE,
-                pending.progress,
-                0,
-            )
+        pending = ProbeResult(ProbeOutcome.FAILED, "test", endpoint=SERVER, is_silent=True, is_pending=True)
+        if progress and self.current.path is not Path.LOST_DNS_PACKET:
+            pending = replace(pending, progress=Progress.CONNECTED, step=Step.REQUEST)
+        on_progress(alone(pending))
         await trio.sleep(seconds)
-        result = ProbeResult(outcome, "test", progress, SERVER, status=status, is_silent=is_silent)
-        return alone(replace(result, seconds=seconds, round_trip=ROUND_TRIP if progress else 0.0))
+        step = (Step.CONNECTION, Step.REQUEST, Step.TOKEN, Step.DONE)[progress]
+        if status and not outcome.is_failure:
+            step = Step.TOKEN if depth is Depth.PING else Step.DONE
+        result = ProbeResult(outcome, "test", progress, SERVER, step, status=status, step_seconds=seconds)
+        result = replace(result, is_silent=seconds >= PROBE_PATIENCE, seconds=seconds)
+        return alone(replace(result, round_trip=ROUND_TRIP if progress else 0.0))
 
     async def test_pull(self, name, failure):
         self.tests.append(trio.current_time())
@@ -143,7 +144,7 @@ class Node:
         if self.first_test:
             (seconds, opinion), self.first_test = self.first_test, None
         elif outcome is ProbeOutcome.UNREACHABLE or seconds >= TEST_TIMEOUT:
-            is_slow = failure.failures[0].is_slow
+            is_slow = failure.is_slow
             seconds, opinion = TEST_TIMEOUT, Opinion.NO_RESPONSE if is_slow else Opinion.UNSURE
         elif outcome.is_failure:
             opinion = Opinion.SERVER_ERROR if status else Opinion.NO_RESPONSE
@@ -171,7 +172,7 @@ class Node:
         seconds = {Registry.SLOW: 12, Registry.HESITANT: 2}.get(registry, 5 if is_delayed else 0.01)
         if registry is Registry.LIMITS_STRANGERS:
             return seconds, ProbeOutcome.THROTTLED, Progress.CONNECTED, 429
-        if depth.is_check:
+        if depth is Depth.PING:
             return seconds, ProbeOutcome.DENIED, Progress.RESPONDED, 401
         if registry is Registry.TOKEN_ERROR:
             return seconds, ProbeOutcome.FAILED, Progress.RESPONDED, 503
@@ -185,16 +186,31 @@ class Node:
         self.faults, self.first_test = 2, pull.first_test
         name = Reference.parse(f"registry.test/{pull.repository}:v1")
         await self.upstreams.refresh(name.registry)
-        if pull.is_imported:
-            found = await self.upstreams.assess_for_import(name, may_hang=False)
-            return "cluster" if decide(found.state, Origin.IMPORTED) is Action.SERVE_IMPORT else "registry"
-        is_retry = self.pulls.is_retry(name, now_ms())
-        found = await self.upstreams.assess(name, is_retry=is_retry, may_hang=not pull.has_timeout)
-        found = await self.upstreams.confirm(name, found)
-        if decide(found.state, Origin.PULLED) in {Action.SERVE_OUTAGE, Action.SERVE_RATE_LIMIT}:
+        failed = self.pulls.take_failed_attempt(name, now_ms())
+        situation = Situation(
+            policy=ResolvePolicy.FALLBACK,
+            origin=Origin.IMPORTED if pull.is_imported else Origin.PULLED,
+            failed_ago=(now_ms() - failed.resolved_at_ms) / 1000
+            if failed and not failed.was_probed
+            else None,
+            may_hang=not pull.has_timeout,
+            is_suspect=self.pulls.has_latest_pull_failed(name.registry, now_ms()),
+        )
+        found, verdict = await self.upstreams.assess(
+            name,
+            self.upstreams.recall(name, situation),
+            began_at=trio.current_time(),
+            has_grant=yes,
+            has_manifest=yes,
+        )
+        if verdict.action.is_served:
             self.pulls.resolved_by_cluster(name, ClusterPull(now_ms(), False, set()))
             return "cluster"
-        self.pulls.deferred(deferred := DeferredPull(name, now_ms(), was_probed=found.is_probed))
+        if pull.is_imported:
+            return "registry"
+        self.pulls.deferred(
+            deferred := DeferredPull(name, now_ms(), is_held=True, was_probed=found.was_answered)
+        )
         is_slow = pull.registry in {Registry.SLOW, Registry.DROPS, *SLOW_FAILURES}
         await trio.sleep(PROBE_PATIENCE if is_slow else 0.1)
         is_allowed = pull.has_login or (self.is_public and pull.registry is not Registry.LIMITS_STRANGERS)
@@ -325,7 +341,7 @@ def test_only_the_first_pod_waits_for_the_proof_and_none_fails(outage, after, ha
 def test_a_queue_of_slow_failures_is_covered_before_any_pod_retries(outage):
     history, _ = run([Pull(Registry.HEALTHY), Pull(outage), *queue(outage)])
 
-    assert resolvers(history[1:]) == [None, None, *["cluster"] * 29]
+    assert resolvers(history[1:]) == [None, *["cluster"] * 30]
 
 
 def test_a_slow_registry_that_resolves_pulls_gets_no_probes():
@@ -335,11 +351,14 @@ def test_a_slow_registry_that_resolves_pulls_gets_no_probes():
 
 
 @pytest.mark.parametrize(("after", "tests"), [(0.3, 3), (20, 32)])
-def test_each_pod_sends_one_probe_and_at_most_one_test_pull(after, tests):
+def test_after_the_proof_each_pod_sends_one_probe_and_at_most_one_test_pull(after, tests):
     outage = Registry.SERVER_ERROR
     _, node = run([Pull(Registry.HEALTHY), Pull(outage), *queue(outage, after=after)], then_wait=MEMORY)
 
-    assert (node.requests[2:], len(node.tests)) == ([Depth.PING, *[Depth.RESOLVE] * 31], tests)
+    assert (node.requests[2:], len(node.tests)) == (
+        [Depth.PING, Depth.RESOLVE, *[Depth.PING] * (RUN_LENGTH - 1), *[Depth.RESOLVE] * 30],
+        tests,
+    )
 
 
 def test_pods_that_start_together_share_one_proof():
@@ -421,13 +440,16 @@ def test_a_containerd_without_a_timeout_is_not_sent_to_a_silent_registry(before)
 
 
 def test_a_containerd_without_a_timeout_waits_for_one_response_of_a_slow_registry():
-    history, node = run([Pull(Registry.HEALTHY), Pull(Registry.SLOW, has_timeout=False)])
+    history, _ = run([Pull(Registry.HEALTHY), Pull(Registry.SLOW, has_timeout=False)])
 
-    assert (history[-1].resolver, node.requests[2:]) == ("registry", [Depth.PING, Depth.RESOLVE])
+    assert (history[-1].resolver, history[-1].seconds) == (
+        "registry",
+        pytest.approx(12 + PROBE_PATIENCE, abs=1.1),
+    )
 
 
 def test_a_registry_that_was_slow_from_the_start_is_covered():
-    history, _ = run([Pull(Registry.SLOW), Pull(Registry.SERVER_ERROR, after=0)])
+    history, _ = run([Pull(Registry.SLOW), Pull(Registry.SERVER_ERROR, after=2)])
 
     assert history[-1].resolver == "cluster"
 

@@ -5,6 +5,7 @@ import sys
 import traceback
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import replace
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -38,16 +39,22 @@ def _scenarios(source, is_quick):
 @click.option("--containerd", "version", default=NEWEST, show_default=True, help="A version, or debian.")
 @click.option("--jobs", type=click.IntRange(1), default=6, show_default=True, help="Scenarios at once.")
 @click.option("--quick", "is_quick", is_flag=True, help="As in CI: no long timeouts, and time is not judged.")
+@click.option("--logins", "checks_logins", is_flag=True, help="Give all images the policy `login`.")
 @click.option("--shrink", "shrinks", is_flag=True, help="Reduce each scenario's first failure.")
 @click.option("--logs", type=click.Path(path_type=Path), help="Save the nodes' logs in this directory.")
 @click.option("-v", "is_verbose", is_flag=True, help="Print every attempt and its requests.")
-def main(sources, version, jobs, is_quick, shrinks, logs, is_verbose):
+def main(sources, version, jobs, is_quick, checks_logins, shrinks, logs, is_verbose):
     """Play SOURCES (SEED, FIRST-LAST or FILE.py) on a containerd with the mirror and on one without."""
     try:
         containerd_build(version)
     except ContainerdMissingError as error:
         raise click.UsageError(str(error)) from error
     scenarios = {name: one for source in sources for name, one in _scenarios(source, is_quick).items()}
+    if checks_logins:
+        scenarios = {
+            name: replace(one, setup=replace(one.setup, checks_logins=True))
+            for name, one in scenarios.items()
+        }
     options = {"judges_time": not is_quick} | ({"on_attempt": print_attempt} if is_verbose else {})
     pulls, exceptions, failures = 0, Counter(), Counter()
     with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:

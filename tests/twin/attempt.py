@@ -99,6 +99,12 @@ class Situation:
     has_failed_before: bool = False
     """Whether the story has had a fault or a failed pull."""
 
+    served: frozenset = frozenset()
+    """The images that a registry has given to the nodes with a mirror, each with the pull's login."""
+
+    has_waiting_guest: bool = False
+    """Whether a pod of this phase without the right login has failed to pull the name."""
+
     secrets: frozenset = frozenset()
     """Where the plain twin's credentials have gone so far: the kind, the host's role and the scheme."""
 
@@ -133,6 +139,17 @@ class Attempt(_Case):
     @property
     def is_covered(self):
         return bool(self.mirrored.image and not self.plain.image and not self.mirrored.is_resolved)
+
+    @property
+    def is_by_cluster(self):
+        return bool(self.mirrored.image and not self.mirrored.is_resolved)
+
+    @property
+    def has_grant(self):
+        """Whether the registry has served the image with this pull's login, or with none."""
+        return any(
+            (self.mirrored.image, login) in self.situation.served for login in (self.pull.login, "none")
+        )
 
     @property
     def lasting_faults(self):

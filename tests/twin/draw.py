@@ -96,6 +96,7 @@ class _Dice:
             transfer_downloads=self._pick({3: 12, 1: 1, 6: 1, 10: 1, 0: 1}),
             header=self._pick({"none": 14, "X-Team": 2, "Authorization": 3, "User-Agent": 1}),
             proxy=self._pick({"none": 8, "optional": 1, "required": 1}),
+            checks_logins=self._chance(0.3),
         )
 
     def story(self, setup, taken):
@@ -180,7 +181,7 @@ class _Dice:
         if response in NETWORK_FAULTS:
             return Fault(response, host=host)
         delays = {0.8: 2, 2.0: 2, 5.0: 0.5} if response == "slow" else {0.0: 5, 0.8: 1.5, 2.0: 1.5}
-        steps = {"all": 7, "name": 3, "token": 2, "manifest": 2, "check": 1}
+        steps = {"all": 7, "name": 3, "token": 2, "authorized": 1, "manifest": 2, "check": 1}
         return Fault(
             response,
             self._pick(steps | {"blobs": 2, "layers": 3, "layer": 1, "last layer": 2}),
@@ -246,11 +247,18 @@ class _OutageDice(_Dice):
         )
         if response in NETWORK_FAULTS:
             return Fault(response)
-        return Fault(
-            response,
-            self._pick({"all": 8, "name": 1, "token": 1}),
-            delay=self._pick({0.0: 10, 0.8: 1, 2.0: 1}),
-            repository=Pod().repository if self._chance(0.12) else "",
+        step = self._pick({"all": 6, "check": 0.5, "name": 1.5, "token": 2, "authorized": 1})
+        fault = Fault(response, step, delay=self._pick({0.0: 10, 0.8: 1, 2.0: 1}))
+        scope = self._pick(
+            {"host": 5, "repository": 2 * (step != "check"), "guests": 3 * fault.depends_on_login}
+        )
+        return replace(
+            fault,
+            repository=Pod().repository * (scope == "repository"),
+            is_for_guests=scope == "guests",
+            share=self._pick({1.0: 8, 0.5: 1, 0.1: 1})
+            if isinstance(response, int) and response != 429
+            else 1.0,
         )
 
     def _recovery(self, images):
@@ -259,7 +267,8 @@ class _OutageDice(_Dice):
         pods = (
             self._pod(images, {"peer": 2, "node": 2, "nowhere": 1}) for _ in range(self._rng.randint(0, 4))
         )
-        return Phase((first, *pods), at_once=self._chance(0.3))
+        delay = 0.0 if self._is_quick else self._pick({0.0: 8, 0.5: 2, 2.0: 1, 5.0: 0.5})
+        return Phase((first, *pods), (Fault("slow", delay=delay),) * bool(delay), self._chance(0.3))
 
     def _pod(self, images, places):
         return Pod(

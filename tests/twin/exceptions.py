@@ -1,7 +1,7 @@
 """The only ways in which a pull may differ with the mirror. The manual prints this list."""
 
 from twin.attempt import Tally
-from twin.oracle import ALLOWANCE, EVIDENCE
+from twin.oracle import ALLOWANCE, EVIDENCE, RUN_LENGTH
 from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, OUTAGES
 
 TEST_TIMEOUT = 8.0
@@ -13,15 +13,17 @@ TEST_INTERVAL = 5.0
 TESTS_IN_A_PROOF = 4
 """An error must occur twice, and it can take two test pulls to see it."""
 
-PROBES_IN_A_PROOF = 4
-"""A check, and three attempts."""
+PROBES_IN_A_PROOF = RUN_LENGTH + 3
+"""A run, a check, and the probes that learn whether the host fails too."""
 
 
 def _outage_cover(attempt, difference):
     situation, plain = attempt.situation, attempt.plain
     is_public = attempt.story.access in {"open", "public"}
     is_down = any(
-        fault.host == "registry" and (fault.response in OUTAGES or (fault.response == 429 and is_public))
+        fault.host == "registry"
+        and (fault.response in OUTAGES or (fault.response == 429 and is_public))
+        and fault.share == 1
         for fault in attempt.lasting_faults
     )
     has_met_fault = any(one.met_fault for one in plain.requests) or any(
@@ -55,6 +57,17 @@ def _just_recovered(attempt, difference):
     return (
         difference.kind in {"not refused", "other image"} and is_within and attempt.mirrored.image == expected
     )
+
+
+def _taken_for_a_guest(attempt, difference):
+    situation = attempt.situation
+    is_for_guests = (
+        any(fault.is_for_guests for fault in attempt.pull.faults) and not attempt.setup.checks_logins
+    )
+    is_confused = (
+        is_for_guests and situation.has_waiting_guest and attempt.mirrored.image == situation.confirmed
+    )
+    return difference.kind in {"not refused", "other image"} and is_confused
 
 
 def _old_address(attempt, difference):
@@ -135,14 +148,17 @@ def _later_host(attempt, difference):
 
 
 def _cost_of_proof(tally, difference):
-    """Beside what the pods themselves ask, allow one probe for each pod, one proof and its upkeep."""
+    """Beside what the pods themselves ask, allow one probe for each pod, the proofs and their upkeep."""
     story, attempts, mirrored = tally.story, tally.attempts, tally.mirrored
     is_in_doubt = any(
         one.pull.faults or one.are_probes_blocked or one.situation.ended_outage or one.retry
         for one in attempts
     )
     hosts = 1 + (story.cache != "none") + (story.hosts_file in {"Talos", "kubespray", "MicroK8s"})
-    tests = is_in_doubt * hosts * (TESTS_IN_A_PROOF + int(mirrored.seconds / TEST_INTERVAL))
+    # A failure that spares /v2/ and a token for no repository is proved for each repository.
+    is_confined = any(one.repository or one.step in {"name", "authorized"} for one in tally.phase.faults)
+    proofs = len({one.pod.repository for one in attempts}) if is_confined else 1
+    tests = is_in_doubt * hosts * (proofs * TESTS_IN_A_PROOF + int(mirrored.seconds / TEST_INTERVAL))
     if difference.kind == "more failed pulls":
         return mirrored.failed_pulls <= sum(not one.mirrored.image for one in attempts) + tests
     # Each probe and each test pull begins with a request that has no credentials.
@@ -150,7 +166,9 @@ def _cost_of_proof(tally, difference):
     probes = sum(one.is_probe and "authorization" not in one.headers for one in first)
     tested = {one.reference for one in first if one.is_test and not one.is_probe}
     own = sum(one.sender == "pull" for one in mirrored.requests)
-    is_bounded = probes <= hosts * (len(attempts) + PROBES_IN_A_PROOF) and len(tested) <= tests
+    is_bounded = (
+        probes <= hosts * (len(attempts) + proofs * PROBES_IN_A_PROOF + tests) and len(tested) <= tests
+    )
     return difference.kind == "more requests in all" and is_bounded and own <= 2 * len(tally.plain.requests)
 
 
@@ -165,6 +183,7 @@ EXCEPTIONS = {
     "A new firewall rule can delay a running pull": _new_firewall,
     "A moved registry can be taken for down if its old address still responds": _old_address,
     "Cover can outlast an outage by a few seconds": _just_recovered,
+    "If a registry fails only for guests, a retry is covered": _taken_for_a_guest,
     "A test pull can reach a later host in hosts.toml": _later_host,
 }
 QUEUE_EXCEPTIONS = {"The proof of an outage costs a few requests and failed pulls": _cost_of_proof}

@@ -28,12 +28,11 @@ _HEADERS = {"X-Team": "payments", "Authorization": NODE_TOKEN, "User-Agent": "fl
 
 
 class TwinNode(ShippedNode):
-    more_flags = ()
-
     def __init__(self, lab, host, platform, setup):
         super().__init__(lab, host, platform)
         self.certs = (platform.config_path or CERTS).partition(":")[0]
         self._setup = setup
+        self.more_flags = ("--resolve-policy=.=login",) * setup.checks_logins
         routes = [
             f"route add local {network} dev lo" for network in (NETWORK, NETWORK_6, f"{PROXY_ADDRESS}/32")
         ]

@@ -20,8 +20,11 @@ EVIDENCE = 12.0
 SHARE_OF_NODE = 0.5
 """Seconds by which each pod may delay those that pull at the same time."""
 
-MAX_PROBE_REQUESTS = 12
-"""A check, and three attempts of a probe with a token each. A survey can add one more."""
+RUN_LENGTH = 12
+"""Probes in a row that prove an outage."""
+
+MAX_PROBE_REQUESTS = 12 + 2 * RUN_LENGTH
+"""A check, the pull's probe, a survey and a watcher, and one run each for the host and the repository."""
 
 _NODE_CHECKS = {"containerd", "hosts-read", "hosts-written", "layers-kept", "pause", "outage", "wrong-blobs"}
 
@@ -36,6 +39,8 @@ def differences(case, *, judges_time):
     """Judge an `Attempt` or a `Tally`."""
     if isinstance(case, Tally):
         rules, timed = [_all_requests, _failed_pulls], [_queue_time]
+    elif any(fault.share < 1 for fault in case.pull.faults):
+        rules, timed = [_no_cover_by_chance, _credentials], []  # Each twin has its own luck.
     elif case.phase is None:
         rules = [_result, _credentials, _requests, _leftovers, _source, _cover, _findings]
         timed = [_time, _prompt_cover]
@@ -43,6 +48,10 @@ def differences(case, *, judges_time):
         rules, timed = [_result, _credentials, _cover], [_prompt_cover]
     else:
         rules, timed = [_result, _credentials, _source, _cover], [_time, _prompt_cover]
+    if not isinstance(case, Tally):
+        rules.append(_login)
+    elif any(fault.share < 1 for fault in case.phase.faults):
+        return
     for rule in rules + timed * judges_time:
         yield from rule(case)
 
@@ -57,6 +66,17 @@ def _result(attempt):
         _is_dialling(attempt) and mirrored.cause == "hangs"
     ):
         yield Difference("other error", f"{mirrored.cause}, not {plain.cause}: {mirrored.error}")
+
+
+def _no_cover_by_chance(attempt):
+    if attempt.is_by_cluster:
+        yield Difference("not refused", "only some requests fail")
+
+
+def _login(attempt):
+    """No exception covers this difference."""
+    if attempt.setup.checks_logins and attempt.is_by_cluster and not attempt.has_grant:
+        yield Difference("image without its secret", f"the login is {attempt.pull.login!r}")
 
 
 def _is_dialling(attempt):
@@ -161,12 +181,14 @@ def cover_promised_by(attempt):
         return None
     if len(attempt.pull.faults) != 1 or not faults or attempt.plain.is_resolved:
         return None
+    if faults[0].share < 1 or (attempt.setup.checks_logins and attempt.pull.login != "right"):
+        return None
     fault, has_tokens = faults[0], story.access in {"public", "private", "members"}
     if fault.host != "registry" or story.cache in {"full", "private"}:
         return None
     if fault.response in DNS_FAULTS and (story.in_etc_hosts or not story.name.startswith(_NAMED)):
         return None
-    if fault.step not in {"all", "name"} and not (fault.step == "token" and has_tokens):
+    if fault.step not in {"all", "name"} and not (fault.depends_on_login and has_tokens):
         return None
     is_public = story.access in {"open", "public"} and not story.needs_header and story.cache == "none"
     if fault.response not in OUTAGES and not (fault.response == 429 and is_public):
@@ -206,12 +228,16 @@ _NAMED = ("name", "IPv6 name", "Docker Hub")
 
 
 def _cover(attempt):
-    # A rate limit or one broken repository is no outage of the registry, so each name has to fail once.
-    is_general = all(fault.is_outage and not fault.repository for fault in attempt.pull.faults)
-    is_proved = attempt.situation.is_proved and is_general
-    is_due = attempt.retry >= LAST_RETRY or is_proved
+    is_due = attempt.retry >= LAST_RETRY or _is_proved(attempt)
     if is_due and cover_promised_by(attempt) is not None and not attempt.mirrored.image:
         yield Difference("no outage cover", attempt.mirrored.error)
+
+
+def _is_proved(attempt):
+    """Whether an earlier pod's proof serves this one. Each repository needs its own unless the host fails."""
+    faults = attempt.pull.faults
+    is_general = all(fault.is_outage and fault.step == "all" and not fault.repository for fault in faults)
+    return attempt.situation.is_proved and is_general
 
 
 def _prompt_cover(attempt):
@@ -247,14 +273,14 @@ def _is_true(attempt, check, summary):
 def _time(attempt):
     plain, mirrored = attempt.plain, attempt.mirrored
     if mirrored.seconds > _time_limit(attempt):
-        kind = "waits for proof again" if attempt.situation.is_proved and attempt.is_covered else "late"
+        kind = "waits for proof again" if _is_proved(attempt) and attempt.is_covered else "late"
         yield Difference(kind, f"{mirrored.seconds:.1f} s, with no mirror {plain.seconds:.1f} s")
 
 
 def _time_limit(attempt):
     """Only the first pod waits for the proof of an outage, however long a pull with no mirror waits."""
     has_timeouts = any(fault.response in LONG_FAULTS for fault in attempt.lasting_faults)
-    if attempt.situation.is_proved and attempt.is_covered and has_timeouts:
+    if _is_proved(attempt) and attempt.is_covered and has_timeouts:
         return ALLOWANCE
     if _is_dialling(attempt) and attempt.mirrored.error:
         return max(attempt.mirrored.seconds, ALLOWANCE)

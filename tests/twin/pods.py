@@ -62,6 +62,8 @@ def play_queue(stage, queue):
                     phase=phase,
                 )
             )
+            if run.result.is_resolved:
+                stage.note_served(attempts[-1].situation.current, pod.login)
         yield from attempts
         yield Tally(stage.version, stage.setup, stage.story, phase, tuple(attempts), plain, mirrored)
     for node in (twins.plain, twins.mirrored):
@@ -87,6 +89,13 @@ def _situation(stage, pod, run, earlier, on_node):
         may_be_local=is_on_node or is_new,
         began_at=run.began_at,
         is_proved=any(attempt.is_covered and one.ended_at <= run.began_at for _, one, attempt in earlier),
+        served=stage.situation.served,
+        has_waiting_guest=any(
+            (other.repository, other.by_digest) == (pod.repository, pod.by_digest)
+            and other.login != "right"
+            and not one.result.image
+            for other, one, _ in earlier
+        ),
         secrets=stage.situation.secrets,
     )
 

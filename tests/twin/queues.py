@@ -68,3 +68,44 @@ notice_and_then_a_rate_limit = Scenario(
         ),
     )
 )
+
+_SICK = Pod().repository
+
+
+def _partial(*phases, **story):
+    return Scenario((_queue(*phases, access="private", **story),))
+
+
+hanging_project = _partial(
+    Phase(
+        (Pod(), Pod(after=11.0), Pod(1, login="none"), Pod(2, login="none")),
+        (Fault("silent", repository=_SICK), Fault("slow", delay=0.4)),
+    )
+)
+
+slow_recovery = _partial(
+    Phase((Pod(), Pod(after=11.0), Pod(1)), (Fault(504, delay=6.0),)),
+    Phase((Pod(2, login="none", after=11.0), *_pods(3, login="none")), (Fault("slow", delay=2.0),)),
+)
+
+random_errors = _partial(Phase((*_pods(6, login="none"),) * 3, (Fault(502, share=1 / 3),)))
+
+only_guests_fail = _partial(
+    Phase(
+        (Pod(login="none"), Pod(login="none", after=11.0), Pod(), Pod(1), Pod(1, after=11.0)),
+        (Fault(503, "token", is_for_guests=True),),
+    )
+)
+
+failing_project_beside_a_busy_one = _partial(
+    Phase(
+        (Pod(), *[Pod(1, after=5.0)] * 2, Pod(), *[Pod(1, after=5.0)] * 2, Pod()),
+        (Fault(502, delay=2.0, repository=_SICK),),
+    )
+)
+
+hanging_manifests = _partial(Phase((*_pods(3), Pod(after=10.0)), (Fault("silent", "name"),)))
+
+thirty_pods_without_tokens = _partial(
+    Phase((*_pods(30), Pod(after=11.0), *_pods(30)[1:]), (Fault(503, "token"),))
+)

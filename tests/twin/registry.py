@@ -2,6 +2,7 @@
 
 import base64
 import json
+import random
 import re
 import threading
 import time
@@ -22,6 +23,7 @@ SLOW_MISS = 2.0
 LARGE_LAYERS = [images.MIB] * 6
 
 _MEMBER, _GUEST = "token-of-a-member", "token-of-a-guest"
+_BEARERS = {f"Bearer {_MEMBER}", f"Bearer {_GUEST}"}
 _BASIC = {
     name: "Basic " + base64.b64encode(":".join(login).encode()).decode()
     for name, login in LOGINS.items()
@@ -137,7 +139,7 @@ class Registry:
         self.old_addresses = {}
         """How the address that a host has left responds, by the host's role."""
 
-        self._seed = seed
+        self._seed, self._rng = seed, random.Random(seed)
         self._blobs = {}
         self._troubles = {}
         self.push()
@@ -201,11 +203,14 @@ class Registry:
         layers = [blob.digest for blob in self.image.blobs[1 : self.story.layers + 1]]
         parts = {"layers": layers, "layer": layers[:1], "last layer": layers[-1:]}
         steps = {"all", request.step, *(step for step in parts if request.reference in parts[step])}
+        if request.step == "name" and request.headers.get("authorization") in _BEARERS:
+            steps.add("authorized")
         trouble = self._troubles.get(request.node, _Trouble())
         for fault in trouble.faults:
             if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:
                 continue
-            if not fault.hits(request.repository):
+            is_spared = (fault.is_for_guests and request.secrets) or self._rng.random() >= fault.share
+            if is_spared or not fault.hits(request.repository):
                 continue
             if fault.is_once:
                 if request.is_probe or (key := (fault, request.is_test)) in trouble.spent:

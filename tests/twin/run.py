@@ -67,6 +67,8 @@ def _pull(stage, step):
         if mirrored.image and mirrored.is_resolved:
             confirmed = stage.situation.confirmed if step.by_digest else mirrored.image
             stage.update(may_be_local=True, confirmed=confirmed)
+        if mirrored.is_resolved:
+            stage.note_served(stage.situation.current, step.login)
         if step.faults or plain.error:
             stage.update(has_failed_before=True)
         if not (step.keeps_image and plain.image and plain.image == mirrored.image):

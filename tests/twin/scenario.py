@@ -28,8 +28,9 @@ class Fault(_Terse):
     """A status, "web page", a "notice" in plain text, "slow", "silent", "closed", or a network fault."""
 
     step: str = "all"
-    """"all", "check" (`/v2/`), "token", "name" (its resolution), "manifest", "blobs", or only some
-    blobs: all "layers", the first "layer" or the "last layer". No layer is requested before the config."""
+    """"all", "check" (`/v2/`), "token", "name" (its resolution), "authorized" (the same, after the
+    challenge), "manifest", "blobs", or only some blobs:
+    all "layers", the first "layer" or the "last layer". No layer is requested before the config."""
 
     host: str = "registry"
     """"registry", which includes its token service and its CDN, or "cache"."""
@@ -41,12 +42,23 @@ class Fault(_Terse):
     repository: str = ""
     """The only repository that is hit, if any."""
 
+    share: float = 1.0
+    """The share of the requests that is hit, at random."""
+
+    is_for_guests: bool = False
+    """Whether requests with a login, or with a token for one, are spared."""
+
     def hits(self, repository):
         return self.repository in {"", repository}
 
     @property
+    def depends_on_login(self):
+        """Whether it lies behind the challenge, where the mirror cannot know that it hits logins too."""
+        return self.step in {"token", "authorized"}
+
+    @property
     def is_outage(self):
-        return self.host == "registry" and self.response in OUTAGES and not self.is_once
+        return self.host == "registry" and self.response in OUTAGES and not self.is_once and self.share == 1
 
 
 @dataclass(frozen=True, repr=False)
@@ -209,6 +221,9 @@ class Setup(_Terse):
 
     header: str = "none"
     """The name of a header in `registry.headers`, or "none"."""
+
+    checks_logins: bool = False
+    """Whether all images have the policy `login`."""
 
     proxy: str = "none"
     """containerd's proxy, which the mirror lacks: "none", "optional", or "required" by a firewall."""

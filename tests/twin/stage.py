@@ -80,6 +80,9 @@ class Stage:
     def update(self, **changes):
         self.situation = replace(self.situation, **changes)
 
+    def note_served(self, image, login):
+        self.update(served=self.situation.served | {(image, login)})
+
     def note_secrets(self):
         plain = (one for one in self.registry.requests if one.node == "plain")
         self.update(secrets=frozenset((kind, one.role, one.scheme) for one in plain for kind in one.secrets))
@@ -117,6 +120,8 @@ class Stage:
             nodes = {"node": (twins.plain, twins.mirrored), "nowhere": ()}.get(place, (twins.peer,))
             if [node for node in nodes if pull(node, name, LOGINS["right"]).image_id]:
                 pulled.add(repository)
+        for repository in pulled:
+            self.note_served(image_id(self.registry.images[repository]), "right")
         self.at_peer = {repository for repository in pulled if places[repository] != "node"}
         for repository in self.at_peer:
             twins.mirrored.wait_holders(f"{self.name}/{repository}:{TAG}", twins.peer.name)

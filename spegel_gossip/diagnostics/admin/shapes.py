@@ -553,6 +553,12 @@ class DecisionShape(TypedDict):
     outage_cover: NotRequired[bool]
     """True if the registry resolves the name now, but the cluster would in a declared outage."""
 
+    unknown_login: NotRequired[bool]
+    """True if the policy `login` has refused the latest pull's secret, or knows none for the image."""
+
+    inputs: NotRequired[dict[str, str]]
+    """What the decision about an image name depends on, in words."""
+
     unanswered: NotRequired[float]
     """Seconds for which containerd has been waiting for the tag to be resolved to a digest.
 

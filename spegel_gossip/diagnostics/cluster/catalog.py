@@ -34,11 +34,13 @@ class _Copies:
     holders: list[str] = field(default_factory=list)
     last_holder: str = ""
     warm: int = 0
+    lacks_login: bool = True
 
     def add(self, image: ReportedImage, node: str, zone: str) -> None:
         self.tags.add(image.tag)
         self.size = max(self.size, image.size)
         self.warm += image.is_warm
+        self.lacks_login &= image.lacks_login
         if not image.is_complete or node == self.last_holder:
             return
         self.last_holder = node
@@ -53,6 +55,8 @@ class _Copies:
     def risk(self, wanted: int) -> str:
         if self.count == 0:
             return "no complete copy"
+        if self.lacks_login:
+            return "no known login"
         # A copy for another platform cannot start the pod, so the scarcest platform decides.
         fewest, platform = min(((n, name) for name, n in self.platforms.items()), default=(self.count, ""))
         suffix = f" for {platform}" if fewest < self.count else ""

@@ -60,12 +60,14 @@ class ImageInventory:
         filters: ContentFilter,
         spares: Callable[[], Iterable[Image]] = tuple,
         current: Callable[[Reference, Digest], tuple[Digest, int]] = lambda _name, digest: (digest, 0),
+        lacks_login: Callable[[Reference, Digest], bool] = lambda _name, _digest: False,
     ) -> None:
         """`spares` returns more images to list, each of which may be another version of a local tag.
 
         `current` returns the digest that a local image's tag means now, and the version of that knowledge.
         """
         self._current = current
+        self._lacks_login = lacks_login
         self._store = store
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
@@ -124,6 +126,7 @@ class ImageInventory:
             is_warm,
             moved_to="" if current == digest else str(current),
             tag_version=version,
+            lacks_login=self._lacks_login(name, digest),
         )
 
     def _listed(self) -> list[tuple[Reference, Digest]]:

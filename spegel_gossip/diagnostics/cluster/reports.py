@@ -153,6 +153,9 @@ class ReportedImage(WireStruct, frozen=True):
     tag_version: Unsigned = 0
     """How recent the node's knowledge of the tag is. The highest version in the cluster decides."""
 
+    lacks_login: bool = False
+    """Whether the image has the policy `login`, and the node knows no login that has pulled it."""
+
 
 def milliseconds(seconds: float) -> int:
     return max(0, round(seconds * 1000))

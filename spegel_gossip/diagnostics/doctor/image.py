@@ -133,11 +133,15 @@ def image_findings(
         return
     is_downloading = "pull" in explained and explained["pull"]["state"] != "whole"
     if "unfinished" in explained and not is_downloading:
-        report = check_registry("GET")
+        report, name = check_registry("GET"), _resolution(explained)
         yield Check.IMAGE.warn(
             f"the pull of {image} is unfinished after {explained['unfinished']:.0f} s: {report.summary}",
             _remedy(explained, report) or "if the pull has failed, retry it",
         )
+        if name and name.get("unknown_login") and "remedy" in name:
+            yield Check.IMAGE.warn(
+                f"{image} has no outage cover for this pull: {name['why']}", name["remedy"]
+            )
         return
     causes: dict[str, str] = {}
     for decision in [_resolution(explained), *(part["decision"] for part in explained["parts"])]:

@@ -3,10 +3,12 @@
 While the upstream registry is up, it resolves names and checks credentials, and peers only supply the
 content. While the registry is down, the cluster resolves the names of the images that it holds.
 
-- `decision`: decides whether the registry or the cluster resolves a name.
-- `resolver`: collects the inputs of that decision for a request, and applies the result.
-- `outage`: decides whether a registry is down, without I/O.
-- `upstreams`, `proof`: gather its evidence for a pull, from a probe and from test pulls.
+- `decision`: decides whether the registry or the cluster resolves a name, without I/O.
+- `upstreams`: gathers the inputs that the decision asks for.
+- `resolver`: finds the image for a request, and applies the verdict.
+- `outage`: keeps the evidence about a registry, without I/O.
+- `proof`: turns a run of failures into the proof of an outage, with more probes and with test pulls.
+- `grants`: remembers the logins with which the registry has served each image.
 - `probe`, `probe_runner`, `prober`, `host_probe`, `dial`, `node_dns`: define, share and send probes.
 - `survey`: learns what an outage requires while the registry is up.
 - `report`: tells `doctor` about registries.

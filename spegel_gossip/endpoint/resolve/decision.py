@@ -1,17 +1,27 @@
 """Decides whether an image name is resolved to a digest by the upstream registry or by the cluster.
 
-This module does no I/O.
+`decide` takes a `Situation`, which holds everything that the verdict depends on. Some of that costs a
+request, so `decide` asks for it only where it matters. `upstreams` gathers it. This module does no I/O.
 """
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from typing import Final
 
+from spegel_gossip.endpoint.resolve.outage import MEMORY, TEST_INTERVAL
+from spegel_gossip.endpoint.resolve.probe import NO_RESULT, ProbeOutcome, ProbeResult, Progress
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+
+REGISTRY_DECIDES: Final = (
+    "the upstream registry resolves image names and checks credentials unless it is down"
+)
+ONLY_THE_REGISTRY: Final = "--resolve-policy allows only the registry to resolve this image"
+UNKNOWN_LOGIN: Final = "no node has pulled this image with this pull secret, as the policy `login` requires"
 
 _RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)[\w-]*/", re.IGNORECASE)
 
@@ -51,6 +61,11 @@ class Origin(Enum):
 
     ABSENT = auto()
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the name was given on a node, so that the registry may not know it."""
+        return self in {Origin.IMPORTED, Origin.RETAGGED}
+
 
 class Action(StrEnum):
     DEFER = "defer"
@@ -65,8 +80,113 @@ class Action(StrEnum):
     SERVE_RATE_LIMIT = "rate_limit"
     SERVE_POLICY = "policy"
 
+    @property
+    def is_served(self) -> bool:
+        return self not in {Action.DEFER, Action.REPORT_OUTAGE}
 
-_DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT, _ = Action
+
+class Need(Enum):
+    """An input without which there is no verdict. Each fills the `Situation` field of a like name."""
+
+    CHECK = auto()
+    PROBE = auto()
+    GRANT = auto()
+    MANIFEST = auto()
+    PROOF = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    action: Action
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    # -- the pull
+    policy: ResolvePolicy
+    origin: Origin
+
+    failed_ago: float | None = None
+    """Seconds since the failed attempt that this pull retries, or None for a first attempt."""
+
+    may_hang: bool = False
+    """Whether containerd would wait forever for a silent registry, so that no retry would follow."""
+
+    is_under_way: bool = False
+    """Whether the registry has resolved another pull of the name that is still running."""
+
+    # -- what the node knew before
+    is_declared_down: bool = False
+
+    is_suspect: bool = False
+    """Whether a recent probe or the latest pull from the registry has failed."""
+
+    earlier: ProbeResult | None = None
+    """The latest probe, if it has failed in a way that concerns this name."""
+
+    earlier_age: float = 0.0
+    are_probes_blocked: bool = False
+
+    furthest: Progress = Progress.NONE
+    """How far the cluster's probes of the registry have ever got."""
+
+    # -- what is gathered on demand
+    check: ProbeResult | None = None
+    probe: ProbeResult | None = None
+
+    is_public: bool = False
+    """Gathered with a probe that meets a rate limit."""
+
+    is_listed: bool = False
+    """Whether the registry may have a local name, which it had when last seen. Gathered with the probe."""
+
+    has_grant: bool | None = None
+    """Whether the registry has served the image for this pull's login, or for none."""
+
+    has_manifest: bool | None = None
+    is_proved: bool | None = None
+
+    @property
+    def is_retry(self) -> bool:
+        return self.failed_ago is not None
+
+    @property
+    def result(self) -> ProbeResult:
+        """The response on which the state rests."""
+        return self.probe or self.check or self.earlier or NO_RESULT
+
+    @property
+    def detail(self) -> str:
+        return "an operator has declared an outage" if self.is_declared_down else self.result.detail
+
+    @property
+    def was_answered(self) -> bool:
+        """Whether the pull's probe has used up one of the registry's responses."""
+        answers = {ProbeOutcome.FOUND, ProbeOutcome.DENIED, ProbeOutcome.NOT_FOUND}
+        return self.probe is not None and self.probe.outcome in answers
+
+    @property
+    def cannot_connect(self) -> bool:
+        """Whether the mirror got no connection. If containerd's pull then succeeds, probes are blocked."""
+        return self.result.outcome.is_failure and self.result.progress is Progress.NONE
+
+    def describe(self) -> dict[str, str]:
+        """Return the inputs in words. Those that are absent or false are left out."""
+        attempt = "first" if self.failed_ago is None else f"retry of one {self.failed_ago:.0f} s ago"
+        inputs = {
+            "policy": self.policy.value,
+            "image": self.origin.name.lower(),
+            "attempt": attempt,
+            "registry": f"{registry_state(self).name.lower().replace('_', ' ')} ({self.detail})",
+            "probes": "blocked" if self.are_probes_blocked else "",
+            "login": {None: "", True: "known", False: "unknown"}[self.has_grant],
+            "outage": "not confirmed by a test pull" if self.is_proved is False else "",
+        }
+        return {name: value for name, value in inputs.items() if value}
+
+
+_DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT, _POLICY = Action
 
 # fmt: off
 _TABLE: Final = {
@@ -81,19 +201,101 @@ _TABLE: Final = {
 }
 # fmt: on
 
+_REASONS: Final = {
+    _IMPORT: "the image was imported on a node, and the registry is not known to have it",
+    _OUTAGE: "the registry is down",
+    _LIMIT: "the registry is rate limiting a public repository",
+    _POLICY: "--resolve-policy lets the cluster resolve this image",
+}
 
-def decide(state: RegistryState, origin: Origin) -> Action:
-    """Apply the default `--resolve-policy`."""
-    return _TABLE[state][list(Origin).index(origin)]
+
+def decide(situation: Situation) -> Verdict | Need:
+    if situation.policy is ResolvePolicy.REGISTRY:
+        return Verdict(_DEFER, ONLY_THE_REGISTRY)
+    if request := _next_request(situation):
+        return request
+    action = _action(situation)
+    if not action.is_served:
+        return Verdict(action, REGISTRY_DECIDES)
+    refusal = _action(replace(situation, origin=Origin.ABSENT))
+    if situation.policy is ResolvePolicy.LOGIN and not situation.has_grant:
+        return Need.GRANT if situation.has_grant is None else Verdict(refusal, UNKNOWN_LOGIN)
+    if not situation.has_manifest:
+        missing = Verdict(refusal, "no node could supply the manifest")
+        return Need.MANIFEST if situation.has_manifest is None else missing
+    # A proof is the most expensive input, so it comes last, and only if the verdict turns on it.
+    if situation.is_proved is None and _action(replace(situation, is_proved=False)) is not action:
+        return Need.PROOF
+    return Verdict(action, _REASONS[action])
 
 
-def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -> Action:
-    """Decide whether the cluster serves an image to a client whose credentials cannot be checked.
+def _next_request(situation: Situation) -> Need | None:
+    """Return the request to the registry that the pull must wait for. A healthy one gets only checks."""
+    if situation.policy is ResolvePolicy.CLUSTER or situation.is_declared_down or situation.probe:
+        return None
+    is_held, earlier, check = situation.origin is not Origin.ABSENT, situation.earlier, situation.check
+    if situation.origin.is_local or (is_held and situation.is_retry):
+        return Need.PROBE
+    if situation.are_probes_blocked:
+        return None
+    if check is None:
+        if is_held or earlier is None:
+            return Need.PROBE if is_held and situation.is_suspect else Need.CHECK
+        # For a name that the cluster lacks, a probe only improves the error, and a recent one will do.
+        return None if earlier.status and situation.earlier_age < TEST_INTERVAL else Need.PROBE
+    if check.is_pending:
+        has_responded = situation.furthest >= Progress.RESPONDED
+        return Need.PROBE if is_held and situation.may_hang and has_responded else None
+    # containerd never requests /v2/, so its error proves nothing. A connection timeout need not be repeated.
+    return Need.PROBE if check.outcome is ProbeOutcome.FAILED else None
 
-    Only the registry can check credentials, but clients such as podman skip the registry if the mirror
-    responds. Such clients are therefore served only images that were pulled from a public repository.
-    """
-    return decide(state, origin) if is_public and origin is Origin.PULLED else Action.DEFER
+
+def _action(situation: Situation) -> Action:
+    if situation.policy is ResolvePolicy.CLUSTER:
+        return _DEFER if situation.origin is Origin.ABSENT else _POLICY
+    return _TABLE[registry_state(situation)][list(Origin).index(situation.origin)]
+
+
+def registry_state(situation: Situation) -> RegistryState:
+    """Return what the responses mean. An outage counts until its proof has failed."""
+    if situation.is_declared_down:
+        return RegistryState.DOWN
+    outcome = situation.probe.outcome if situation.probe else None
+    if outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
+        return RegistryState.HAS_IMAGE if outcome is ProbeOutcome.FOUND else RegistryState.LACKS_IMAGE
+    is_limited = outcome is ProbeOutcome.THROTTLED and _is_rate_limited(situation)
+    state = RegistryState.RATE_LIMITED if is_limited else _state_of_failure(situation)
+    return RegistryState.HAS_IMAGE if situation.is_listed and state is not RegistryState.DOWN else state
+
+
+def _is_rate_limited(situation: Situation) -> bool:
+    """The limit may apply only to anonymous requests, so containerd must just have met it too."""
+    has_failed = situation.failed_ago is not None and situation.failed_ago < MEMORY
+    is_usable = situation.is_public and not situation.result.has_unknown_hosts
+    return is_usable and has_failed and not situation.is_under_way
+
+
+def _state_of_failure(situation: Situation) -> RegistryState:
+    result = situation.result
+    is_failure = result.outcome.is_failure
+    # A failure at a step that no probe has passed may be due to the mirror's network or certificates.
+    is_outage = is_failure and result.progress < situation.furthest
+    if result.has_unknown_hosts or (situation.are_probes_blocked and not (situation.is_retry and is_outage)):
+        return RegistryState.UNDISCLOSED
+    if is_failure and not is_outage and result.progress is Progress.NONE:
+        return RegistryState.NEVER_REACHED
+    # A stall is worth a proof only for the pull's own probe of a name that the cluster has.
+    if result.is_pending and not (is_outage and situation.probe and situation.origin is not Origin.ABSENT):
+        return RegistryState.UNDISCLOSED
+    if not is_outage:
+        return (
+            RegistryState.SUSPECT if is_failure or result.has_bad_certificate else RegistryState.UNDISCLOSED
+        )
+    # Probes and test pulls have no login. Only the pod's own attempt shows that logins fail too.
+    may_spare_logins = any(host.step.depends_on_login for host in result.failures)
+    if may_spare_logins and not situation.is_retry:
+        return RegistryState.SUSPECT
+    return RegistryState.UNDISCLOSED if situation.is_proved is False else RegistryState.DOWN
 
 
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
@@ -106,6 +308,11 @@ def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
     if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):
         return ResolvePolicy.CLUSTER
     return policy
+
+
+def covers_outages(policy: ResolvePolicy) -> bool:
+    """Return whether an outage changes who resolves a name."""
+    return policy in {ResolvePolicy.FALLBACK, ResolvePolicy.LOGIN}
 
 
 def is_runtime(user_agent: str) -> bool:

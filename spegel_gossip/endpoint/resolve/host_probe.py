@@ -14,7 +14,6 @@ import platform
 import re
 import socket
 import ssl
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from http.client import responses
@@ -29,10 +28,13 @@ from spegel_gossip.endpoint.resolve.dial import Dialer, RuntimeView, SlowLookupE
 from spegel_gossip.endpoint.resolve.probe import (
     CHECK_PATIENCE,
     PROBE_PATIENCE,
+    AuthorizedRequest,
     Depth,
+    OnProgress,
     ProbeOutcome,
     ProbeResult,
     Progress,
+    Step,
     query_for,
 )
 from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES, time_sample
@@ -81,7 +83,9 @@ async def probe_host(
     endpoint: RegistryEndpoint,
     name: Reference,
     depth: Depth,
-    on_progress: Callable[[Progress], None],
+    on_progress: OnProgress,
+    *,
+    repeats: ProbeResult | None = None,
 ) -> ProbeResult:
     """Probe one endpoint, with the schemes that containerd would try, in its order."""
     repository = name.repository if depth.is_check else endpoint.repository_for(name.repository)
@@ -89,11 +93,17 @@ async def probe_host(
         detail = f"{host_of(endpoint.url)}: cannot tell how containerd rewrites {name.repository}"
         return ProbeResult(ProbeOutcome.INCONCLUSIVE, detail, endpoint=endpoint)
     first_choice = endpoint.with_tls() if endpoint.tries_tls_first else endpoint
-    exchange = partial(_Exchange, view, name, repository, depth, on_progress)
+    exchange = partial(_Exchange, view, name, repository, depth, on_progress, repeats=repeats)
     result = await _probe_url(partial(exchange, first_choice), first_choice, depth)
     if result.detail.endswith(NOT_TLS) and endpoint.tries_tls_first:
         result = await exchange(endpoint, verify=True).run()
     return replace(result, endpoint=endpoint)
+
+
+def pending_at(endpoint: RegistryEndpoint) -> ProbeResult:
+    """Return the result of a probe that has just begun."""
+    detail = f"{host_of(endpoint.url)}: timeout"
+    return ProbeResult(ProbeOutcome.FAILED, detail, endpoint=endpoint, is_silent=True, is_pending=True)
 
 
 async def _probe_url(exchange: partial[_Exchange], endpoint: RegistryEndpoint, depth: Depth) -> ProbeResult:
@@ -114,6 +124,7 @@ async def _probe_url(exchange: partial[_Exchange], endpoint: RegistryEndpoint, d
     return replace(
         result,
         progress=unverified.progress,
+        step=unverified.step,
         has_bad_certificate=is_found or not is_unknown,
         has_unknown_issuer=is_unknown,
     )
@@ -150,10 +161,11 @@ class _Exchange:
         name: Reference,
         repository: str,
         depth: Depth,
-        on_progress: Callable[[Progress], None],
+        on_progress: OnProgress,
         endpoint: RegistryEndpoint,
         *,
         verify: bool,
+        repeats: ProbeResult | None,
     ) -> None:
         self._view = view
         self._endpoint = endpoint
@@ -162,13 +174,17 @@ class _Exchange:
         self._depth = depth
         self._on_progress = on_progress
         self._verify = verify
-        self._patience = CHECK_PATIENCE if depth.is_check else PROBE_PATIENCE
-        self._dialer = Dialer(view.root, self._patience, self._connected)
+        # A pull waits for its check's connection attempt, but must not wait for a slow lookup before that.
+        self._is_hurried = depth.is_check and repeats is None
+        lookup_timeout = CHECK_PATIENCE if self._is_hurried else PROBE_PATIENCE
+        self._dialer = Dialer(view.root, lookup_timeout, self._connected)
         self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
         self._url = endpoint.url
-        self._token = self._token_url = ""
+        self._token_url = ""
+        self._authorized = repeats.authorized if repeats and not depth.is_check else None
         self._progress = Progress.NONE
+        self._step, self._step_began_at = Step.CONNECTION, trio.current_time()
         self._response_seconds = 0.0
         self._status = 0
         self._rate = math.inf
@@ -187,13 +203,17 @@ class _Exchange:
                     await pool.aclose()
         proxy = self._view.proxy_of(self._url)
         through = "" if proxy is None else f" through the proxy {host_of(proxy)}"
+        if outcome > ProbeOutcome.DENIED and not self._is_like_containerd():
+            outcome = ProbeOutcome.INCONCLUSIVE
+        if self._status and not outcome.is_failure:
+            self._step = Step.TOKEN if self._depth is Depth.PING else Step.DONE
         return ProbeResult(
-            outcome
-            if outcome <= ProbeOutcome.DENIED or self._is_like_containerd()
-            else ProbeOutcome.INCONCLUSIVE,
+            outcome,
             f"{host_of(self._url)}{through}: {detail}",
             self._progress,
             endpoint=self._endpoint,
+            step=self._step,
+            authorized=self._authorized,
             digest=self._digest,
             status=self._status,
             is_silent=self._deadline.cancelled_caught,
@@ -202,6 +222,7 @@ class _Exchange:
             lookup_seconds=self._dialer.lookup_seconds,
             response_seconds=self._response_seconds,
             seconds=trio.current_time() - began_at,
+            step_seconds=trio.current_time() - self._step_began_at,
             rate=self._rate,
         )
 
@@ -218,8 +239,8 @@ class _Exchange:
             with self._deadline:
                 return await self._exchange()
         except SlowLookupError:
-            outcome = ProbeOutcome.INCONCLUSIVE if self._depth.is_check else ProbeOutcome.FAILED
-            return outcome, f"DNS lookup: i/o timeout after {self._patience:g} s"
+            outcome = ProbeOutcome.INCONCLUSIVE if self._is_hurried else ProbeOutcome.FAILED
+            return outcome, f"DNS lookup: i/o timeout after {self._dialer.lookup_seconds:.0f} s"
         except httpcore.ConnectTimeout:
             return ProbeOutcome.UNREACHABLE, "connect: i/o timeout"
         except _WebPageError:
@@ -238,8 +259,7 @@ class _Exchange:
             ) else ProbeOutcome.INCONCLUSIVE, f"proxy error {exc}"
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
             return ProbeOutcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
-        outcome = ProbeOutcome.INCONCLUSIVE if self._depth.is_check else ProbeOutcome.FAILED
-        return outcome, f"timeout awaiting response headers after {self._patience:g} s"
+        return ProbeOutcome.FAILED, f"timeout awaiting response headers after {PROBE_PATIENCE:g} s"
 
     async def _exchange(self) -> tuple[ProbeOutcome, str]:
         if self._depth is Depth.CONNECT:
@@ -248,10 +268,9 @@ class _Exchange:
             await (await self._dialer.connect_tcp(target.hostname or "", port)).aclose()
             return ProbeOutcome.INCONCLUSIVE, "connected"
         if self._depth.is_check:
-            if (status := (await self._call("GET", self._api_url(""))).status) == 200:
-                self._advance(Progress.RESPONDED)
+            status = await self._check()
         elif self._depth.is_blob:
-            response = await self._authorized("GET", f"blobs/{self._name.digest}")
+            response = await self._fetch("GET", f"blobs/{self._name.digest}")
             status = response.status
             if status >= 400 and host_of(response.url) != host_of(self._endpoint.url):
                 return ProbeOutcome.FAILED, _status_text(status)  # credentials would not be sent there
@@ -265,13 +284,20 @@ class _Exchange:
         outcome = ProbeOutcome.FAILED if status >= 500 else _BY_STATUS.get(status, ProbeOutcome.INCONCLUSIVE)
         return outcome, _status_text(status)
 
+    async def _check(self) -> int:
+        response = await self._call("GET", self._api_url(""))
+        if response.status == 200:
+            self._progress = Progress.RESPONDED
+        granted = await self._request_token(response, "") if self._depth is Depth.TOKEN else None
+        return (granted or response).status
+
     async def _pull(self) -> int:
         method = "GET" if self._depth is Depth.DOWNLOAD else "HEAD"
         root = f"manifests/{self._name.digest or self._name.tag}"
-        response = await self._authorized(method, root)
+        response = await self._fetch(method, root)
         # containerd does the same.
         if method == "HEAD" and (response.status == 405 or (response.status == 200 and not response.digest)):
-            response = await self._authorized("GET", root)
+            response = await self._fetch("GET", root)
         if response.status == 200 and not (response.digest or _is_manifest(response.body)):
             raise _WebPageError
         self._digest = response.digest
@@ -280,29 +306,42 @@ class _Exchange:
         for _ in range(MAX_DOWNLOADS - 1):
             if response.status != 200 or (path := _next_download(response.body)) is None:
                 break
-            response = await self._authorized(method, path)
+            response = await self._fetch(method, path)
         return response.status
 
-    async def _authorized(self, method: str, path: str) -> _Response:
-        response = await self._call(method, self._api_url(f"{self._repository}/{path}"))
-        token_url = _token_url(response.headers.get("www-authenticate", ""), self._repository)
-        if response.status != 401 or token_url is None:
+    async def _fetch(self, method: str, path: str) -> _Response:
+        """Request a path of the repository, and answer a challenge."""
+        url = self._api_url(f"{self._repository}/{path}")
+        if self._authorized is not None:
+            # The challenge may have come after a redirect.
+            is_same = urlsplit(self._authorized.url).path.endswith(path)
+            return await self._call(method, self._authorized.url if is_same else url)
+        response = await self._call(method, url)
+        if (granted := await self._request_token(response, self._repository)) is None:
             return response
-        self._token_url = token_url
-        granted = await self._follow("GET", token_url, "")
         if granted.status != 200:
             return granted if granted.status == 429 or granted.status >= 500 else response
         document = json.loads(granted.body)
-        self._token = document.get("token") or document["access_token"]
+        self._authorized = AuthorizedRequest(response.url, document.get("token") or document["access_token"])
+        self._reach(Step.MANIFEST)
         return await self._call(method, response.url)
+
+    async def _request_token(self, response: _Response, repository: str) -> _Response | None:
+        """Return the token service's response, or None if `response` is no challenge for a token."""
+        token_url = _token_url(response.headers.get("www-authenticate", ""), repository)
+        if response.status != 401 or token_url is None:
+            return None
+        self._token_url = token_url
+        self._reach(Step.TOKEN)
+        return await self._follow("GET", token_url, "")
 
     def _api_url(self, path: str) -> str:
         return f"{self._endpoint.url}/{path}{query_for(self._endpoint, self._name.registry)}"
 
     async def _call(self, method: str, url: str) -> _Response:
-        response = await self._follow(method, url, self._token)
+        response = await self._follow(method, url, self._authorized.token if self._authorized else "")
         if response.digest or (response.status == 401 and "www-authenticate" in response.headers):
-            self._advance(Progress.RESPONDED)
+            self._progress = Progress.RESPONDED
         return response
 
     async def _follow(self, method: str, url: str, token: str) -> _Response:
@@ -334,7 +373,7 @@ class _Exchange:
     async def _request(self, method: str, url: str, token: str) -> _Response:
         pool, body = await self._pool(url), bytearray()
         self._url, began_at = url, trio.current_time()
-        self._deadline.deadline = began_at + self._patience
+        self._deadline.deadline = began_at + PROBE_PATIENCE
         async with pool.stream(
             method, url, headers=self._headers(url, token), extensions={"trace": self._trace}
         ) as response:
@@ -360,14 +399,19 @@ class _Exchange:
             self._deadline.deadline = math.inf  # the dialer has timeouts of its own
 
     def _connected(self) -> None:
-        self._advance(Progress.CONNECTED)
-        self._deadline.deadline = trio.current_time() + self._patience
+        self._progress = max(self._progress, Progress.CONNECTED)
+        self._reach(Step.MANIFEST if self._authorized else Step.REQUEST)
+        self._deadline.deadline = trio.current_time() + PROBE_PATIENCE
 
-    def _advance(self, progress: Progress) -> None:
-        self._progress = max(self._progress, progress)
+    def _reach(self, step: Step) -> None:
+        if step <= self._step:
+            return
+        self._step, self._step_began_at = step, trio.current_time()
         # A proxy may yet report that it cannot connect.
-        if progress > Progress.CONNECTED or self._view.proxy_of(self._url) is None:
-            self._on_progress(self._progress)
+        is_at_proxy = self._progress is Progress.CONNECTED and self._view.proxy_of(self._url) is not None
+        progress = Progress.NONE if is_at_proxy else self._progress
+        pending = pending_at(self._endpoint)
+        self._on_progress(replace(pending, progress=progress, step=step, authorized=self._authorized))
 
     async def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
         scheme, proxy = key = urlsplit(url).scheme, self._view.proxy_of(url)
@@ -416,8 +460,9 @@ def _token_url(challenges: str, repository: str) -> str | None:
             parameters.setdefault(key.strip().lower(), value.strip(' "'))
     if not (realm := parameters.get("realm")):
         return None
-    query = {"scope": f"repository:{repository}:pull"}
-    query |= {key: parameters[key] for key in ("service", "scope") if parameters.get(key)}
+    query = {"scope": parameters.get("scope") or f"repository:{repository}:pull"} if repository else {}
+    if service := parameters.get("service"):
+        query["service"] = service
     return f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
 
 
@@ -448,7 +493,7 @@ def _classify_error(error: BaseException) -> tuple[ProbeOutcome, str]:
         return ProbeOutcome.INCONCLUSIVE, f"certificate error ({error.verify_message})"
     if isinstance(error, ssl.SSLError):
         # A load balancer without backends closes the connection during the handshake.
-        if isinstance(error, ssl.SSLEOFError | ssl.SSLSyscallError) or "EOF" in (error.reason or ""):
+        if isinstance(error, ssl.SSLEOFError | ssl.SSLSyscallError) or "EOF" in str(error).upper():
             return ProbeOutcome.FAILED, "connection closed"
         if error.reason in {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}:
             return ProbeOutcome.INCONCLUSIVE, NOT_TLS

@@ -10,8 +10,10 @@ import trio
 from spegel_gossip.endpoint.resolve.catalog import Catalog
 from spegel_gossip.endpoint.resolve.decision import (
     Origin,
+    covers_outages,
     effective_policy,
 )
+from spegel_gossip.endpoint.resolve.grants import topic_of
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.interfaces.content import (
@@ -84,7 +86,7 @@ class LocalImages:
                 self._catalog.scope.blob_removed(digest)
             case ImageChanged(name) if self._filters.allows_image(name):
                 self._pulls.stored(name, event.digest)
-                for topic in _topics(event):
+                for topic in self._topics(event):
                     self._catalog.facts.hold(topic)
                 self._forget(name)
                 self._images[name] = event
@@ -105,7 +107,7 @@ class LocalImages:
     def _forget(self, name: Reference) -> None:
         if (image := self._images.pop(name, None)) is None:
             return
-        for topic in _topics(image):
+        for topic in self._topics(image):
             self._catalog.facts.release(topic)
         if name.tag is not None:
             key = pinned(name, image.digest)
@@ -146,7 +148,7 @@ class LocalImages:
         is_copy_of_import = self._catalog.facts.own(
             FactKey(FactKind.LOCAL, str(pinned(image.name, image.digest)))
         )
-        is_probed = effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK
+        is_probed = covers_outages(effective_policy(image.name, self._config))
         return self._catalog.pull_sources is not None and is_probed and not is_copy_of_import
 
     def _finish_pull(self, image: ImageChanged, root: Manifest) -> None:
@@ -157,7 +159,7 @@ class LocalImages:
             self._catalog.record_unseen_pull(image, has_other_tag=has_other_tag)
             return
         self._catalog.confirm(image.name, image.digest, pull.version)
-        if pull.is_watched and effective_policy(image.name, self._config) is ResolvePolicy.FALLBACK:
+        if pull.is_watched and covers_outages(effective_policy(image.name, self._config)):
             resolved_at_ms = self._catalog.cluster_ms(pull.resolved_at_ms / 1000)
             self._upstreams.pull_succeeded(
                 image.name, resolved_at_ms=resolved_at_ms, could_connect=pull.could_connect
@@ -171,8 +173,9 @@ class LocalImages:
         if facts:
             self._published[name] = facts
 
-
-def _topics(image: ImageChanged) -> tuple[str, ...]:
-    """Return the topics of the facts that decide whether a pull may get this image."""
-    name = image.name
-    return str(name), str(pinned(name, image.digest)), repository_of(name), name.registry
+    def _topics(self, image: ImageChanged) -> list[str]:
+        """Return the topics of the facts that decide whether a pull may get this image."""
+        name, by_digest = image.name, pinned(image.name, image.digest)
+        topics = [str(name), str(by_digest), repository_of(name), name.registry]
+        checks_login = effective_policy(name, self._config) is ResolvePolicy.LOGIN
+        return [*topics, topic_of(by_digest)] if checks_login else topics

@@ -1,25 +1,31 @@
-"""Decides whether one registry is down for this node. docs/internals/resolving.md gives the rules.
+"""Keeps this node's evidence about one registry. docs/internals/resolving.md explains the three rules.
+
+1. Evidence belongs to the `Place` at which it was seen.
+2. Only an unbroken `Run` of failures is an outage.
+3. A response is a success, however slow, and counts when it arrives.
 
 The two errors are not equal. A false outage serves a stale tag or skips a login, while a missed outage costs
-one retry. So an outage needs proof that containerd fails too, and any sign of life ends it. The proof is
-expensive, so all pulls share it for as long as their own probes keep failing in the same way.
-
-This module does no I/O.
+one retry. This module does no I/O.
 """
 
 from __future__ import annotations
 
 import math
-from enum import Enum, auto
-from typing import Final
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
-from spegel_gossip.endpoint.resolve.probe import TEST_TIMEOUT, Opinion, ProbeResult, Progress
+from spegel_gossip.endpoint.resolve.probe import TEST_TIMEOUT, Opinion, ProbeResult, Progress, Step
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.util.bounded import BoundedTable
 
-MEMORY: Final = 600.0
-"""Seconds after which a failed probe is forgotten. The kubelet retries a pull within 300 s."""
+RUN_LENGTH: Final = 12
+"""Probes that must fail in a row. If half of all requests fail, a run has a chance of 1 in 4,096.
+
+An attempt can begin one run at the host and one at the repository, and stays below 1 in 1,000.
+"""
 
 TESTS_FOR_PROOF: Final = 2
-"""Tests that must fail in a row. A healthy registry has transient errors too."""
+"""Test pulls that must fail in a row. Where probes take another route, containerd's has errors too."""
 
 TEST_INTERVAL: Final = 5.0
 """Seconds for which the result of a test stands."""
@@ -28,205 +34,220 @@ WATCHED_TEST_INTERVAL: Final = TEST_TIMEOUT + 2.0
 """The same while a watcher repeats the test, which gives the next one time to end."""
 
 IDLE_TIMEOUT: Final = 60.0
-"""Seconds after which a proof that no pull has needed is dropped."""
+"""Seconds without a failure or a pull after which a run must be proved from the start."""
+
+MEMORY: Final = 600.0
+"""Seconds for which a failure makes first attempts wait for a probe. The kubelet retries within 300 s."""
+
+MAX_PLACES: Final = 1_024
+"""Places of one registry with a run, and with a response. At the limit, the oldest needs a new proof."""
+
+HOST: Final = ""
+"""The `Place.repository` of a request that names none."""
 
 
-class OutageState(Enum):
-    UP = auto()
+class Place(NamedTuple):
+    host: RegistryEndpoint | None
+    repository: str
+    step: Step
 
-    FAILING = auto()
-    """The latest probe has failed, and there is no proof that containerd would."""
-
-    DOWN = auto()
-    """Tests have failed too. The cluster resolves each name whose own probe fails."""
-
-    BLOCKED = auto()
-    """containerd gets further than the probes, so only a retry waits for one."""
+    @classmethod
+    def of(cls, failure: ProbeResult, repository: str) -> Place:
+        """Return where one host has failed. A connection names no repository, whatever it was for."""
+        return cls(failure.endpoint, HOST if failure.step is Step.CONNECTION else repository, failure.step)
 
 
-class FirstStep(Enum):
-    CHECK = auto()
-    """Test cheaply whether the registry is there, without a manifest request."""
+@dataclass(eq=False, slots=True)
+class Run:
+    """The failures at one place since its last response. All pulls share it."""
 
-    PROBE = auto()
-    """Resolve the name anonymously."""
+    place: Place
 
-    DEFER = auto()
-    """Leave the name to containerd without waiting."""
+    failure: ProbeResult
+    """The latest failure. It is pending only if no probe has given up yet."""
 
+    began_at: float
+    active_at: float
+    length: int = 0
+    is_broken: bool = False
 
-_UP, _FAILING, _DOWN, _BLOCKED = OutageState
+    is_confined: bool = False
+    """Whether the host has responded at this step to another request, so that only the repository fails."""
 
+    opinion: Opinion | None = None
+    tested_repository: str = ""
+    tested_at: float = -math.inf
+    is_watched: bool = False
 
-class OutageDetector:
-    """Where a method takes `at`, that is when the request began. Older evidence never replaces newer."""
-
-    def __init__(self) -> None:
-        self.failure: ProbeResult | None = None
-        """The latest probe's result, if it has failed."""
-
-        self.round = 0
-        """Grows with each sign of life. A test that began in an earlier round proves nothing."""
-
-        self._state = _UP
-        self._observed_at = self._blocked_at = -math.inf
-        self._failed_at = self._tested_at = self._needed_at = -math.inf
-        self._failed_tests = self._overdue_checks = 0
-        self._opinion: Opinion | None = None
-        self._repository = ""
-
-    def state(self, now: float) -> OutageState:
-        if self._state is _DOWN and now - self._needed_at >= IDLE_TIMEOUT:
-            self._begin_round(_FAILING)
-        if self._state is _FAILING and now - self._failed_at >= MEMORY:
-            self._recover()
-        return self._state
-
-    # -- what a pull does -----------------------------------------------------------------------
-
-    def first_step(self, now: float, *, is_held: bool, is_retry: bool) -> FirstStep:
-        """`is_retry` is whether containerd has tried the name and failed."""
-        state = self.state(now)
-        if is_retry:
-            return FirstStep.PROBE
-        if state is _UP:
-            return FirstStep.CHECK
-        # For a name that the cluster lacks, a probe would only repeat the error of the last one.
-        is_known = self.failure and self.failure.status and now - self._failed_at < TEST_INTERVAL
-        return FirstStep.DEFER if state is _BLOCKED or (is_known and not is_held) else FirstStep.PROBE
+    needed_at: float = -math.inf
+    was_proved: bool = False
 
     @property
-    def has_stayed_slow(self) -> bool:
-        """Whether a second check is overdue, with no sign of life since the first.
+    def has_timed_out(self) -> bool:
+        """Whether failures here take so long that a pull should not wait for its own."""
+        return self.failure.is_slow and not self.failure.is_pending
 
-        A held image then gets a probe. The first retry may be queued behind many pods that fail slowly.
+    @property
+    def is_like_probes(self) -> bool:
+        """False if containerd gets a server error that probes do not.
+
+        Probes then go elsewhere, so a test shows nothing about other repositories than its own.
         """
-        return self._overdue_checks > 1
-
-    def is_stuck(self, so_far: ProbeResult) -> bool:
-        """Return whether a running probe waits only where the last one timed out, and has got no further."""
-        if self.failure is None or not so_far.outcome.is_failure:
-            return False
-        timeouts = {host.endpoint for host in self.failure.hosts if host.is_slow and not host.is_pending}
-        waiting = {host.endpoint for host in so_far.hosts if host.is_pending}
-        return waiting <= timeouts and self._is_repeat(so_far, among=self.failure.hosts)
-
-    def needs_proof(self, now: float) -> None:
-        """Record that the cluster is about to resolve a name."""
-        self.state(now)
-        self._needed_at = now
-
-    def is_proved(self, repository: str, now: float) -> bool:
-        return self.state(now) is _DOWN and self._is_fresh(now) and self._applies_to(repository)
-
-    def tests_due(self, repository: str, now: float) -> int:
-        """Return how many tests must fail before the cluster may resolve a name. 0 if it is decided."""
-        state = self.state(now)
-        if self.failure is None or self.is_proved(repository, now):
-            return 0
-        if state is _DOWN:
-            return 1 if self._is_like_probes() else TESTS_FOR_PROOF
-        if not self._is_fresh(now):
-            return TESTS_FOR_PROOF
-        return TESTS_FOR_PROOF - self._failed_tests if self._failed_tests else 0
-
-    def needs_watcher(self, now: float) -> bool:
-        """Return whether tests take so long that no pull should wait for the next one."""
-        return self.state(now) is _DOWN and self._is_watched()
-
-    def may_probes_prove(self, now: float) -> bool:
-        """Return whether more probes may serve as tests, where containerd cannot make a test pull."""
-        return self.state(now) is not _BLOCKED or now - self._blocked_at >= MEMORY
+        return self.opinion is not Opinion.SERVER_ERROR or self.failure.status >= 500
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the latest test could not tell if containerd fails as the probes do."""
-        return self._opinion is Opinion.UNSURE
+        """Whether the latest test has not failed."""
+        return self.opinion is not None and not self.opinion.is_failure
 
-    # -- evidence -------------------------------------------------------------------------------
+    def touch(self, now: float) -> None:
+        if now - self.active_at >= IDLE_TIMEOUT:
+            self.length, self.opinion = 0, None
+        self.active_at = now
 
-    def probed(self, result: ProbeResult, at: float, now: float) -> None:
-        state = self.state(now)
-        if at < self._observed_at:
+    def is_refuted(self, now: float) -> bool:
+        return self.is_unconfirmed and self._is_fresh(now)
+
+    def is_proved(self, own: ProbeResult, repository: str, now: float) -> bool:
+        """Return whether the run is an outage for a pull whose probe has failed or stalled here."""
+        has_failed = not own.is_pending or self.has_timed_out
+        is_confirmed = not (self.tests_due(repository, now) or self.is_refuted(now))
+        return has_failed and self.length >= RUN_LENGTH and is_confirmed and not self.is_broken
+
+    def tests_due(self, repository: str, now: float) -> int:
+        """Return how many tests must fail. One renews a proof, if it repeats an error that probes get."""
+        if self.opinion is None:
+            return TESTS_FOR_PROOF
+        if self._is_fresh(now) and (self.is_like_probes or repository == self.tested_repository):
+            return 0
+        return 1 if self.opinion.is_failure and self.is_like_probes else TESTS_FOR_PROOF
+
+    def _is_fresh(self, now: float) -> bool:
+        return now - self.tested_at < (WATCHED_TEST_INTERVAL if self.is_watched else TEST_INTERVAL)
+
+
+class _Failure(NamedTuple):
+    result: ProbeResult
+    repository: str
+    ended_at: float
+
+
+class Evidence:
+    """Where a method takes `began_at`, that is when the probe began. Older evidence never replaces newer."""
+
+    def __init__(self) -> None:
+        self._runs: BoundedTable[Place, Run] = BoundedTable(MAX_PLACES)
+        self._responded_at: BoundedTable[Place, float] = BoundedTable(MAX_PLACES)
+
+        self._failure: _Failure | None = None
+        """The latest probe, if it has failed at every host."""
+
+        self._observed_at = self._blocked_at = self._proved_at = -math.inf
+
+        self._blocked_step: Step | None = None
+        """The step at which probes fail although containerd passes it."""
+
+    # -- what is known --------------------------------------------------------------------------
+
+    @property
+    def are_probes_blocked(self) -> bool:
+        return self._blocked_step is not None
+
+    def may_probes_prove(self, now: float) -> bool:
+        """Return whether probes alone may prove an outage, where containerd cannot make a test pull."""
+        return not self.are_probes_blocked or now - self._blocked_at >= MEMORY
+
+    def runs(self, now: float) -> list[Run]:
+        return [run for run in self._runs.values() if now - run.active_at < MEMORY]
+
+    def runs_at(self, failure: ProbeResult, repository: str) -> list[Run]:
+        """Return the runs of the host and of the repository, at the step at which one host has failed."""
+        places = {Place.of(failure, scope): None for scope in (HOST, repository)}
+        return [run for place in places if (run := self._runs.get(place))]
+
+    def is_suspect(self, repository: str, now: float) -> bool:
+        """Return whether a probe has lately failed at a step at which a first attempt could be covered."""
+        latest = self._latest(now)
+        steps = [run.place.step for run in self.runs(now) if run.place.repository == repository]
+        return not all(step.depends_on_login for step in (*steps, *([latest.result.step] if latest else ())))
+
+    def failure_of(self, repository: str, now: float) -> tuple[ProbeResult, float] | None:
+        """Return the latest failure with its age, if it concerns the repository or the whole host."""
+        if (latest := self._latest(now)) is None:
+            return None
+        is_general = all(self.runs_at(host, HOST) for host in latest.result.failures)
+        applies = is_general or latest.repository == repository
+        return (latest.result, now - latest.ended_at) if applies else None
+
+    def _latest(self, now: float) -> _Failure | None:
+        return self._failure if self._failure and now - self._failure.ended_at < MEMORY else None
+
+    # -- requests -------------------------------------------------------------------------------
+
+    def responded(self, host: ProbeResult, since: Step, repository: str, now: float) -> None:
+        """End the runs at the steps that a probe has just passed, from `since` on."""
+        for step in (one for one in Step if since <= one < host.step):
+            for place in {Place(host.endpoint, scope, step) for scope in (HOST, repository)}:
+                self._responded_at[place] = now
+                if run := self._runs.get(place):
+                    self.end(run)
+
+    def open(self, failure: ProbeResult, repository: str, began_at: float, now: float) -> Run | None:
+        """Return the run to which one host's failure belongs, or None if a response has come since."""
+        place = Place.of(failure, repository)
+        if self._responded_at.get(place, -math.inf) > began_at:
+            return None
+        run = self._runs[place] = self._runs.get(place) or Run(place, failure, began_at, now)
+        run.touch(now)
+        if not failure.is_pending:
+            run.failure = failure
+        return run
+
+    def failed(self, result: ProbeResult, repository: str, began_at: float, now: float) -> None:
+        for host in () if result.has_unknown_hosts else result.failures:
+            if run := self.open(host, repository, began_at, now):
+                run.length += 1
+
+    def probed(self, result: ProbeResult, repository: str, began_at: float, now: float) -> None:
+        """Record the end of a probe of all hosts."""
+        if result.outcome.is_failure:
+            self.failed(result, repository, began_at, now)
+        if began_at < self._observed_at:
             return
-        if not result.is_pending:
-            self._observed_at = at
-        if not result.outcome.is_failure:
-            self._recover()
-            return
-        is_repeat = self.failure is not None and self._is_repeat(result, among=self.failure.failures)
-        if not (is_repeat or (state is _BLOCKED and result.progress is Progress.NONE)):
-            self._begin_round(_FAILING)
-        self.failure, self._failed_at = result, now
+        self._observed_at = began_at
+        self._failure = _Failure(result, repository, now) if result.outcome.is_failure else None
+        if self._blocked_step is not None and result.step > self._blocked_step:
+            self._blocked_step = None
 
-    def checked_in_vain(self, result: ProbeResult) -> None:
-        """Record a check's error or delay. That proves no outage, because containerd never requests /v2/."""
-        blocked_at_step = Progress.NONE if self.failure is None else self.failure.progress
-        if self._state is _BLOCKED and result.progress > blocked_at_step:
-            self._recover()
-        self._overdue_checks += result.is_overdue
+    def end(self, run: Run) -> None:
+        run.is_broken = True
+        if self._runs.get(run.place) is run:
+            del self._runs[run.place]
 
-    def tested(self, repository: str, opinion: Opinion, at: float, now: float) -> None:
-        """Record a test of the current round."""
-        if self.state(now) is _DOWN:
-            # One test renews a proof only if it repeats an error that the probes meet too.
-            is_renewal = opinion is self._opinion and self._is_like_probes()
-            self._state, self._failed_tests = _FAILING, int(is_renewal)
-        elif not self._is_fresh(at):
-            self._failed_tests = 0
-        self._opinion, self._repository, self._tested_at = opinion, repository, now
-        self._failed_tests = self._failed_tests + 1 if opinion.is_failure else 0
-        if self._failed_tests >= TESTS_FOR_PROOF:
-            self._state = _DOWN
-        elif opinion is Opinion.GOT_FURTHER:
-            self._state, self._blocked_at = _BLOCKED, now
+    # -- containerd -----------------------------------------------------------------------------
 
-    def revived(self, at: float) -> None:
-        """Record that containerd has got through, with no failed probe beside it."""
-        if at >= self._observed_at and self._state is not _BLOCKED:
-            self._observed_at = at
-            self._recover()
+    def tested(self, run: Run, opinion: Opinion, repository: str, now: float) -> None:
+        run.opinion, run.tested_repository, run.tested_at = opinion, repository, now
+        if opinion is Opinion.GOT_FURTHER and not run.place.step.depends_on_login:
+            self._blocked_step, self._blocked_at = run.place.step, now
+
+    def proved(self, run: Run, now: float) -> None:
+        """Record that a pull relies on a run. containerd fails too, so probes are not at fault."""
+        run.was_proved, self._proved_at, self._blocked_step = True, now, None
+
+    def pulled(self, repository: str, at: float, *, has_cache: bool) -> None:
+        """Record that a host resolved containerd's pull. With a cache, it is unknown which one."""
+        scopes = {repository} if has_cache else {repository, HOST}
+        for run in [*self._runs.values()]:
+            if run.place.repository in scopes and run.began_at <= at:
+                self.end(run)
+        if at >= self._observed_at and not self.are_probes_blocked:
+            self._observed_at, self._failure = at, None
 
     def blocked(self, at: float, now: float) -> None:
         """Record that containerd, on any node, has pulled while its probe could not connect."""
         self._blocked_at = at
-        can_connect = self.failure is not None and self.failure.progress > Progress.NONE
-        if self.state(now) in {_UP, _FAILING} and not can_connect:
-            self._begin_round(_BLOCKED)
-
-    def _recover(self) -> None:
-        self._begin_round(_UP)
-        self.failure, self._overdue_checks = None, 0
-
-    def _begin_round(self, state: OutageState) -> None:
-        self._state, self.round = state, self.round + 1
-        self._failed_tests, self._opinion, self._tested_at = 0, None, -math.inf
-
-    @staticmethod
-    def _is_repeat(result: ProbeResult, *, among: tuple[ProbeResult, ...]) -> bool:
-        earlier = {host.endpoint: host.progress for host in among}
-        return all(
-            one.endpoint in earlier and one.progress <= earlier[one.endpoint] for one in result.failures
-        )
-
-    def _is_fresh(self, now: float) -> bool:
-        is_watched = self._state is _DOWN and self._is_watched()
-        return now - self._tested_at < (WATCHED_TEST_INTERVAL if is_watched else TEST_INTERVAL)
-
-    def _is_watched(self) -> bool:
-        return (
-            self.failure is not None
-            and self._is_like_probes()
-            and any(host.is_slow for host in self.failure.failures)
-        )
-
-    def _applies_to(self, repository: str) -> bool:
-        return repository == self._repository or self._is_like_probes()
-
-    def _is_like_probes(self) -> bool:
-        """Return False if containerd gets a server error that probes do not.
-
-        Probes then go elsewhere, and cannot show whether only the tested repository is broken.
-        """
-        hosts = () if self.failure is None else self.failure.failures
-        return self._opinion is not Opinion.SERVER_ERROR or any(host.status >= 500 for host in hosts)
+        can_connect = self._failure is not None and self._failure.result.progress > Progress.NONE
+        is_down = at < self._proved_at and now - self._proved_at < IDLE_TIMEOUT
+        if not (can_connect or is_down or self.are_probes_blocked):
+            self._blocked_step = Step.CONNECTION

@@ -4,38 +4,44 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
 
-PROBE_PATIENCE: Final = 30.0
-"""Seconds that a probe waits for a DNS lookup or a response. containerd 2.x waits as long for a response."""
+PULL_WAIT: Final = 28.0
+"""Seconds that a pull waits for evidence in all. From 2.3, containerd waits 30 s for the mirror."""
+
+PROBE_PATIENCE: Final = PULL_WAIT - 2.0
+"""Seconds that a probe waits for a DNS lookup or a response. It times out while its pull still waits."""
 
 CHECK_PATIENCE: Final = 1.0
-"""The same for a check. A check that takes longer is inconclusive."""
+"""Seconds that a pull waits for a check's DNS lookup, and for its response."""
 
 PROBE_WAIT: Final = 4.5
-"""Seconds that a pull waits for a probe: long enough for the connection attempts to time out."""
+"""Seconds that a pull waits for a probe that no proof follows. A connection attempt times out in less."""
 
 SLOW_FAILURE: Final = 2.0
 """Seconds above which a failure counts as slow."""
 
 TEST_TIMEOUT: Final = 8.0
-"""Seconds after which a test that has no result counts as silence."""
+"""Seconds after which a test that has no result counts as silence, and a probe at one step has stalled."""
 
 
 class Depth(Enum):
-    """How much of a pull is tried. The first two are *checks*, which concern the registry as a whole."""
+    """How much of a pull is tried. The first three are *checks*, which name no repository."""
 
     CONNECT = auto()
 
     PING = auto()
     """`GET /v2/`."""
+
+    TOKEN = auto()
+    """The same, and an anonymous token if the registry asks for one."""
 
     RESOLVE = auto()
     """`HEAD` of the manifest, with an anonymous token if the registry asks for one."""
@@ -55,7 +61,7 @@ class Depth(Enum):
 
     @property
     def is_check(self) -> bool:
-        return self in {Depth.CONNECT, Depth.PING}
+        return self in {Depth.CONNECT, Depth.PING, Depth.TOKEN}
 
 
 class ProbeOutcome(IntEnum):
@@ -98,6 +104,32 @@ class Progress(IntEnum):
     """The registry, and its token service if any, answered a manifest request."""
 
 
+class Step(IntEnum):
+    """The steps by which a name is resolved at one host, in their order."""
+
+    CONNECTION = auto()
+
+    REQUEST = auto()
+    """The first request, with its TLS handshake. It has no login, whoever sends it."""
+
+    TOKEN = auto()
+
+    MANIFEST = auto()
+    """The request that carries the token."""
+
+    DONE = auto()
+
+    @property
+    def depends_on_login(self) -> bool:
+        """Whether a pod with a pull secret sends another request here than a probe does."""
+        return self >= Step.TOKEN
+
+
+class AuthorizedRequest(NamedTuple):
+    url: str
+    token: str
+
+
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
     outcome: ProbeOutcome
@@ -108,6 +140,12 @@ class ProbeResult:
 
     endpoint: RegistryEndpoint | None = None
     """The host that this result is about, or None if none was tried."""
+
+    step: Step = Step.CONNECTION
+    """The first step that has had no response from a working registry."""
+
+    authorized: AuthorizedRequest | None = field(default=None, repr=False)
+    """The request of the step `MANIFEST`, if the probe has got that far."""
 
     server: ProbeResult | None = None
     """The result for the registry itself, or None if the probe ended at a cache."""
@@ -151,6 +189,9 @@ class ProbeResult:
     seconds: float = 0.0
     """The duration of all requests to the host."""
 
+    step_seconds: float = 0.0
+    """The duration of the last step that was tried."""
+
     rate: float = math.inf
     """The most bytes per second that a download would get, according to a sample."""
 
@@ -161,13 +202,7 @@ class ProbeResult:
     @property
     def is_slow(self) -> bool:
         """Whether the host was slow to give no response, or took longer than a pull waits."""
-        return self.has_timed_out or self.seconds > (PROBE_WAIT if self.status else SLOW_FAILURE)
-
-    @property
-    def is_overdue(self) -> bool:
-        """Whether a check has given up waiting for DNS or for a response."""
-        is_unresolved = self.progress is Progress.NONE and self.lookup_seconds >= CHECK_PATIENCE
-        return self.outcome is ProbeOutcome.INCONCLUSIVE and (self.is_silent or is_unresolved)
+        return self.has_timed_out or self.step_seconds > (PROBE_WAIT if self.status else SLOW_FAILURE)
 
     @property
     def has_timed_out(self) -> bool:
@@ -189,6 +224,8 @@ class ProbeResult:
         )
 
 
+NO_RESULT: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, "no registry outage has been detected")
+
 OnProgress = Callable[[ProbeResult], None]
 """Receives a pending result whenever a running probe gets further."""
 
@@ -200,12 +237,14 @@ class Probe(Protocol):
         depth: Depth = Depth.RESOLVE,
         *,
         skips_caches: bool = False,
+        repeats: ProbeResult | None = None,
         on_progress: OnProgress | None = None,
-    ) -> ProbeResult: ...
+    ) -> ProbeResult:
+        """`repeats` is a failure at one host. Only that host is asked, and with that result's token."""
 
 
 class Opinion(Enum):
-    """What a test says about the hosts at which a probe has failed."""
+    """What a test says about a host at which a probe has failed."""
 
     NO_RESPONSE = auto()
     """containerd gets no connection, no response or a web page."""
@@ -228,7 +267,7 @@ class Opinion(Enum):
 
 
 SecondOpinion = Callable[[Reference, ProbeResult], Awaitable[Opinion | None]]
-"""Has containerd test the hosts at which a probe has failed. Returns None if it cannot, or need not."""
+"""Has containerd test the host at which a probe has failed. Returns None if it cannot, or need not."""
 
 EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]
 """Returns the hosts that containerd tries for a registry after this mirror."""

@@ -1,4 +1,4 @@
-"""Runs probes so that they outlive their pulls, and hands each result to those that keep evidence."""
+"""Runs probes so that they outlive their pulls, and hands what they see to those that keep evidence."""
 
 from __future__ import annotations
 
@@ -13,14 +13,19 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.access import Access
-from spegel_gossip.endpoint.resolve.outage import OutageDetector, OutageState
+from spegel_gossip.endpoint.resolve.outage import HOST, Evidence, Place
 from spegel_gossip.endpoint.resolve.probe import (
+    CHECK_PATIENCE,
+    NO_RESULT,
+    SLOW_FAILURE,
+    TEST_TIMEOUT,
     Depth,
     EndpointsOf,
     Probe,
     ProbeOutcome,
     ProbeResult,
     Progress,
+    Step,
 )
 from spegel_gossip.endpoint.resolve.reachability import Reachability
 from spegel_gossip.interfaces.routing import Facts
@@ -33,19 +38,24 @@ SHARE_WITHIN: Final = 1.0
 """Seconds for which a running probe serves other pulls. An older one may predate the registry's return."""
 
 MAX_PROBES: Final = 256
-"""Maximum number of concurrent probes. Beyond it, a registry is assumed to be up."""
+"""Concurrent probes. At the limit, the name is left to the registry. As many again can serve proofs."""
 
 MAX_REGISTRIES: Final = 256
+"""Registries with evidence. At the limit, the least recently used must prove its outage again."""
 
-NO_RESULT: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, "no registry outage has been detected")
 SKIPPED: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"{MAX_PROBES} probes were already running")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class ProbeRun:
     name: Reference
     depth: Depth
     started_at: float
+
+    moved_at: float
+    """When the probe last reached another step."""
+
+    repeats: ProbeResult | None = None
     ended_at: float = math.inf
 
     result: ProbeResult = NO_RESULT
@@ -56,30 +66,45 @@ class ProbeRun:
     is_awaited: bool = False
     """Whether a pull has asked for it. The failure of any other probe begins no outage."""
 
+    @property
+    def repository(self) -> str:
+        return HOST if self.depth.is_check else self.name.repository
+
+    def failure_at(self, place: Place) -> ProbeResult | None:
+        """Return the result for a place's host, if the probe has failed or is waiting at that step."""
+        hosts = () if self.result.has_unknown_hosts else self.result.failures
+        return next((one for one in hosts if (one.endpoint, one.step) == (place.host, place.step)), None)
+
+    def is_slow_to_fail(self, now: float) -> bool:
+        if not self.done.is_set():
+            return now - self.moved_at >= CHECK_PATIENCE
+        is_slow = self.ended_at - self.started_at > SLOW_FAILURE
+        return self.result.is_silent or (self.result.outcome.is_failure and is_slow)
+
 
 @dataclass(slots=True)
 class KnownRegistry:
-    detector: OutageDetector = field(default_factory=OutageDetector)
-    latest: ProbeRun | None = None
+    evidence: Evidence = field(default_factory=Evidence)
 
-    checked_at: float = -math.inf
-    """When a check last did not fail, unless a probe has failed since."""
+    latest: ProbeRun | None = None
+    """The latest probe of all hosts that has ended."""
+
+    check: ProbeRun | None = None
+    """The latest `GET /v2/` for a pull, unless a probe has failed since."""
 
     round_trip: float = 0.0
     has_pulled_images: bool = False
-    has_watcher: bool = False
 
-    tested_name: Reference | None = None
-    """The latest name that needed a proof, whose repository the watcher tests."""
-
-    test_lock: trio.Lock = field(default_factory=trio.Lock)
-
-    test_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Cancels the running tests."""
+    changed: trio.Event = field(default_factory=trio.Event)
+    """Set, and replaced, when the evidence or a running probe changes."""
 
     @property
     def result(self) -> ProbeResult:
         return NO_RESULT if self.latest is None else self.latest.result
+
+    def notify(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
 
 
 class ProbeRunner:
@@ -92,7 +117,8 @@ class ProbeRunner:
         self.registries: BoundedTable[str, KnownRegistry] = BoundedTable(MAX_REGISTRIES)
         self._probe = probe
         self._running: list[ProbeRun] = []
-        # Bounded by MAX_PROBES, MAX_REGISTRIES and the survey's MAX_SURVEYED.
+        self._repetitions = trio.Semaphore(MAX_PROBES)
+        # Bounded by MAX_PROBES, the evidence's MAX_PLACES and the survey's MAX_SURVEYED.
         self._tasks, self._queued = trio.open_memory_channel[Callable[[], Awaitable[None]]](math.inf)
 
     async def run(self) -> None:
@@ -117,14 +143,31 @@ class ProbeRunner:
         await self.reachability.adopt(registry, self.latest_result(registry))
         return self.best_progress(registry)
 
-    def start(self, name: Reference, depth: Depth, *, may_join: bool = True) -> ProbeRun:
+    def is_slow_to_fail(self, name: Reference) -> bool:
+        """Return whether a probe that concerns a name is overdue, or the latest one was slow to fail."""
+        known, now = self.registries.get(name.registry), trio.current_time()
+        runs = [*self._running, *([known.latest] if known and known.latest else ())]
+        return any(
+            run.is_slow_to_fail(now)
+            for run in runs
+            if run.name.registry == name.registry and run.repeats is None
+            if run.repository in {HOST, name.repository} or run.result.step is Step.CONNECTION
+        )
+
+    def start(
+        self, name: Reference, depth: Depth, *, may_join: bool = True, repeats: ProbeResult | None = None
+    ) -> ProbeRun:
         """Start a probe, or join one that has just begun."""
         now = trio.current_time()
-        for run in self._running:
+        for run in self._running if may_join else ():
             is_same = run.name.registry == name.registry if depth.is_check else run.name == name
-            if may_join and is_same and run.depth is depth and now - run.started_at < SHARE_WITHIN:
+            if (
+                is_same
+                and (run.depth, run.repeats) == (depth, repeats)
+                and now - run.started_at < SHARE_WITHIN
+            ):
                 return run
-        run = ProbeRun(name, depth, now)
+        run = ProbeRun(name, depth, now, now, repeats)
         if len(self._running) < MAX_PROBES:
             self._running.append(run)
             self.start_soon(partial(self._run, run))
@@ -135,6 +178,20 @@ class ProbeRunner:
             run.result = SKIPPED
             run.done.set()
         return run
+
+    async def repeat(self, name: Reference, depth: Depth, failure: ProbeResult) -> None:
+        """Probe again where one host has failed. As in a test, `TEST_TIMEOUT` at one step is a failure."""
+        async with self._repetitions:
+            now = trio.current_time()
+            run = ProbeRun(name, depth, now, now, failure)
+            with trio.move_on_after(TEST_TIMEOUT) as scope:
+
+                def on_progress(so_far: ProbeResult) -> None:
+                    self._advance(run, so_far)
+                    scope.deadline = run.moved_at + TEST_TIMEOUT
+
+                self._advance(run, await self._probe(name, depth, repeats=failure, on_progress=on_progress))
+        self._record(run)
 
     async def send(self, name: Reference, depth: Depth, *, skips_caches: bool = False) -> ProbeResult:
         """Send a probe whose result the caller alone receives."""
@@ -168,54 +225,46 @@ class ProbeRunner:
         if result.server is not None and not depth.is_check:
             self.start_soon(partial(self.access.record_visibility, name, result.server, self.unix_ms()))
 
-    def tell(self, registry: str, evidence: Callable[[OutageDetector], None]) -> None:
-        """Give evidence to a registry's detector, and cancel the tests that it outdates."""
-        known, now = self.registry(registry), trio.current_time()
-        detector = known.detector
-        before, round_before = detector.state(now), detector.round
-        evidence(detector)
-        if detector.round != round_before:
-            known.test_scope.cancel()
-        if (state := detector.state(now)) is not before:
-            detail = "" if detector.failure is None else detector.failure.detail
-            write = log.warning if state in {OutageState.FAILING, OutageState.DOWN} else log.info
-            write(_MESSAGES[state], registry=registry, reason=detail)
-
     async def _run(self, run: ProbeRun) -> None:
-        def on_progress(so_far: ProbeResult) -> None:
-            run.result = so_far
-
         name, depth = run.name, run.depth
-        result = await self._probe(name, depth, on_progress=on_progress)
-        result = result if depth.is_check else await self.without_cache_miss(name.registry, result)
-        self.publish(name, depth, result)
-        if result.outcome.is_failure:
-            await self.adopt_progress(name.registry)
+        result = await self._probe(name, depth, repeats=run.repeats, on_progress=partial(self._advance, run))
+        self._advance(run, result)
+        if run.repeats is None:
+            result = result if depth.is_check else await self.without_cache_miss(name.registry, result)
+            self.publish(name, depth, result)
         run.result, run.ended_at = result, trio.current_time()
-        # A mere connection adds nothing to the check before it.
-        if depth is not Depth.CONNECT or result.outcome.is_failure:
-            metrics.PROBES.labels(result.outcome.name.lower()).inc()
-            self._record(run)
         self._running.remove(run)
         run.done.set()
+        self._record(run)
+
+    def _advance(self, run: ProbeRun, so_far: ProbeResult) -> None:
+        registry, now = self.registry(run.name.registry), trio.current_time()
+        steps = {host.endpoint: host.step for host in run.result.hosts}
+        for host in so_far.hosts:
+            if host.step > (before := steps.get(host.endpoint, Step.CONNECTION)):
+                run.moved_at = now
+                registry.evidence.responded(host, before, run.repository, now)
+        run.result = so_far
+        registry.notify()
 
     def _record(self, run: ProbeRun) -> None:
-        registry, result = self.registry(run.name.registry), run.result
+        registry, result, now = self.registry(run.name.registry), run.result, trio.current_time()
+        registry.notify()
+        # A mere connection adds nothing to the check before it.
+        if run.depth is Depth.CONNECT and not result.outcome.is_failure:
+            return
+        metrics.PROBES.labels(result.outcome.name.lower()).inc()
+        if run.repeats is not None:
+            registry.evidence.failed(result, run.repository, run.started_at, now)
+            return
         if registry.latest is None or registry.latest.started_at <= run.started_at:
             registry.latest, registry.round_trip = run, result.round_trip or registry.round_trip
             if result.outcome.is_failure or result.has_bad_certificate:
-                registry.checked_at = -math.inf
-            elif run.depth is Depth.PING:
-                registry.checked_at = run.ended_at
-        if result.is_overdue or (run.depth.is_check and result.outcome is ProbeOutcome.FAILED):
-            self.tell(run.name.registry, lambda one: one.checked_in_vain(result))
-        elif run.is_awaited or not result.outcome.is_failure:
-            self.tell(run.name.registry, lambda one: one.probed(result, run.started_at, run.ended_at))
-
-
-_MESSAGES: Final = {
-    OutageState.UP: "registry is reachable again",
-    OutageState.FAILING: "registry probe failed",
-    OutageState.DOWN: "registry is down",
-    OutageState.BLOCKED: "registry probes may be blocked",
-}
+                registry.check = None
+        if run.is_awaited or not result.outcome.is_failure:
+            was_failing = registry.evidence.failure_of(run.repository, now) is not None
+            if result.outcome.is_failure and not was_failing:
+                log.warning("registry probe failed", registry=run.name.registry, reason=result.detail)
+            elif was_failing and not result.outcome.is_failure:
+                log.info("registry is reachable again", registry=run.name.registry)
+            registry.evidence.probed(result, run.repository, run.started_at, now)

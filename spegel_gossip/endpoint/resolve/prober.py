@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.dial import RuntimeView
-from spegel_gossip.endpoint.resolve.host_probe import NOT_TLS, host_of, probe_host
+from spegel_gossip.endpoint.resolve.host_probe import NOT_TLS, host_of, pending_at, probe_host
 from spegel_gossip.endpoint.resolve.probe import (
     Depth,
     OnProgress,
@@ -51,6 +51,7 @@ class RegistryProber:
         depth: Depth = Depth.RESOLVE,
         *,
         skips_caches: bool = False,
+        repeats: ProbeResult | None = None,
         on_progress: OnProgress | None = None,
     ) -> ProbeResult:
         """Probe the registry of an image, and the caches that hosts.toml lists before it.
@@ -64,6 +65,8 @@ class RegistryProber:
             return ProbeResult(ProbeOutcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
         endpoints = [endpoint for endpoint in view.endpoints if endpoint.can_resolve_tags or name.digest]
         endpoints = [endpoint for endpoint in endpoints if not (skips_caches and endpoint.is_cache)]
+        if repeats is not None and repeats.endpoint is not None:
+            endpoints = [repeats.endpoint]
         if not endpoints:
             detail = f"hosts.toml for {name.registry} lists no server besides the mirror"
             return ProbeResult(ProbeOutcome.FAILED, detail, Progress.NO_SERVER)
@@ -71,7 +74,7 @@ class RegistryProber:
             stalled = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_detect_stall, stalled)
-                result = await _probe_all(view, endpoints, name, depth, on_progress)
+                result = await _probe_all(view, endpoints, name, depth, repeats, on_progress)
                 nursery.cancel_scope.cancel()
             if not (result.outcome.is_failure and stalled.is_set()):
                 return result
@@ -83,10 +86,11 @@ async def _probe_all(
     endpoints: list[RegistryEndpoint],
     name: Reference,
     depth: Depth,
+    repeats: ProbeResult | None,
     on_progress: OnProgress | None,
 ) -> ProbeResult:
     started_at = trio.current_time()
-    results = {endpoint: _pending(endpoint, Progress.NONE) for endpoint in endpoints}
+    results = {endpoint: pending_at(endpoint) for endpoint in endpoints}
     plain_hosts = {host_of(one.url) for one in endpoints if one.url.startswith("http:")}
 
     def report() -> None:
@@ -94,11 +98,11 @@ async def _probe_all(
             on_progress(_combine([*results.values()], endpoints))
 
     async def run(endpoint: RegistryEndpoint, done: trio.Event) -> None:
-        def advance(progress: Progress) -> None:
-            results[endpoint] = _pending(endpoint, progress)
+        def advance(so_far: ProbeResult) -> None:
+            results[endpoint] = replace(so_far, endpoint=endpoint)
             report()
 
-        result = results[endpoint] = await probe_host(view, endpoint, name, depth, advance)
+        result = results[endpoint] = await probe_host(view, endpoint, name, depth, advance, repeats=repeats)
         # k3s and Talos list a plain HTTP registry twice, and containerd fails at the HTTPS URL too.
         is_duplicate = endpoint.url.startswith("https:") and host_of(endpoint.url) in plain_hosts
         if is_duplicate and result.detail.endswith(NOT_TLS):
@@ -116,11 +120,6 @@ async def _probe_all(
             with trio.move_on_at(started_at + NEXT_ENDPOINT_AFTER):
                 await done.wait()
     return _combine([result for result in results.values() if not result.is_pending], endpoints)
-
-
-def _pending(endpoint: RegistryEndpoint, progress: Progress) -> ProbeResult:
-    detail = f"{host_of(endpoint.url)}: timeout"
-    return ProbeResult(ProbeOutcome.FAILED, detail, progress, endpoint, is_silent=True, is_pending=True)
 
 
 def _combine(hosts: list[ProbeResult], endpoints: list[RegistryEndpoint]) -> ProbeResult:

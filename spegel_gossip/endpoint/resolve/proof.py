@@ -1,97 +1,199 @@
-"""Runs the tests that a registry's `OutageDetector` asks for, and the watcher that keeps its proof fresh."""
+"""Proves that a run of failures is an outage: more probes lengthen it, and test pulls confirm it."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
+import structlog
 import trio
 
-from spegel_gossip.endpoint.resolve.outage import TEST_INTERVAL
-from spegel_gossip.endpoint.resolve.probe import TEST_TIMEOUT, Depth, Opinion, ProbeResult, SecondOpinion
-from spegel_gossip.endpoint.resolve.probe_runner import KnownRegistry, ProbeRunner
+from spegel_gossip.endpoint.resolve.outage import HOST, IDLE_TIMEOUT, RUN_LENGTH, TEST_INTERVAL, Run
+from spegel_gossip.endpoint.resolve.probe import Depth, Opinion, ProbeResult, SecondOpinion, Step
+from spegel_gossip.endpoint.resolve.probe_runner import ProbeRun, ProbeRunner
 from spegel_gossip.oci.reference import Reference
 
-HEDGE_DELAY: Final = 0.5
-"""Seconds after which the second test of a proof no longer waits for the first."""
+log = structlog.get_logger(__name__)
 
-PROOF_TIMEOUT: Final = 2 * (TEST_TIMEOUT + HEDGE_DELAY)
-"""Seconds that a pull waits for a proof, including the tests of another pull before it."""
+SPACING: Final = 0.05
+"""Seconds after which a request of a proof no longer waits for the one before it."""
+
+STALL_SPACING: Final = 0.5
+"""The same for probes while none has failed yet, because the registry may only be slow."""
+
+TEST_DELAY: Final = 1.0
+"""Seconds for which tests wait for the probes after a prompt error. A response then makes them needless."""
 
 
 class OutageProver:
     def __init__(self, probes: ProbeRunner, second_opinion: SecondOpinion | None) -> None:
         self._probes = probes
         self._second_opinion = second_opinion
+        self._proofs: set[Run] = set()
+        """The runs that a background task is proving or watching."""
 
-    async def prove(self, name: Reference) -> bool:
-        """Return whether the registry is down, for a name whose probe has just failed."""
-        registry = self._probes.registry(name.registry)
-        detector = registry.detector
-        detector.needs_proof(trio.current_time())
-        registry.tested_name = name
-        if detector.tests_due(name.repository, trio.current_time()):
-            with trio.move_on_after(PROOF_TIMEOUT):
-                async with registry.test_lock:
-                    await self._test_until_decided(registry, name)
-        if detector.needs_watcher(trio.current_time()) and not registry.has_watcher:
-            registry.has_watcher = True
-            self._probes.start_soon(partial(self._watch, registry))
-        return detector.is_proved(name.repository, trio.current_time())
+    async def prove(self, probe: ProbeRun, failure: ProbeResult) -> bool:
+        """Return whether every host is down at which a pull's probe has failed or stalled."""
 
-    async def _test_until_decided(self, registry: KnownRegistry, name: Reference) -> None:
-        async def test(done: trio.Event) -> None:
-            opinion = await self._test(registry, name)
-            if opinion is Opinion.GOT_FURTHER:
-                # The registry may have returned since the probe, which is then not blocked.
-                self._probes.start(name, Depth.RESOLVE, may_join=False)
-            if not opinion.is_failure:
+        async def prove_host(host: ProbeResult) -> None:
+            if not await self._prove_host(probe, host):
                 nursery.cancel_scope.cancel()
-            done.set()
 
-        while due := registry.detector.tests_due(name.repository, trio.current_time()):
-            with trio.CancelScope() as registry.test_scope:
-                async with trio.open_nursery() as nursery:
-                    for _ in range(due):
-                        nursery.start_soon(test, done := trio.Event())
-                        with trio.move_on_after(HEDGE_DELAY):
-                            await done.wait()
+        async with trio.open_nursery() as nursery:
+            for host in failure.failures:
+                nursery.start_soon(prove_host, host)
+        return not nursery.cancel_scope.cancel_called
 
-    async def _watch(self, registry: KnownRegistry) -> None:
-        while (name := registry.tested_name) and registry.detector.needs_watcher(trio.current_time()):
-            async with registry.test_lock:
-                due_at = trio.current_time() + TEST_INTERVAL
-                with trio.CancelScope() as registry.test_scope:
-                    await self._test(registry, name, is_watcher=True)
+    async def _prove_host(self, probe: ProbeRun, failure: ProbeResult) -> bool:
+        """Try the whole host first, because that proof serves all its repositories."""
+        evidence = self._probes.registry(probe.name.registry).evidence
+
+        def open_run(repository: str) -> Run | None:
+            return evidence.open(failure, repository, probe.started_at, trio.current_time())
+
+        if (own := open_run(probe.name.repository)) is None:
+            return False
+        may_be_general = own.place.repository != HOST and failure.step < Step.MANIFEST
+        if may_be_general and not own.is_confined:
+            if general := open_run(HOST):
+                is_proved = await self._await_proof(general, probe)
+                if not general.is_broken:
+                    return is_proved
+            own.is_confined = True
+        return await self._await_proof(own, probe)
+
+    async def _await_proof(self, run: Run, probe: ProbeRun) -> bool:
+        name, has_tried = probe.name, False
+        registry = self._probes.registry(name.registry)
+        while (own := probe.failure_at(run.place)) and not run.is_broken:
+            now = run.needed_at = trio.current_time()
+            if not own.is_pending:
+                run.failure = own
+            if run.is_proved(own, name.repository, now):
+                if not run.was_proved:
+                    log.warning("registry is down", **_describe(run, name), reason=run.failure.detail)
+                registry.evidence.proved(run, now)
+                return True
+            if run not in self._proofs:
+                if has_tried or run.is_refuted(now):
+                    return False
+                has_tried = True
+                self._proofs.add(run)
+                # In the background, so that a pull that runs out of time loses no evidence.
+                self._probes.start_soon(partial(self._run_proof, run, name, own))
+            await registry.changed.wait()
+        return False
+
+    async def _run_proof(self, run: Run, name: Reference, failure: ProbeResult) -> None:
+        registry, is_long_enough = self._probes.registry(name.registry), trio.Event()
+
+        async def lengthen() -> None:
+            repeat = partial(self._probes.repeat, name, _depth_of(run), failure)
+            spacing = STALL_SPACING if run.failure.is_pending else SPACING
+            await _hedge(repeat, RUN_LENGTH - run.length, spacing)
+            if run.length < RUN_LENGTH:  # Some have failed at an earlier step.
+                nursery.cancel_scope.cancel()
+            is_long_enough.set()
+
+        async def confirm() -> None:
+            with trio.move_on_after(0 if failure.is_slow else TEST_DELAY):
+                await is_long_enough.wait()
+            is_confirmed = await self._confirm(run, name, failure)
+            if is_confirmed and failure.is_slow and run.is_like_probes:
+                await self._watch(run, name, failure)
+            elif is_confirmed and not is_long_enough.is_set():
+                await is_long_enough.wait()
+                await self._confirm(run, name, failure)  # The probes may have outlasted the tests.
+            nursery.cancel_scope.cancel()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(lengthen)
+                nursery.start_soon(confirm)
+                while not run.is_broken:
+                    await registry.changed.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            run.is_watched = False
+            self._proofs.remove(run)
+            registry.notify()
+
+    async def _confirm(self, run: Run, name: Reference, failure: ProbeResult) -> bool:
+        """Run the tests that are due, and return whether containerd fails too."""
+        opinions: list[Opinion] = []
+
+        async def test() -> None:
+            opinions.append(await self._ask(run, name, failure))
+            if not opinions[-1].is_failure:
+                scope.cancel()
+
+        if not (due := run.tests_due(name.repository, trio.current_time())):
+            return True
+        with trio.CancelScope() as scope:
+            await _hedge(test, due, SPACING)
+            if len(opinions) == 1 and opinions[0] is not run.opinion:
+                await test()
+        ranked = (Opinion.GOT_FURTHER, Opinion.UNSURE, Opinion.SERVER_ERROR, Opinion.NO_RESPONSE)
+        opinion = min(opinions, key=ranked.index)
+        self._record(run, name, opinion)
+        if opinion is Opinion.GOT_FURTHER:
+            log.info("registry probes may be blocked", **_describe(run, name), reason=failure.detail)
+            # The registry may have returned since the probe, which is then not blocked.
+            self._probes.start(name, Depth.RESOLVE, may_join=False)
+        return opinion.is_failure
+
+    async def _watch(self, run: Run, name: Reference, failure: ProbeResult) -> None:
+        """Keep a proof fresh whose tests take so long that no pull should wait for the next one."""
+        due_at = 0.0
+        while run.is_like_probes and trio.current_time() - run.needed_at < IDLE_TIMEOUT:
+            run.is_watched = True
             await trio.sleep_until(due_at)
-        registry.has_watcher = False
+            due_at = trio.current_time() + TEST_INTERVAL
+            # A test shows a response only once it ends, and a probe at once.
+            self._probes.start(name, _depth_of(run), repeats=replace(failure, authorized=None))
+            if (opinion := await self._ask(run, name, failure)).is_failure:
+                self._record(run, name, opinion)
+            else:
+                self._probes.registry(name.registry).evidence.end(run)
+                return
 
-    async def _test(self, registry: KnownRegistry, name: Reference, *, is_watcher: bool = False) -> Opinion:
-        began_at = trio.current_time()
-        opinion = await self._ask(registry, name)
-        await trio.lowlevel.checkpoint_if_cancelled()  # by a sign of life
-        now = trio.current_time()
-        if is_watcher and not opinion.is_failure:
-            # No probe has failed beside this test, so it says nothing about probes.
-            self._probes.tell(name.registry, lambda one: one.revived(now))
-        else:
-            self._probes.tell(name.registry, lambda one: one.tested(name.repository, opinion, began_at, now))
-        return opinion
+    def _record(self, run: Run, name: Reference, opinion: Opinion) -> None:
+        registry = self._probes.registry(name.registry)
+        registry.evidence.tested(run, opinion, name.repository, trio.current_time())
+        registry.notify()
 
-    async def _ask(self, registry: KnownRegistry, name: Reference) -> Opinion:
-        """Have containerd make a test pull, or send another probe if it cannot."""
-        if (failure := registry.detector.failure) is None:
-            return Opinion.UNSURE
+    async def _ask(self, run: Run, name: Reference, failure: ProbeResult) -> Opinion:
+        """Have containerd make a test pull. If it cannot, send a probe, unless those may be blocked."""
         if self._second_opinion and (opinion := await self._second_opinion(name, failure)):
             return opinion
-        if not registry.detector.may_probes_prove(trio.current_time()):
+        if not self._probes.registry(name.registry).evidence.may_probes_prove(trio.current_time()):
             return Opinion.UNSURE
-        return await self._probe_again(name, failure)
+        await self._probes.repeat(name, _depth_of(run), failure)
+        return Opinion.UNSURE if run.is_broken else Opinion.like(failure)
 
-    async def _probe_again(self, name: Reference, failure: ProbeResult) -> Opinion:
-        run = self._probes.start(name, Depth.RESOLVE, may_join=False)
-        run.is_awaited = True
-        with trio.move_on_after(TEST_TIMEOUT):
-            await run.done.wait()
-            return Opinion.like(run.result) if run.result.outcome.is_failure else Opinion.UNSURE
-        return Opinion.NO_RESPONSE if any(host.is_slow for host in failure.hosts) else Opinion.UNSURE
+
+async def _hedge(request: Callable[[], Awaitable[None]], count: int, spacing: float) -> None:
+    """Send requests in turn, but start each at most `spacing` seconds after the one before it."""
+
+    async def send(done: trio.Event) -> None:
+        await request()
+        done.set()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(count):
+            nursery.start_soon(send, done := trio.Event())
+            with trio.move_on_after(spacing):
+                await done.wait()
+            await trio.lowlevel.checkpoint()  # A response has cancelled the rest by now.
+
+
+def _depth_of(run: Run) -> Depth:
+    if run.place.repository != HOST:
+        return Depth.RESOLVE
+    return Depth.TOKEN if run.place.step is Step.TOKEN else Depth.PING
+
+
+def _describe(run: Run, name: Reference) -> dict[str, str]:
+    return {"registry": name.registry} | ({"repository": name.repository} if run.place.repository else {})

@@ -8,14 +8,15 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.decision import RegistryState
-from spegel_gossip.endpoint.resolve.outage import OutageState
-from spegel_gossip.endpoint.resolve.probe import Depth, Progress
+from spegel_gossip.endpoint.resolve.decision import Origin, RegistryState, Situation, registry_state
+from spegel_gossip.endpoint.resolve.outage import HOST, Run
+from spegel_gossip.endpoint.resolve.probe import Depth, Opinion, Progress
 from spegel_gossip.endpoint.resolve.probe_runner import MAX_REGISTRIES, KnownRegistry, ProbeRun, ProbeRunner
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.ledger.resolutions import Resolutions
 from spegel_gossip.oci.outage_scope import how_to_declare, start_command
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, format_names
 
@@ -50,11 +51,13 @@ class RegistryReporter:
         self._rechecks: BoundedTable[str, _Recheck] = BoundedTable(MAX_REGISTRIES)
 
     def considered_down(self) -> list[str]:
-        return [
-            run.name.registry
-            for _, run in self._unrecovered()
-            if self._upstreams.last_assessment(_whole(run.name)).state is RegistryState.DOWN
-        ]
+        return [run.name.registry for _, run in self._unrecovered() if self.outage_of(_whole(run.name))]
+
+    def outage_of(self, name: Reference) -> str | None:
+        """Return the registry's error, if the cluster would serve a retry of `name` because of it."""
+        retry = Situation(policy=ResolvePolicy.FALLBACK, origin=Origin.PULLED, failed_ago=0.0)
+        situation = self._upstreams.assume(name, self._upstreams.recall(name, retry))
+        return situation.detail if registry_state(situation) is RegistryState.DOWN else None
 
     def has_unknown_issuer(self, registry: str) -> bool:
         return self._probes.latest_result(registry).has_unknown_issuer
@@ -98,7 +101,29 @@ class RegistryReporter:
             if air_gapped
             else "no upstream registry outage detected"
         )
+        for registry, known in [*self._probes.registries.items()]:
+            yield from self._failing_repositories(registry, known)
         yield from self._failing_pulls()
+
+    def _failing_repositories(self, registry: str, known: KnownRegistry) -> Iterator[Finding]:
+        """Report the repositories that fail although their registry as a whole is not considered down."""
+        now, down = trio.current_time(), dict[Reference, Run]()
+        for run in known.evidence.runs(now):
+            name = Reference(registry, run.place.repository, None, None)
+            # One prompt error may be chance. After a timeout, the retry that needs a proof may be far off.
+            is_failing = run.was_proved or (run.has_timed_out and not run.is_unconfirmed)
+            if name.repository != HOST and is_failing and not self._upstreams.is_declared_down(name):
+                down[name] = run
+        if not down or self.outage_of(Reference(registry, HOST, None, None)):
+            return
+        latest = max(down.values(), key=lambda run: run.active_at)
+        yield Check.REGISTRY.warn(
+            f"{format_names([*map(repository_of, down)])} {'are' if len(down) > 1 else 'is'} considered down "
+            f"({latest.failure.detail}); the cluster serves the images that it holds, at the latest when a "
+            f"pod retries (probed {now - latest.active_at:.0f} s ago)",
+            f"check the registry; to spare pods a failed attempt, run {start_command(registry)}",
+            cause=f"some repositories of {registry} are considered down",
+        )
 
     def _failing_pulls(self) -> Iterator[Finding]:
         failing = [
@@ -125,9 +150,9 @@ class RegistryReporter:
         if self._upstreams.is_declared_down(_whole(run.name)):
             return None
         declare = f"run {start_command(name)}"
-        if (last := self._upstreams.last_assessment(_whole(run.name))).state is RegistryState.DOWN:
+        if detail := self.outage_of(_whole(run.name)):
             return (
-                f"{name} is considered down ({last.detail}); the cluster serves the images that it holds",
+                f"{name} is considered down ({detail}); the cluster serves the images that it holds",
                 f"check the registry; if it is up, {_FIX_PROBES}",
             )
         if result.has_unknown_hosts and run.is_awaited:
@@ -136,17 +161,17 @@ class RegistryReporter:
                 "let the mirror read containerd's configuration and hosts.toml files",
             )
         # Another node's blocked probes say nothing about a probe that connects here.
-        is_failing = result.progress is Progress.NONE or known.detector.failure is not None
-        if known.detector.state(trio.current_time()) is OutageState.BLOCKED and is_failing:
+        is_failing = result.progress is Progress.NONE or result.outcome.is_failure
+        if known.evidence.are_probes_blocked and is_failing:
             return (
                 f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
                 "restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise "
                 f"{_FIX_PROBES}",
             )
-        if known.detector.is_unconfirmed:
+        if any(one.opinion is Opinion.UNSURE for one in known.evidence.runs(trio.current_time())):
             return (
-                f"probes of {name} fail ({last.detail}), but a test pull could not confirm an outage, so the "
-                "cluster does not serve its images",
+                f"probes of {name} fail ({result.detail}), but a test pull could not confirm an outage, so "
+                "the cluster does not serve its images",
                 f"if the registry is down, {declare}",
             )
         if self._lacks_cover(run) and known.has_pulled_images:
@@ -179,5 +204,5 @@ class RegistryReporter:
 
 
 def _whole(name: Reference) -> Reference:
-    """Return a name that only the declared outage of its whole registry covers."""
-    return replace(name, repository="")
+    """Return a name that only the outage of its whole registry concerns."""
+    return replace(name, repository=HOST)

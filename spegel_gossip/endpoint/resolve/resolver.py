@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import structlog
@@ -16,13 +16,20 @@ from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.resolve.candidates import Candidate
 from spegel_gossip.endpoint.resolve.catalog import Catalog, PullSources
 from spegel_gossip.endpoint.resolve.decision import (
+    ONLY_THE_REGISTRY,
+    REGISTRY_DECIDES,
+    UNKNOWN_LOGIN,
     Action,
     Origin,
     RegistryState,
+    Situation,
+    Verdict,
+    covers_outages,
     decide,
-    decide_anonymous,
     effective_policy,
+    registry_state,
 )
+from spegel_gossip.endpoint.resolve.grants import Grants
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
 from spegel_gossip.endpoint.resolve.probe import (
     Depth,
@@ -36,7 +43,7 @@ from spegel_gossip.endpoint.resolve.probe import (
 from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
 from spegel_gossip.endpoint.resolve.report import RegistryReporter
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
-from spegel_gossip.endpoint.resolve.upstreams import Assessment, Upstreams
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.responses import (
     DeferredToRegistryError,
     ForeignManifestError,
@@ -68,16 +75,17 @@ SCOPE_TIMEOUT: Final = 1.0
 
 MAX_TRACKED_BLOBS: Final = 4_096
 
-_REASONS: Final = {
-    Action.SERVE_IMPORT: "the image was imported on a node, and the registry is not known to have it",
-    Action.SERVE_OUTAGE: "the registry is down",
-    Action.SERVE_RATE_LIMIT: "the registry is rate limiting a public repository",
-}
-_NOT_PROBED: Final = Assessment(RegistryState.UNDISCLOSED, "the registry was not probed")
-_STRICT: Final = "--resolve-policy allows only the registry to resolve this image"
-_REGISTRY_DECIDES: Final = (
-    "the upstream registry resolves image names and checks credentials unless it is down"
-)
+_NOT_ASSESSED: Final = Situation(policy=ResolvePolicy.REGISTRY, origin=Origin.ABSENT)
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    candidate: Candidate | None
+    situation: Situation
+    verdict: Verdict
+
+    was_refused: bool
+    """Whether the policy `login` has kept the image from the latest pull."""
 
 
 class Resolver:
@@ -127,62 +135,117 @@ class Resolver:
         self.report = RegistryReporter(self._probes, self.upstreams, self._pulls, self._unix_ms)
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe
+        self.grants = Grants(facts, self.catalog.cluster_ms)
         self._local = LocalImages(self.catalog, self.upstreams, self._pulls, filters=filters, config=config)
 
     def handles(self, name: Reference) -> bool:
         """Return whether the registry checks credentials for a name, so that manifests must stay in scope."""
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
-    def covers_outages_of(self, name: Reference) -> bool:
-        """Return whether an outage changes who resolves a name."""
-        return effective_policy(name, self._config) is ResolvePolicy.FALLBACK
+    def checks_login(self, name: Reference) -> bool:
+        return effective_policy(name, self._config) is ResolvePolicy.LOGIN and self._filters.allows_image(
+            name
+        )
+
+    def lacks_login(self, name: Reference, digest: Digest) -> bool:
+        """Return whether the policy `login` refuses every pod an image of this node."""
+        return self.checks_login(name) and not self.grants.knows_any(pinned(name, digest))
 
     async def resolve(
-        self, name: Reference, manifests: Manifests, *, may_hang: bool
+        self, name: Reference, manifests: Manifests, *, may_hang: bool, login: str | None = None
     ) -> tuple[VerifiedManifest, str]:
         """Resolve an image name to a manifest that is stored in the cluster.
 
         Return the manifest, and a message that says why the cluster answered instead of the registry.
-        `may_hang` is whether the runtime would wait forever for a silent registry.
+        `may_hang` is whether the runtime would wait forever for a silent registry. `login` stands for the
+        pull's login, if the mirror knows that.
 
         Raises:
             DeferredToRegistryError: the upstream registry must resolve the name.
             RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
-        policy = effective_policy(name, self._config)
-        if policy is ResolvePolicy.REGISTRY:
-            self._defer(name, [], _NOT_PROBED)
-            raise DeferredToRegistryError(_STRICT)
-        if policy is ResolvePolicy.CLUSTER:
-            known, is_in_scope = await self.catalog.find(name), True
-            registry, (candidate, why) = _NOT_PROBED, await self._choose_by_policy(name, known)
-            action = Action.DEFER if candidate is None else Action.SERVE_POLICY
-            if candidate is None and name.tag_name is not None:
-                self._count_refusal(name.tag_name, known)
-        else:
-            known, is_in_scope = await self._look_up(name)
-            candidate = next(iter(known), None)
-            registry = await self._assess(name, candidate, is_in_scope=is_in_scope, may_hang=may_hang)
-            action = decide(registry.state, _origin_of(candidate))
-            why = _REASONS.get(action, _REGISTRY_DECIDES)
-        is_held = policy is ResolvePolicy.FALLBACK and _is_pulled(name, candidate)
+        policy, began_at = effective_policy(name, self._config), trio.current_time()
+        failed = self._pulls.take_failed_attempt(name, self._unix_ms(), login)
+        known, candidate, why = await self._choose(name, policy)
+        if policy is ResolvePolicy.CLUSTER and candidate is None and name.tag_name is not None:
+            self._count_refusal(name.tag_name, known)
+        is_held = covers_outages(policy) and _is_pulled(name, next(iter(known), None))
         if is_held:
             self.upstreams.note_pulled_image(name, is_local=False)
-        if candidate is not None and action not in {Action.DEFER, Action.REPORT_OUTAGE}:
-            why_not = "no node could supply the manifest"
-            with suppress(RoutingError, NotAManifestError):
-                if is_in_scope:
-                    manifest = await manifests.get(candidate.digest, may_lease=False)
-                    registry, why_not = await self._confirm(name, candidate, registry), _REGISTRY_DECIDES
-                    if policy is ResolvePolicy.CLUSTER or decide(registry.state, candidate.origin) is action:
-                        await self._begin_cluster_pull(name, candidate, manifest, action)
-                        self._report(name, candidate.digest, action, registry.detail)
-                        return manifest, why
-            action, why = decide(registry.state, Origin.ABSENT), why_not
-        self._defer(name, known, registry, is_held=is_held)
-        if action is Action.REPORT_OUTAGE:
-            raise RegistryDownError(_describe(name.registry, registry, is_held=is_held))
+        situation, verdict, manifest = await self._assess(
+            name,
+            candidate,
+            replace(self._situation(name, candidate, failed), may_hang=may_hang),
+            lambda digest: manifests.get(digest, may_lease=False),
+            login=login,
+            began_at=began_at,
+        )
+        if candidate and manifest and verdict.action.is_served:
+            await self._begin_cluster_pull(name, candidate, manifest, verdict.action)
+            self._report(name, candidate.digest, verdict.action, situation.detail)
+            return manifest, why or verdict.why
+        if situation.has_grant is False:
+            log.warning("not resolved without the registry", image=str(name), reason=UNKNOWN_LOGIN)
+        self._defer(name, known, situation, is_held=is_held, login=login)
+        if verdict.action is Action.REPORT_OUTAGE:
+            raise RegistryDownError(_describe(name.registry, situation, is_held=is_held))
+        why = why if why and candidate is None else verdict.why
         raise DeferredToRegistryError(why, None if candidate is None else candidate.digest)
+
+    async def _choose(
+        self, name: Reference, policy: ResolvePolicy
+    ) -> tuple[list[Candidate], Candidate | None, str]:
+        """Return the images that a name could mean, and the one that may be served. A tag policy says why."""
+        if policy is ResolvePolicy.REGISTRY:
+            return [], None, ""
+        if policy is ResolvePolicy.CLUSTER:
+            known = await self.catalog.find(name)
+            return known, *await self._choose_by_policy(name, known)
+        known, is_in_scope = await self._look_up(name)
+        return known, next(iter(known), None) if is_in_scope else None, ""
+
+    def _situation(
+        self, name: Reference, candidate: Candidate | None, failed: DeferredPull | None
+    ) -> Situation:
+        """Return what is known about a pull without a request. `failed` is the attempt before it."""
+        now_ms = self._unix_ms()
+        # After an answered probe, a rate limit may have given the probe the pull's turn. If the next attempt
+        # were probed as a retry, each would fail in the same way.
+        is_retry = failed is not None and not failed.was_probed
+        situation = Situation(
+            policy=effective_policy(name, self._config),
+            origin=Origin.ABSENT if candidate is None else candidate.origin,
+            failed_ago=(now_ms - failed.resolved_at_ms) / 1000 if failed and is_retry else None,
+            is_under_way=self._pulls.is_under_way(name, now_ms),
+            is_suspect=self._pulls.has_latest_pull_failed(name.registry, now_ms),
+        )
+        return self.upstreams.recall(name, situation) if covers_outages(situation.policy) else situation
+
+    async def _assess(
+        self,
+        name: Reference,
+        candidate: Candidate | None,
+        situation: Situation,
+        load: Callable[[Digest], Awaitable[VerifiedManifest]],
+        *,
+        login: str | None,
+        began_at: float,
+    ) -> tuple[Situation, Verdict, VerifiedManifest | None]:
+        manifest: VerifiedManifest | None = None
+
+        async def has_grant() -> bool:
+            return candidate is not None and await self.grants.allows(pinned(name, candidate.digest), login)
+
+        async def has_manifest() -> bool:
+            nonlocal manifest
+            with suppress(RoutingError, NotAManifestError):
+                manifest = None if candidate is None else await load(candidate.digest)
+            return manifest is not None
+
+        situation, verdict = await self.upstreams.assess(
+            name, situation, began_at=began_at, has_grant=has_grant, has_manifest=has_manifest
+        )
+        return situation, verdict, manifest
 
     async def _look_up(self, name: Reference) -> tuple[list[Candidate], bool]:
         """Return the images that a name could mean, and whether the cluster may serve them under it."""
@@ -197,17 +260,12 @@ class Resolver:
             is_in_scope = name.digest is None or await self.scope.allows(name, name.digest)
         return known, is_in_scope
 
-    async def _confirm(self, name: Reference, candidate: Candidate, registry: Assessment) -> Assessment:
-        """Have containerd confirm an outage, unless the cluster would resolve the name anyway."""
-        is_needed = decide(RegistryState.UNDISCLOSED, candidate.origin) is Action.DEFER
-        return await self.upstreams.confirm(name, registry) if is_needed else registry
-
     async def _choose_by_policy(
         self, name: Reference, known: Sequence[Candidate]
     ) -> tuple[Candidate | None, str]:
         """Apply the policy `cluster`: return the best held image that the tag policy accepts, and why."""
         if (tag := name.tag_name) is None:
-            return known[0], "--resolve-policy lets the cluster resolve this image"
+            return known[0], ""
         policy, now = self._config.tag_policies.policy_of(tag), self.catalog.cluster_ms() / 1000
         if policy.is_never:
             return None, "the policy for this tag is `never`"
@@ -229,7 +287,7 @@ class Resolver:
     async def record_other_pull(self, name: Reference, served: Candidate | None) -> None:
         """Record the response to a program that pulls a tag into this node's image layout."""
         if served is None:
-            self._defer(name, await self.catalog.find(name), _NOT_PROBED)
+            self._defer(name, await self.catalog.find(name), _NOT_ASSESSED)
         elif served.confirmed_at_ms:
             self.catalog.confirm(name, served.digest, served.confirmed_at_ms)
 
@@ -248,33 +306,35 @@ class Resolver:
         """
         policy = effective_policy(name, self._config)
         if policy is ResolvePolicy.REGISTRY:
-            raise DeferredToRegistryError(_STRICT)
+            raise DeferredToRegistryError(ONLY_THE_REGISTRY)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.upstreams.refresh, name.registry)
             known = await self.catalog.find(name)
-        version = self.catalog.next_version(name, known)
-        registry = await self.upstreams.assess_exactly(name)
+        version, began_at = self.catalog.next_version(name, known), trio.current_time()
+        probe = await self.upstreams.probe(name)
 
         async def load_in_scope(digest: Digest) -> VerifiedManifest:
             if not await self.scope.allows(name, digest):
                 raise ForeignManifestError(pinned(name, digest))
             return await load(digest)
 
-        if registry.probe and registry.probe.proves_public and (digest := name.digest or registry.digest):
+        if probe.proves_public and (digest := name.digest or probe.digest):
             self.catalog.confirm(name, digest, version)
             manifest = await load_in_scope(digest)
             await self._require_unsigned(name, manifest)
             return manifest, "the registry confirmed this public image"
-        if policy is ResolvePolicy.FALLBACK and known:
-            candidate = known[0]
-            is_public = await self._probes.access.is_public(name)
-            action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
-            if action in _REASONS:
-                manifest = await load_in_scope(candidate.digest)
-                if (await self._confirm(name, candidate, registry)).state is registry.state:
-                    self._report(name, candidate.digest, action, registry.detail)
-                    return manifest, _REASONS[action]
-        raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
+        candidate = next(iter(known), None)
+        is_covered = covers_outages(policy) and candidate is not None and candidate.origin is Origin.PULLED
+        if candidate and is_covered and await self._probes.access.is_public(name):
+            # Such a client does not come back after a failure, so it counts as a retry.
+            situation = replace(self._situation(name, candidate, None), failed_ago=0.0)
+            situation, verdict, served = await self._assess(
+                name, candidate, situation, load_in_scope, login=None, began_at=began_at
+            )
+            if served and verdict.action.is_served:
+                self._report(name, candidate.digest, verdict.action, situation.detail)
+                return served, verdict.why
+        raise DeferredToRegistryError(f"{name} is not known to be public ({probe.detail})")
 
     async def _require_unsigned(self, name: Reference, manifest: VerifiedManifest) -> None:
         """Leave an image to the registry unless the registry says that it has no cosign signature.
@@ -282,34 +342,34 @@ class Resolver:
         podman and its relatives look for signatures only on the host that served the manifest.
         """
         entries = parse_manifest_untrusted(manifest.content).manifests[:MAX_MANIFESTS_VISITED]
-        states: set[RegistryState] = set()
+        outcomes: set[ProbeOutcome] = set()
 
         async def look_up(digest: Digest) -> None:
             if digest == manifest.digest or await self.scope.allows(name, digest):
                 signature = Reference(name.registry, name.repository, f"{digest}.sig".replace(":", "-"), None)
-                states.add((await self.upstreams.assess_exactly(signature)).state)
+                outcomes.add((await self.upstreams.probe(signature)).outcome)
 
         async with trio.open_nursery() as nursery:
             for digest in {manifest.digest, *(entry.descriptor.digest for entry in entries)}:
                 nursery.start_soon(look_up, digest)
-        if states != {RegistryState.LACKS_IMAGE}:
+        if outcomes != {ProbeOutcome.NOT_FOUND}:
             raise DeferredToRegistryError(f"{name} may have a signature, which only the registry has")
 
-    async def preview(self, name: Reference) -> tuple[Candidate | None, bool, str]:
-        """Predict the result of `resolve` without contacting the registry.
-
-        Return a tuple: the matching image that the cluster has (or None), whether the mirror would serve that
-        image, and the reason for the decision.
-        """
-        known, policy = await self.catalog.find(name), effective_policy(name, self._config)
-        candidate = next(iter(known), None)
-        if policy is ResolvePolicy.REGISTRY:
-            return candidate, False, _STRICT
-        if policy is ResolvePolicy.CLUSTER:
-            chosen, why = await self._choose_by_policy(name, known)
-            return chosen or candidate, chosen is not None, why
-        action = decide(self.upstreams.last_assessment(name).state, _origin_of(candidate))
-        return candidate, action in _REASONS, _REASONS.get(action, _REGISTRY_DECIDES)
+    async def preview(self, name: Reference) -> Preview:
+        """Predict the result of `resolve` from the latest evidence, without contacting the registry."""
+        policy, now_ms = effective_policy(name, self._config), self._unix_ms()
+        known, chosen, why = await self._choose(name, policy)
+        known = known or await self.catalog.find(name)
+        failed = self._pulls.failed_attempt(name, now_ms)
+        situation = self.upstreams.assume(name, self._situation(name, chosen, failed))
+        was_refused = self._pulls.lacked_grant(name, now_ms)
+        if chosen and policy is ResolvePolicy.LOGIN:
+            has_grant = not was_refused and await self.grants.has_any(pinned(name, chosen.digest))
+            situation = replace(situation, has_grant=has_grant)
+        verdict = decide(situation)
+        assert isinstance(verdict, Verdict)  # noqa: S101 - every input has been assumed
+        verdict = replace(verdict, why=why or verdict.why)
+        return Preview(chosen or next(iter(known), None), situation, verdict, was_refused)
 
     async def _begin_cluster_pull(
         self, name: Reference, candidate: Candidate, manifest: VerifiedManifest, action: Action
@@ -335,7 +395,9 @@ class Resolver:
             detail=detail,
         )
 
-    async def fetch_manifest(self, name: Reference, digest: Digest, manifests: Manifests) -> VerifiedManifest:
+    async def fetch_manifest(
+        self, name: Reference, digest: Digest, manifests: Manifests, *, login: str | None = None
+    ) -> VerifiedManifest:
         """Return a manifest that the runtime requests by digest after it has resolved an image name.
 
         Raises:
@@ -344,6 +406,8 @@ class Resolver:
         """
         self._pulls.manifest_requested(name, digest, self._unix_ms())
         self._requested_as[digest] = name
+        if login is not None and not self.lacks_registry(digest):
+            self.grants.requested(name, login)
         manifest = await manifests.get(digest, may_lease=True)
         for pull in self._cluster_pulls(digest):
             pull.digests.update(manifest.children)
@@ -362,7 +426,7 @@ class Resolver:
                 name.
         """
         if is_head and self.handles(name):
-            raise DeferredToRegistryError(_REGISTRY_DECIDES)
+            raise DeferredToRegistryError(REGISTRY_DECIDES)
         self._requested_as[digest] = name
 
     def requested_as(self, digest: Digest) -> Reference | None:
@@ -399,44 +463,33 @@ class Resolver:
         name = self._requested_as.get(digest)
         return [] if name is None else self._pulls.cluster_pulls(name, digest, self._unix_ms())
 
-    async def _assess(
-        self, name: Reference, candidate: Candidate | None, *, is_in_scope: bool, may_hang: bool
-    ) -> Assessment:
-        origin = _origin_of(candidate)
-        if origin in {Origin.IMPORTED, Origin.RETAGGED}:
-            # An import is served in doubt, so it never waits at a silent registry.
-            return await self.upstreams.assess_for_import(
-                name, may_hang=may_hang and origin is Origin.RETAGGED
-            )
-        # Probing and waiting help only if the cluster can step in.
-        if candidate is None or not is_in_scope:
-            return await self.upstreams.assess_briefly(name)
-        is_retry = self._pulls.is_retry(name, self._unix_ms())
-        registry = await self.upstreams.assess(name, is_retry=is_retry, may_hang=may_hang)
-        if registry.state is RegistryState.RATE_LIMITED and self._pulls.is_under_way(name, self._unix_ms()):
-            # Another pull has just got through, so the limit does not apply to containerd.
-            return replace(registry, state=RegistryState.UNDISCLOSED)
-        return registry
-
     def _may_probe(self, name: Reference) -> bool:
         is_strict = effective_policy(name, self._config) is ResolvePolicy.REGISTRY
         return self._filters.allows_image(name) and not is_strict
 
     def _defer(
-        self, name: Reference, known: Sequence[Candidate], registry: Assessment, *, is_held: bool = False
+        self,
+        name: Reference,
+        known: Sequence[Candidate],
+        situation: Situation,
+        *,
+        is_held: bool = False,
+        login: str | None = None,
     ) -> None:
-        state = registry.state
+        state, lacks_grant = registry_state(situation), situation.has_grant is False
         self._pulls.deferred(
             DeferredPull(
                 name,
                 self._unix_ms(),
                 version=self.catalog.next_version(name, known),
                 is_watched=self.catalog.pull_sources is not None,
+                login=login,
+                lacks_grant=lacks_grant,
                 is_registry_down=state is RegistryState.DOWN
                 or (state is RegistryState.NEVER_REACHED and not is_held),
-                could_connect=not registry.cannot_connect,
-                is_held=is_held,
-                was_probed=registry.is_probed,
+                could_connect=not situation.cannot_connect,
+                is_held=is_held and not lacks_grant,
+                was_probed=situation.was_answered,
             )
         )
 
@@ -446,6 +499,7 @@ class Resolver:
             await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:
+        self.grants.on_content(event)
         await self._local.on_content(event)
 
     @property
@@ -454,20 +508,19 @@ class Resolver:
         return self._local.is_publishing
 
 
-def _describe(registry: str, assessment: Assessment, *, is_held: bool) -> str:
+def _describe(registry: str, situation: Situation, *, is_held: bool) -> str:
     """Return the error that containerd shows if its own attempt fails too."""
-    if assessment.state is RegistryState.SUSPECT:
-        return f"Registry error: {assessment.detail}"
-    if assessment.state is RegistryState.NEVER_REACHED:
+    state, detail = registry_state(situation), situation.detail
+    if situation.has_grant is False:
+        return f"Registry error: {detail}, and {UNKNOWN_LOGIN}"
+    if state is RegistryState.SUSPECT:
+        return f"Registry error: {detail}"
+    if state is RegistryState.NEVER_REACHED:
         advice = (
             ": in an outage, see spegel-gossip outage start" if is_held else " and no node has this image"
         )
-        return f"No probe has ever reached {registry} ({assessment.detail}){advice}"
-    return f"Registry outage: {registry} is unreachable ({assessment.detail}) and no node has this image"
-
-
-def _origin_of(candidate: Candidate | None) -> Origin:
-    return Origin.ABSENT if candidate is None else candidate.origin
+        return f"No probe has ever reached {registry} ({detail}){advice}"
+    return f"Registry outage: {registry} is unreachable ({detail}) and no node has this image"
 
 
 def _is_pulled(name: Reference, candidate: Candidate | None) -> bool:

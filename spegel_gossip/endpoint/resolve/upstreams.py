@@ -1,30 +1,31 @@
-"""Assesses the registry for one pull: sends the check or probe that its `OutageDetector` asks for."""
+"""Gathers the inputs that `decide` asks for, and tells the evidence what containerd has achieved."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.decision import RegistryState
-from spegel_gossip.endpoint.resolve.outage import FirstStep, OutageState
+from spegel_gossip.endpoint.resolve.decision import Need, Origin, Situation, Verdict, decide
 from spegel_gossip.endpoint.resolve.probe import (
-    PROBE_PATIENCE,
+    CHECK_PATIENCE,
+    NO_RESULT,
     PROBE_WAIT,
-    SLOW_FAILURE,
+    PULL_WAIT,
+    TEST_TIMEOUT,
     Depth,
     ProbeOutcome,
     ProbeResult,
     Progress,
     SecondOpinion,
+    Step,
 )
-from spegel_gossip.endpoint.resolve.probe_runner import NO_RESULT, SKIPPED, ProbeRun, ProbeRunner
+from spegel_gossip.endpoint.resolve.probe_runner import SKIPPED, ProbeRun, ProbeRunner
 from spegel_gossip.endpoint.resolve.proof import OutageProver
 from spegel_gossip.endpoint.resolve.survey import Surveyor
-from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 
 CHECK_INTERVAL: Final = 10.0
@@ -34,40 +35,15 @@ NEAR: Final = 0.05
 """Round-trip time in seconds below which every pull opens a connection, even within `CHECK_INTERVAL`."""
 
 STUCK_WAIT: Final = 1.0
-"""Seconds after which a probe has failed if it is stuck where the last one timed out."""
+"""Seconds after which a probe has stalled if it waits where an earlier one has timed out."""
 
 BRIEF_WAIT: Final = 1.5
 """Seconds that a pull waits if the cluster lacks the image, so that a probe only improves an error."""
 
 RATE_WINDOW: Final = 1.0
-"""Seconds between a probe and the retry that follows it. Some registries allow one request a second."""
+"""Seconds between a probe and the pull that follows it. Some registries allow one request a second."""
 
-_STATES: Final = {
-    ProbeOutcome.FOUND: RegistryState.HAS_IMAGE,
-    ProbeOutcome.NOT_FOUND: RegistryState.LACKS_IMAGE,
-}
-_PENDING: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"timeout after {PROBE_WAIT:g} s")
-
-
-@dataclass(frozen=True, slots=True)
-class Assessment:
-    state: RegistryState
-    detail: str
-
-    digest: Digest | None = None
-    """The digest that the registry returned for the image."""
-
-    is_probed: bool = False
-    """Whether a probe of this name has just used up one of the registry's responses."""
-
-    probe: ProbeResult | None = None
-    """The result of this pull's probe of the name, if it sent one."""
-
-    cannot_connect: bool = False
-    """Whether the latest probe got no connection. If containerd's pull succeeds, probes are blocked."""
-
-
-_DECLARED: Final = Assessment(RegistryState.DOWN, "an operator has declared an outage")
+Lookup = Callable[[], Awaitable[bool]]
 
 
 class Upstreams:
@@ -79,99 +55,84 @@ class Upstreams:
     ) -> None:
         self._probes = probes
         self.is_declared_down = is_declared_down
+        self.is_slow_to_fail = probes.is_slow_to_fail
         self._prover = OutageProver(probes, second_opinion)
         self._surveyor = Surveyor(probes)
 
     async def refresh(self, registry: str) -> None:
-        """Ask the cluster whether probes of `registry` are blocked. Call this before `assess`."""
+        """Ask the cluster whether probes of `registry` are blocked. Call this before `recall`."""
         if blocked_at_ms := await self._probes.reachability.blocked_at_ms(registry):
-            at = self._instant_of(blocked_at_ms)
-            self._probes.tell(registry, lambda detector: detector.blocked(at, trio.current_time()))
+            evidence = self._probes.registry(registry).evidence
+            evidence.blocked(self._instant_of(blocked_at_ms), trio.current_time())
+
+    def recall(self, name: Reference, situation: Situation) -> Situation:
+        """Add what this node knows about the registry without a request."""
+        known, now = self._probes.registries.get(name.registry), trio.current_time()
+        furthest = self._probes.best_progress(name.registry)
+        situation = replace(situation, is_declared_down=self.is_declared_down(name), furthest=furthest)
+        if known is None:
+            return situation
+        earlier, age = known.evidence.failure_of(name.repository, now) or (None, 0.0)
+        return replace(
+            situation,
+            is_suspect=situation.is_suspect or known.evidence.is_suspect(name.repository, now),
+            earlier=earlier,
+            earlier_age=age,
+            are_probes_blocked=known.evidence.are_probes_blocked,
+        )
+
+    def assume(self, name: Reference, situation: Situation) -> Situation:
+        """Fill in the inputs that cost a request, as if each ended like the latest one."""
+        known, failure = self._probes.registries.get(name.registry), situation.earlier or NO_RESULT
+        runs = [
+            run for host in failure.failures if known for run in known.evidence.runs_at(host, name.repository)
+        ]
+        is_proved = not any(run.is_unconfirmed for run in runs)
+        return replace(situation, probe=failure, has_manifest=True, is_proved=is_proved)
 
     async def assess(
-        self, name: Reference, *, is_retry: bool, may_hang: bool = False, is_held: bool = True
-    ) -> Assessment:
-        """Return the state of the registry for a pull that containerd can try by itself.
+        self,
+        name: Reference,
+        situation: Situation,
+        *,
+        began_at: float,
+        has_grant: Lookup,
+        has_manifest: Lookup,
+    ) -> tuple[Situation, Verdict]:
+        """Gather inputs until there is a verdict. `began_at` is when the client sent its request."""
+        deadline = (
+            trio.current_time() + BRIEF_WAIT if situation.origin is Origin.ABSENT else began_at + PULL_WAIT
+        )
+        run: ProbeRun | None = None
+        while isinstance(need := decide(situation), Need):
+            match need:
+                case Need.CHECK:
+                    run = self._start_check(name)
+                    result = NO_RESULT if run is None else await self._wait(run, situation.origin, deadline)
+                    situation = replace(situation, check=result, furthest=await self._furthest(name, result))
+                case Need.PROBE:
+                    if run is None or run.depth.is_check:
+                        run = self._probes.start(name, Depth.RESOLVE)
+                    situation = await self._add_probe(situation, run, deadline)
+                case Need.GRANT:
+                    situation = replace(situation, has_grant=await has_grant())
+                case Need.MANIFEST:
+                    situation = replace(situation, has_manifest=await has_manifest())
+                case Need.PROOF:
+                    situation = await self._add_proof(situation, run, deadline)
+        if run is None and situation.are_probes_blocked and not situation.is_declared_down:
+            self._probes.start(name, Depth.PING).is_awaited = True  # to learn when they get further
+        is_found = situation.probe is not None and situation.probe.outcome is ProbeOutcome.FOUND
+        if is_found and situation.origin is Origin.PULLED:
+            await trio.sleep_until(min(deadline, trio.current_time() + RATE_WINDOW))
+        return situation, need
 
-        `may_hang` is whether containerd would wait forever for a silent registry, although the cluster could
-        serve the image. The pull then waits here instead, until the registry responds or has failed.
-        """
+    async def probe(self, name: Reference) -> ProbeResult:
+        """Return what a probe of `name` finds within `PROBE_WAIT`. In a declared outage, none is sent."""
         if self.is_declared_down(name):
-            return _DECLARED
-        detector = self._probes.registry(name.registry).detector
-        step = detector.first_step(trio.current_time(), is_held=is_held, is_retry=is_retry)
-        if step is FirstStep.DEFER:
-            if detector.state(trio.current_time()) is OutageState.BLOCKED:
-                self._probes.start(name, Depth.PING)
-            return self._assessment(name.registry, detector.failure or NO_RESULT)
-        may_hang = may_hang and await self._has_responded(name.registry)
-        if step is FirstStep.CHECK and (
-            result := await self._check(name, may_hang=may_hang, is_held=is_held)
-        ):
-            return self._assessment(name.registry, result)
-        assessment = await self.assess_exactly(name, may_hang=may_hang, is_retry=is_retry)
-        if assessment.state is RegistryState.RATE_LIMITED and not is_retry:
-            # The limit may apply only to anonymous requests.
-            return replace(assessment, state=RegistryState.UNDISCLOSED)
-        if is_retry and assessment.state is RegistryState.HAS_IMAGE:
-            await trio.sleep(RATE_WINDOW)
-        return assessment
-
-    async def assess_briefly(self, name: Reference) -> Assessment:
-        """Like `assess`, for a name that the cluster cannot resolve. The probes go on in the background."""
-        with trio.move_on_after(BRIEF_WAIT):
-            return await self.assess(name, is_retry=False, is_held=False)
-        # `pull_succeeded` looks at the result, which may be that no connection came about.
-        return Assessment(RegistryState.UNDISCLOSED, _PENDING.detail, cannot_connect=True)
-
-    async def assess_exactly(
-        self, name: Reference, *, may_hang: bool = False, is_retry: bool = False, is_patient: bool = False
-    ) -> Assessment:
-        """Return the state of the registry, and whether it has `name`.
-
-        With `is_patient`, a probe that has connected gets the whole wait, even if the last one met silence.
-        """
-        if self.is_declared_down(name):
-            return _DECLARED
-        result = await self._probe(name, Depth.RESOLVE, may_hang=may_hang, is_patient=is_patient)
-        is_limited = result.outcome is ProbeOutcome.THROTTLED and not result.has_unknown_hosts
-        if is_limited and await self._probes.access.is_public(name):
-            return Assessment(RegistryState.RATE_LIMITED, result.detail, probe=result)
-        if result.outcome in _STATES:
-            return Assessment(
-                _STATES[result.outcome], result.detail, result.digest, is_probed=True, probe=result
-            )
-        assessment = self._assessment(name.registry, result, is_retry=is_retry)
-        return replace(assessment, is_probed=result.outcome is ProbeOutcome.DENIED, probe=result)
-
-    async def assess_for_import(self, name: Reference, *, may_hang: bool) -> Assessment:
-        """Check whether the upstream registry also has `name`, an image that was imported on a node.
-
-        If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
-        The same applies if there was no room for a probe.
-        """
-        # No proof follows that would tell a silent registry from one that is back but slow.
-        assessment = await self.assess_exactly(name, may_hang=may_hang, is_patient=True)
-        access = self._probes.access
-        if assessment.probe is not None and assessment.state in _STATES.values():
-            self._probes.start_soon(
-                partial(access.record_listing, name, assessment.probe, self._probes.unix_ms())
-            )
-        elif assessment.state is not RegistryState.DOWN and (
-            assessment.probe is SKIPPED or await access.is_listed(name)
-        ):
-            return replace(assessment, state=RegistryState.HAS_IMAGE)
-        return assessment
-
-    async def confirm(self, name: Reference, assessment: Assessment) -> Assessment:
-        """Return the assessment, or an undisclosed state if it is an outage that has no proof.
-
-        Call this just before the cluster resolves a name, so that test pulls run only when they matter.
-        """
-        needs_proof = assessment.state is RegistryState.DOWN and assessment is not _DECLARED
-        if needs_proof and not await self._prover.prove(name):
-            return replace(assessment, state=RegistryState.UNDISCLOSED)
-        return assessment
+            return NO_RESULT
+        run = self._probes.start(name, Depth.RESOLVE)
+        return await self._wait(run, Origin.PULLED, run.started_at + PROBE_WAIT)
 
     async def is_up(self, name: Reference) -> bool:
         """Return whether the registry answers a probe of `name` now. In doubt, return False."""
@@ -181,32 +142,15 @@ class Upstreams:
         await run.done.wait()
         return run.result.progress is Progress.COMPLETED and not run.result.outcome.is_failure
 
-    def last_assessment(self, name: Reference) -> Assessment:
-        """Return the registry's state as far as it is known without a probe."""
-        if self.is_declared_down(name):
-            return _DECLARED
-        known = self._probes.registries.get(name.registry)
-        if known is None or known.detector.state(trio.current_time()) is OutageState.UP:
-            return Assessment(RegistryState.UNDISCLOSED, NO_RESULT.detail)
-        assessment = self._assessment(name.registry, known.detector.failure or NO_RESULT)
-        return (
-            replace(assessment, state=RegistryState.SUSPECT) if known.detector.is_unconfirmed else assessment
-        )
-
-    def is_slow_to_fail(self, registry: str) -> bool:
-        known = self._probes.registries.get(registry)
-        if known is None or (run := known.latest) is None:
-            return False
-        is_slow = run.ended_at - run.started_at > SLOW_FAILURE
-        return run.result.is_silent or (run.result.outcome.is_failure and is_slow)
-
     def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
         """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
         probes, at = self._probes, self._instant_of(resolved_at_ms)
-        probes.tell(name.registry, lambda detector: detector.revived(at))
-        if not could_connect and probes.latest_result(name.registry).progress is Progress.NONE:
+        registry = probes.registry(name.registry)
+        registry.evidence.pulled(name.repository, at, has_cache=registry.result.has_cache)
+        registry.notify()
+        if not could_connect and registry.result.progress is Progress.NONE:
             probes.reachability.record_blocked(name.registry, resolved_at_ms)
-            probes.tell(name.registry, lambda detector: detector.blocked(at, trio.current_time()))
+            registry.evidence.blocked(at, trio.current_time())
             # The registry may have returned between the probe and the pull. A connection withdraws the fact.
             probes.start(name, Depth.PING)
         self._surveyor.survey_repository(name)
@@ -221,85 +165,76 @@ class Upstreams:
         """Return the round-trip time of the probes' latest connection in seconds, or 0 before the first."""
         return known.round_trip if (known := self._probes.registries.get(registry)) else 0.0
 
-    async def _check(self, name: Reference, *, may_hang: bool, is_held: bool) -> ProbeResult | None:
-        """Return the result of a check, or None if the name needs a probe."""
+    def _start_check(self, name: Reference) -> ProbeRun | None:
+        """Return the check that serves a pull, or None if the latest one suffices."""
         registry = self._probes.registry(name.registry)
-        is_checked = trio.current_time() - registry.checked_at < CHECK_INTERVAL
-        is_checked = is_checked and not (may_hang and registry.result.is_silent)
-        if is_checked and registry.result.round_trip > NEAR:
-            return NO_RESULT
-        result = await self._probe(name, Depth.CONNECT if is_checked else Depth.PING, may_hang=False)
-        is_slow = result.outcome is ProbeOutcome.INCONCLUSIVE and not is_checked
-        if is_slow and self._probes.best_progress(name.registry) is Progress.CONNECTED:
-            self._surveyor.survey_registry(name)  # slowness often precedes an outage
-        is_suspect = (may_hang and result.is_silent) or (is_held and registry.detector.has_stayed_slow)
-        needs_probe = result.outcome is ProbeOutcome.FAILED or (is_suspect and result.is_overdue)
-        return None if needs_probe else result
+        if registry.check is None or trio.current_time() - registry.check.started_at >= CHECK_INTERVAL:
+            registry.check = self._probes.start(name, Depth.PING)
+        elif registry.check.done.is_set():
+            return self._probes.start(name, Depth.CONNECT) if registry.result.round_trip <= NEAR else None
+        return registry.check
 
-    async def _probe(
-        self, name: Reference, depth: Depth, *, may_hang: bool, is_patient: bool = False
-    ) -> ProbeResult:
-        detector = self._probes.registry(name.registry).detector
-        run = self._probes.start(name, depth)
-        run.is_awaited, so_far, wait = True, NO_RESULT, 0.0
-        while wait < PROBE_WAIT:
-            wait = min(wait + STUCK_WAIT, PROBE_WAIT)  # A cache may need longer than one wait to miss.
-            with trio.move_on_at(run.started_at + wait):
-                await run.done.wait()
-            so_far = await self._probes.without_cache_miss(name.registry, run.result)
-            if run.done.is_set():
-                return run.result
-            keeps_waiting = is_patient and so_far.progress > Progress.NONE
-            if detector.failure is not None and detector.is_stuck(so_far) and not keeps_waiting:
-                return detector.failure
-        if may_hang and so_far.outcome.is_failure:
-            await self._wait_while_silent(run, so_far)
-        return run.result if run.done.is_set() else _PENDING
-
-    async def _wait_while_silent(self, run: ProbeRun, so_far: ProbeResult) -> None:
-        """Wait for the end of a probe, unless a test shows that containerd's pull would not hang."""
-
-        async def test() -> None:
-            if not await self._prover.prove(run.name):
-                nursery.cancel_scope.cancel()
-
-        self._probes.tell(
-            run.name.registry, lambda one: one.probed(so_far, run.started_at, trio.current_time())
+    async def _add_probe(self, situation: Situation, run: ProbeRun, deadline: float) -> Situation:
+        name, access = run.name, self._probes.access
+        result = await self._wait(run, situation.origin, deadline)
+        is_listed = False
+        if situation.origin.is_local and result.outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
+            self._probes.start_soon(partial(access.record_listing, name, result, self._probes.unix_ms()))
+        elif situation.origin.is_local:
+            is_listed = result is SKIPPED or await access.is_listed(name)
+        return replace(
+            situation,
+            probe=result,
+            furthest=await self._furthest(name, result),
+            are_probes_blocked=self._probes.registry(name.registry).evidence.are_probes_blocked,
+            is_public=result.outcome is ProbeOutcome.THROTTLED and await access.is_public(name),
+            is_listed=is_listed,
         )
-        with trio.move_on_after(PROBE_PATIENCE):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(test)
-                await run.done.wait()
-                nursery.cancel_scope.cancel()
 
-    def _assessment(self, registry: str, own: ProbeResult, *, is_retry: bool = False) -> Assessment:
-        """Return what a probe's result means. A state of `DOWN` still needs `confirm`."""
-        known, best = self._probes.registry(registry), self._probes.best_progress(registry)
-        is_failure = own.outcome.is_failure
-        # A failure at a step that no probe has passed may be due to the mirror's network or certificates.
-        is_outage = is_failure and own.progress < best
-        is_blocked = known.detector.state(trio.current_time()) is OutageState.BLOCKED
-        if own.has_unknown_hosts or (is_blocked and not (is_retry and is_outage)):
-            state = RegistryState.UNDISCLOSED
-        elif is_outage:
-            state = RegistryState.DOWN
-        elif (is_failure and own.progress is Progress.NONE) or (own is _PENDING and not best):
-            state = RegistryState.NEVER_REACHED
-        elif is_failure or own.has_bad_certificate:
-            state = RegistryState.SUSPECT
-        else:
-            state = RegistryState.UNDISCLOSED
-        # Without a result of the pull's own, the probe before it may show why.
-        shown = known.result if own is NO_RESULT or own is _PENDING else own
-        is_unconnected = shown is not NO_RESULT and shown.progress is Progress.NONE
-        detail = (shown if shown.outcome.is_failure or is_unconnected else own).detail
-        return Assessment(state, detail, cannot_connect=is_unconnected and shown.outcome.is_failure)
+    async def _add_proof(self, situation: Situation, run: ProbeRun | None, deadline: float) -> Situation:
+        if run is None:
+            return replace(situation, is_proved=False)
+        failure = situation.result
+        with trio.move_on_at(deadline):
+            is_proved = await self._prover.prove(run, failure)
+            if _steps(run.result) == _steps(failure):
+                return replace(situation, is_proved=is_proved)
+            # The probe had only stalled, and may yet fail at a later step.
+            return await self._add_probe(situation, run, deadline)
+        return replace(situation, is_proved=False)
 
-    async def _has_responded(self, registry: str) -> bool:
-        """Return whether the registry has ever responded to a probe. Otherwise its silence proves nothing."""
-        probes = self._probes
-        is_known = probes.best_progress(registry) >= Progress.RESPONDED
-        return is_known or await probes.adopt_progress(registry) >= Progress.RESPONDED
+    async def _wait(self, run: ProbeRun, origin: Origin, deadline: float) -> ProbeResult:
+        """Return a probe's result, or its pending result once it has stalled. It then runs on."""
+        registry, run.is_awaited = self._probes.registry(run.name.registry), True
+        if origin is Origin.IMPORTED:
+            deadline = min(deadline, run.started_at + PROBE_WAIT)
+        while not run.done.is_set():
+            waiting = [host for host in run.result.hosts if host.is_pending]
+            is_stuck = bool(waiting) and all(self._has_timed_out(run, host, origin) for host in waiting)
+            is_connected = run.depth.is_check and any(host.step > Step.CONNECTION for host in waiting)
+            patience = CHECK_PATIENCE if is_connected else STUCK_WAIT if is_stuck else TEST_TIMEOUT
+            if trio.current_time() >= (stalls_at := min(deadline, run.moved_at + patience)):
+                so_far = await self._probes.without_cache_miss(run.name.registry, run.result)
+                return run.result if run.done.is_set() else so_far
+            with trio.move_on_at(stalls_at):
+                await registry.changed.wait()
+        return run.result
+
+    def _has_timed_out(self, run: ProbeRun, host: ProbeResult, origin: Origin) -> bool:
+        # An import needs no proof, which would tell a silent registry from one that is back but slow.
+        if origin is Origin.IMPORTED and host.step > Step.CONNECTION:
+            return False
+        runs = self._probes.registry(run.name.registry).evidence.runs_at(host, run.repository)
+        return any(one.has_timed_out for one in runs)
+
+    async def _furthest(self, name: Reference, result: ProbeResult) -> Progress:
+        if result.outcome.is_failure:
+            return await self._probes.adopt_progress(name.registry)
+        return self._probes.best_progress(name.registry)
 
     def _instant_of(self, unix_ms: int) -> float:
         return trio.current_time() - (self._probes.unix_ms() - unix_ms) / 1000
+
+
+def _steps(result: ProbeResult) -> list[Step]:
+    return [host.step for host in result.hosts]

@@ -31,7 +31,7 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import LookupPurpose
-from spegel_gossip.routing.lookup.facts import Entries, FactTable
+from spegel_gossip.routing.lookup.facts import MAX_FACTS_PER_TOPIC, Entries, FactTable
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.util.backoff import Timers, backoff
 from spegel_gossip.util.bounded import BoundedTable
@@ -55,9 +55,6 @@ FANOUT: Final = 2
 MAX_REVIEWS: Final = 8
 """Maximum number of concurrent reviews."""
 
-MAX_FACTS_SENT: Final = 16
-"""Maximum number of facts in an exchange. The newest are sent, because they overrule the others."""
-
 MAX_ABSENT_MEMBERS: Final = 4_096
 """Maximum number of members whose time of departure is remembered.
 
@@ -78,7 +75,7 @@ class FactExchange(WireStruct, frozen=True):
     """The request and the response: what the sender knows about a topic."""
 
     topic: str
-    facts: Annotated[tuple[SharedFact, ...], msgspec.Meta(max_length=MAX_FACTS_SENT)]
+    facts: Annotated[tuple[SharedFact, ...], msgspec.Meta(max_length=MAX_FACTS_PER_TOPIC)]
 
 
 @dataclass(slots=True)
@@ -121,7 +118,7 @@ class FactSharing:
             self._timers.clear(topic)
             self._facts.withdraw(key)
             return
-        fingerprint, known = _fingerprint(self._entries(topic)), self._followed.get(topic)
+        fingerprint, known = _fingerprint(self._facts.shared(topic)), self._followed.get(topic)
         if known is None or known.fingerprint != fingerprint:
             self._followed[topic] = _Followed(fingerprint)
             self._facts.publish(key, Fact(self._rank + 1, fingerprint))
@@ -202,11 +199,8 @@ class FactSharing:
     async def _serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         await exchange.respond(200, body=self._message(self._receive(request.body)), sealed=True)
 
-    def _entries(self, topic: str) -> Entries:
-        return self._facts.shared(topic)[-MAX_FACTS_SENT:]
-
     def _message(self, topic: str) -> bytes:
-        entries = self._entries(topic)
+        entries = self._facts.shared(topic)
         facts = (SharedFact(key.kind, key.subject, fact.version, str(fact.digest)) for key, fact in entries)
         return encode(FactExchange(topic, tuple(facts)))
 

@@ -32,7 +32,7 @@ Facts about held topics are bounded by the number of images in the store.
 """
 
 MAX_FACTS_PER_TOPIC: Final = 64
-"""Number of facts about one topic beyond which no fact about a further host is copied."""
+"""Facts about one topic. At the limit, the oldest that concerns a single host or login is forgotten."""
 
 _TAG_KINDS: Final = (FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD)
 
@@ -167,10 +167,7 @@ class FactTable:
         """Store another node's fact if it is news about a topic that this node follows."""
         known = self.known(key)
         is_news = key.is_shared and fact != known and _newest(known, fact) == fact
-        has_room = (
-            known or key.subject == key.topic or len(self._durable_keys.get(key.topic)) < MAX_FACTS_PER_TOPIC
-        )
-        if is_news and has_room and self.is_followed(key.topic) and not self.is_purged(key, fact):
+        if is_news and self.is_followed(key.topic) and not self.is_purged(key, fact):
             self._copies[key] = fact
             self._changed(key)
 
@@ -220,6 +217,7 @@ class FactTable:
     def _changed(self, key: FactKey) -> None:
         self._advertise(key)
         if key.kind.is_durable:
+            self._trim(key.topic)
             self._requeue(key.topic)
         if key.is_shared:
             self._on_topic_changed(key.topic)
@@ -251,12 +249,20 @@ class FactTable:
             while len(queue) > MAX_DURABLE_FACTS:
                 self._evict(next(iter(queue)).topic)
 
+    def _trim(self, topic: str) -> None:
+        """Every node forgets the same fact, so that the followers of a full topic still come to agree."""
+        if len(self._durable_keys.get(topic)) > MAX_FACTS_PER_TOPIC:
+            self._forget(next(key for key, _ in self.shared(topic) if key.subject != topic))
+
+    def _forget(self, key: FactKey) -> None:
+        self._own.pop(key, None)
+        self._copies.pop(key, None)
+        self._advertise(key)
+
     def _evict(self, topic: str) -> None:
         """Forget all facts about a topic at once, because a remaining one might be the one they overruled."""
         for key in list(self._durable_keys.get(topic)):
-            self._own.pop(key, None)
-            self._copies.pop(key, None)
-            self._advertise(key)
+            self._forget(key)
             metrics.FACTS_EVICTED.inc()
         self._on_topic_changed(topic)
 

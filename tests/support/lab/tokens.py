@@ -16,7 +16,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 TOKEN_PORT = 5001
 LOGIN = ("lab", "lab")
-BASIC = "Basic " + base64.b64encode(":".join(LOGIN).encode()).decode()
+
+
+def _basic(login):
+    return "Basic " + base64.b64encode(":".join(login).encode()).decode()
+
+
+BASIC = _basic(LOGIN)
 
 
 def _encode(data):
@@ -32,6 +38,7 @@ class TokenService:
         self.rule = lambda _repository, _has_login: None
         """Returns a status to respond with, or None."""
 
+        self.login = LOGIN
         self.anonymous_failure = None
         self.delay = 0.0
         self.requests = 0
@@ -81,15 +88,15 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self):
-        login = self.headers["Authorization"]
+        login, valid = self.headers["Authorization"], _basic(self.server.tokens.login)
         wanted = [scope.split(":")[1] for scope in parse_qs(urlsplit(self.path).query).get("scope", [])]
         granted = [
-            name for name in wanted if login == BASIC or name.startswith(self.server.tokens.public_prefix)
+            name for name in wanted if login == valid or name.startswith(self.server.tokens.public_prefix)
         ]
-        status = {None: self.server.tokens.anonymous_failure or 200, BASIC: 200}.get(login, 401)
+        status = {None: self.server.tokens.anonymous_failure or 200, valid: 200}.get(login, 401)
         status = self.server.tokens.rule(next(iter(wanted), ""), login is not None) or status
         self._respond(
-            status, self.server.tokens.token(granted, ["pull", "push"] if login == BASIC else ["pull"])
+            status, self.server.tokens.token(granted, ["pull", "push"] if login == valid else ["pull"])
         )
 
     def do_POST(self):

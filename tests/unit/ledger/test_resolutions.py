@@ -1,4 +1,4 @@
-from spegel_gossip.ledger.resolutions import MAX_UNFINISHED_PULLS, DeferredPull, Resolutions
+from spegel_gossip.ledger.resolutions import MAX_UNFINISHED_PULLS, ClusterPull, DeferredPull, Resolutions
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 
@@ -30,7 +30,7 @@ def test_a_failed_pull_does_not_take_the_manifests_of_another_tag_for_its_own():
     pulls = pull_beside_a_failed_one()
     pulls.finish(OTHER, INDEX, 2_000, children={CHILD})
 
-    assert (pulls.is_retry(SLOW, 20_000), pulls.is_under_way(SLOW, 20_000)) == (True, False)
+    assert (bool(pulls.failed_attempt(SLOW, 20_000)), pulls.is_under_way(SLOW, 20_000)) == (True, False)
 
 
 def test_a_pull_stays_under_way_when_another_tag_finishes():
@@ -38,7 +38,7 @@ def test_a_pull_stays_under_way_when_another_tag_finishes():
     pulls.manifest_requested(SLOW, DIGEST, 1_003)
     pulls.finish(OTHER, INDEX, 2_000, children={CHILD})
 
-    assert (pulls.is_retry(SLOW, 20_000), pulls.is_under_way(SLOW, 20_000)) == (False, True)
+    assert (bool(pulls.failed_attempt(SLOW, 20_000)), pulls.is_under_way(SLOW, 20_000)) == (False, True)
 
 
 def test_two_tags_of_one_image_both_finish():
@@ -58,3 +58,22 @@ def test_a_full_node_can_pull_different_tags_of_one_repository_at_once():
         pulls.manifest_requested(name, Digest.of(str(root).encode()), 1)
 
     assert [pulls.finish(name, root, 600_000).name for name, root in roots.items()] == names
+
+
+def test_each_failed_pod_has_one_retry_also_after_the_cluster_has_served_another():
+    pulls, retries = Resolutions(), []
+    for at_ms in range(2):
+        pulls.deferred(DeferredPull(SLOW, at_ms))
+
+    for _ in range(3):
+        retries.append(bool(pulls.take_failed_attempt(SLOW, 20_000)))
+        pulls.resolved_by_cluster(SLOW, ClusterPull(20_000, False, {DIGEST}))
+
+    assert retries == [True, True, False]
+
+
+def test_a_pull_is_not_the_retry_of_one_with_another_login():
+    pulls = Resolutions()
+    pulls.deferred(DeferredPull(SLOW, 0, login="wrong"))
+
+    assert [bool(pulls.failed_attempt(SLOW, 20_000, login)) for login in ("right", "wrong")] == [False, True]

@@ -11,7 +11,7 @@ import trio.testing
 from integration.net.wire.certificates import Authority
 from lab.ports import free_port
 from spegel_gossip.endpoint.resolve.dial import OWN_ROOT, RuntimeView
-from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, Progress
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, Progress, Step
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
@@ -52,9 +52,9 @@ def serve(nursery):
     return serve
 
 
-async def probe(*urls, depth=Depth.RESOLVE, environment=None, root=OWN_ROOT, **options):
+async def probe(*urls, depth=Depth.RESOLVE, repeats=None, environment=None, root=OWN_ROOT, **options):
     view = RuntimeView([RegistryEndpoint(f"{url}/v2", **options) for url in urls], environment or {}, root)
-    return await RegistryProber(lambda _: view).probe(NAME, depth)
+    return await RegistryProber(lambda _: view).probe(NAME, depth, repeats=repeats)
 
 
 CHALLENGE = response(401, 'WWW-Authenticate: Bearer realm="SELF/token",service="a,b"')
@@ -145,6 +145,25 @@ async def test_a_check_requests_neither_a_manifest_nor_a_token(serve, mock_clock
     assert (await probe(url, depth=Depth.PING)).progress is RESPONDED
     assert (await probe(url, depth=Depth.CONNECT)).progress is CONNECTED
     assert [one.partition(" HTTP")[0] for one in requests if one] == ["GET /v2/?ns=registry.test"]
+
+
+async def test_a_check_of_the_token_service_names_no_repository_and_no_login(serve, mock_clock):
+    url, requests = await serve(CHALLENGE, response(503))
+
+    assert (await probe(url, depth=Depth.TOKEN)).step is Step.TOKEN
+    assert requests[1].startswith("GET /token?service=a%2Cb ")
+    assert "Authorization" not in requests[1]
+
+
+async def test_a_repetition_sends_only_the_request_that_failed(serve, mock_clock):
+    cache, missed = await serve(response(404))
+    url, requests = await serve(CHALLENGE, TOKEN, response(502), response(502), CHALLENGE)
+    [failure] = (await probe(cache, url)).failures
+
+    steps = [(await probe(cache, url, repeats=failure)).step for _ in range(2)]
+
+    assert (failure.step, *steps) == (Step.MANIFEST, Step.MANIFEST, Step.DONE)
+    assert (requests[3:], len(missed)) == ([requests[2]] * 2, 1)
 
 
 async def test_an_anonymous_token_is_not_sent_to_another_host(serve, mock_clock):
@@ -316,7 +335,7 @@ async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve,
     assert (await probe(url.replace("http", "https"))).outcome is ProbeOutcome.FAILED
 
 
-async def test_a_probe_is_as_patient_as_containerd_and_a_check_is_not(serve, mock_clock):
+async def test_probes_and_checks_wait_for_slow_responses(serve, mock_clock):
     def after(seconds, text):
         async def respond():
             for _ in range(2 * seconds):
@@ -327,12 +346,12 @@ async def test_a_probe_is_as_patient_as_containerd_and_a_check_is_not(serve, moc
         return respond
 
     url, _ = await serve(
-        after(20, CHALLENGE), after(20, TOKEN), after(20, response(200)), after(30, ""), after(1, "")
+        after(20, CHALLENGE), after(20, TOKEN), after(20, response(200)), after(26, ""), after(20, CHALLENGE)
     )
 
     assert (await probe(url)).outcome is ProbeOutcome.FOUND
     assert (await probe(url)).outcome is ProbeOutcome.FAILED
-    assert (await probe(url, depth=Depth.PING)).outcome is ProbeOutcome.INCONCLUSIVE
+    assert (await probe(url, depth=Depth.PING)).progress is RESPONDED
 
 
 @pytest.mark.parametrize(("freezes", "outcome"), [(1, ProbeOutcome.FOUND), (2, ProbeOutcome.INCONCLUSIVE)])

@@ -19,7 +19,7 @@ from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.resolve import probe_runner, upstreams
 from spegel_gossip.endpoint.resolve.access import Access
-from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress, Step
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
@@ -56,7 +56,7 @@ def result_of(outcome, depth, endpoint=SERVER):
     progress = Progress.RESPONDED if depth.is_check else Progress.COMPLETED
     if outcome.is_failure:
         return ProbeResult(outcome, "test", Progress.NONE, endpoint)
-    return ProbeResult(outcome, "test", progress, endpoint, status=200)
+    return ProbeResult(outcome, "test", progress, endpoint, Step.DONE, status=200)
 
 
 class Mirror:
@@ -92,17 +92,19 @@ class Mirror:
             **shared,
         )
 
-    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_caches=False, **_):
+    async def _probe(self, name, depth=Depth.RESOLVE, *, skips_caches=False, repeats=None, **_):
         self.probes += 1
         server = replace(result_of(self.server_outcome or self.outcome, depth), is_block_page=self.is_banned)
-        if skips_caches:
-            return replace(server, server=server)
+        if skips_caches or (repeats and repeats.endpoint == SERVER):
+            return replace(server, server=server, hosts=(server,))
         if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
             return result_of(ProbeOutcome.NOT_FOUND, depth)
         if self.server_outcome is None:
             return replace(server, server=server, hosts=(server,))
         server = None if self.outcome is ProbeOutcome.FOUND else server
-        return replace(result_of(self.outcome, depth, CACHE), server=server, has_cache=True)
+        cache = result_of(self.outcome, depth, CACHE)
+        hosts = (cache,) if repeats or server is None else (cache, server)
+        return replace(cache, server=server, hosts=hosts, has_cache=True)
 
     async def _endpoints_of(self, _registry):
         return [SERVER] if self.server_outcome is None else [CACHE, SERVER]
@@ -717,7 +719,7 @@ async def test_a_request_is_declined_with_the_response_that_hides_least(
 
 
 async def test_a_registry_that_has_just_been_slow_to_fail_is_not_waited_for_twice(start, monkeypatch):
-    monkeypatch.setattr(upstreams, "SLOW_FAILURE", -1)
+    monkeypatch.setattr(probe_runner, "SLOW_FAILURE", -1)
     mirror = await start()
     assert await declined(mirror, "HEAD", "manifests/v1") == SERVER
 

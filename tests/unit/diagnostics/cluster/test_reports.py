@@ -60,7 +60,9 @@ def wire_forms(*extra):
         17,
         *extra,
     ]
-    return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], False, "", 0, *extra]])
+    return msgpack.packb(status), msgpack.packb(
+        [["r", "t", "d", 1, True, ["p"], False, "", 0, False, *extra]]
+    )
 
 
 def test_the_field_order_is_fixed():

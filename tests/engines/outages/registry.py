@@ -1,0 +1,146 @@
+"""A private registry with one fault, for the real probes and for a model of containerd."""
+
+import json
+import random
+import socket
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from types import SimpleNamespace
+from unittest import mock
+from urllib.parse import parse_qs, urlsplit
+
+import httpcore
+import trio
+
+from spegel_gossip.endpoint.resolve import dial, prober
+
+HOST = "registry.test"
+ROUND_TRIP = 0.002
+SLOW_ERROR = 8.0
+
+HTTP_STEPS = ("/v2/", "challenge", "token", "manifest")
+"""The manifest is requested twice: without a token, which earns the challenge, and with one."""
+
+TIMEOUTS = ("dropped", "silent", "slow 5xx")
+_STATUSES = {"5xx": 502, "slow 5xx": 504, "page": 200, "429": 429}
+
+
+@dataclass(frozen=True)
+class Fault:
+    step: str
+    """"DNS", "connect", one of `HTTP_STEPS`, or "HTTP" for all of those."""
+
+    failure: str
+    """"refused", "dropped", "silent", "5xx", "slow 5xx", "page" or "429"."""
+
+    scope: str = "host"
+    """"host", "project" for the repositories under `sick/`, or "guests" for requests without a login."""
+
+    share: float = 1.0
+    delay: float = 0.0
+
+    def concerns(self, step, repository, *, is_guest):
+        is_step = step == self.step or (self.step == "HTTP" and step in HTTP_STEPS)
+        return (
+            is_step
+            and {"host": True, "project": repository.startswith("sick/"), "guests": is_guest}[self.scope]
+        )
+
+    def fails_pull(self, repository, *, is_guest):
+        steps = ("DNS", "connect", *HTTP_STEPS[1:])
+        return any(self.concerns(step, repository, is_guest=is_guest) for step in steps)
+
+
+class Registry:
+    def __init__(self, latency, seed):
+        self.latency, self.fault = latency, None
+        self.requests = 0
+        self.probed_ok_at = []
+        """When a probe got a healthy response, with the step and the repository."""
+
+        self._rng = random.Random(seed)
+
+    async def request(self, step, repository="", *, is_guest=True):
+        """Return None after a healthy response, or else the failure. A timeout is the caller's business."""
+        self.requests += step in HTTP_STEPS
+        fault = self.fault
+        if not (
+            fault and fault.concerns(step, repository, is_guest=is_guest) and self._rng.random() < fault.share
+        ):
+            await trio.sleep(ROUND_TRIP + self.latency * (step in HTTP_STEPS))
+            return None
+        if fault.failure in {"dropped", "silent"}:
+            await trio.sleep_forever()
+        await trio.sleep(ROUND_TRIP + (SLOW_ERROR if fault.failure == "slow 5xx" else fault.delay))
+        return fault.failure
+
+    @contextmanager
+    def serving_probes(self):
+        """Replace only the sockets and the threads below the probes."""
+
+        async def look_up(_host, _root):
+            if await self._probed("DNS"):
+                raise socket.gaierror(socket.EAI_NONAME, "unknown")
+            return ["192.0.2.1"]
+
+        async def connect(_addresses, _port):
+            if await self._probed("connect"):
+                raise httpcore.ConnectError from ConnectionRefusedError(111, "refused")
+            return SimpleNamespace(get_extra_info=lambda _: None, aclose=trio.lowlevel.checkpoint)
+
+        async def run_sync(function, **_):
+            await trio.lowlevel.checkpoint()
+            return function()
+
+        with ExitStack() as stack:
+            for target, name, value in (
+                (dial, "_look_up", look_up),
+                (dial, "_connect", connect),
+                (dial, "round_trip_of", lambda _: ROUND_TRIP),
+                (httpcore, "AsyncConnectionPool", lambda network_backend, **_: _Pool(self, network_backend)),
+                (trio.to_thread, "run_sync", run_sync),
+                (prober, "LAG_SAMPLE_INTERVAL", 1e6),  # A virtual clock never lags.
+            ):
+                stack.enter_context(mock.patch.object(target, name, value))
+            yield
+
+    async def _probed(self, step, repository=""):
+        if (failure := await self.request(step, repository)) is None:
+            self.probed_ok_at.append((trio.current_time(), step, repository))
+        return failure
+
+    async def respond_to_probe(self, url, headers):
+        """Return the status, the headers and the body."""
+        _, _, path, query, _ = urlsplit(url)
+        if path == "/token":
+            step, repository = "token", parse_qs(query).get("scope", ["::"])[0].split(":")[1]
+        elif path == "/v2/":
+            step, repository = "/v2/", ""
+        else:
+            step = "manifest" if b"Authorization" in dict(headers) else "challenge"
+            repository = path.removeprefix("/v2/").partition("/manifests/")[0]
+        failure = await self._probed(step, repository)
+        if failure == "refused":
+            raise httpcore.RemoteProtocolError
+        if failure:
+            return _STATUSES[failure], [(b"Content-Type", b"text/html")], b"<html>Sorry</html>"
+        if step == "token":
+            return 200, [], json.dumps({"token": "guest"}).encode()
+        return 401, [(b"WWW-Authenticate", f'Bearer realm="http://{HOST}/token",service="s"'.encode())], b""
+
+
+class _Pool:
+    def __init__(self, registry, dialer):
+        self._registry, self._dialer, self._is_connected = registry, dialer, False
+
+    @asynccontextmanager
+    async def stream(self, _method, url, headers, extensions):
+        if not self._is_connected:
+            await extensions["trace"]("connection.connect_tcp.started", None)
+            await self._dialer.connect_tcp(HOST, 80)
+            self._is_connected = True
+        status, fields, body = await self._registry.respond_to_probe(url, headers)
+        yield httpcore.Response(status, headers=fields, content=body)
+
+    async def aclose(self):
+        pass

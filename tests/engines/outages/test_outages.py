@@ -1,0 +1,92 @@
+"""Enumerates partial outages. `scripts/test clusters -m ""` runs all of them, and CI a sample."""
+
+import random
+
+import pytest
+
+from engines.outages.cases import CASES, Case, false_cover, is_chance, missing_cover, play
+from engines.outages.registry import Fault
+
+PARTS = 32
+_SHUFFLED = random.Random(0).sample(list(enumerate(CASES)), len(CASES))
+
+
+def _judge(stories):
+    """Return the cases that break a law. Random failures may cover one attempt in a thousand."""
+    broken, unlucky, exposed = [], [], 0
+    for story in stories:
+        covered = list(false_cover(story))
+        unlucky += [story.case for one in covered if is_chance(story, one)]
+        exposed += len(story.attempts) * (story.case.fault.share < 1)
+        if not all(is_chance(story, one) for one in covered):
+            broken.append(("false cover", story.case))
+        if any(missing_cover(story)):
+            broken.append(("no cover", story.case))
+    return broken + [("chance", case) for case in unlucky if len(unlucky) * 1000 > exposed]
+
+
+@pytest.mark.parametrize(
+    "part", [0, *(pytest.param(one, marks=pytest.mark.matrix) for one in range(1, PARTS))]
+)
+def test_the_cluster_resolves_a_name_if_and_only_if_its_own_request_keeps_failing(part):
+    assert _judge(play(case, seed) for seed, case in _SHUFFLED[part::PARTS]) == []
+
+
+@pytest.mark.parametrize("has_cri", [True, False])
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param(
+            {
+                "fault": Fault("challenge", "silent", "project"),
+                "latency": 0.5,
+                "pods": 4,
+                "has_neighbour": True,
+            },
+            id="a hanging project beside a healthy one",
+        ),
+        pytest.param({"fault": Fault("HTTP", "slow 5xx"), "latency": 5.0, "pods": 4}, id="a slow recovery"),
+        pytest.param(
+            {"fault": Fault("token", "5xx", "guests"), "has_secret": False, "pods": 4}, id="only guests fail"
+        ),
+        pytest.param(
+            {"fault": Fault("challenge", "5xx", "project", delay=2.0), "has_neighbour": True},
+            id="a failing project beside a busy one",
+        ),
+    ],
+)
+def test_evidence_stays_where_it_was_seen(options, has_cri):
+    assert _judge([play(Case(**options, has_cri=has_cri))]) == []
+
+
+@pytest.mark.parametrize("share", [1 / 3, 1 / 2])
+def test_random_errors_are_no_outage(share):
+    case = Case(Fault("HTTP", "5xx", share=share), pods=30, has_secret=False)
+
+    assert _judge(play(case, seed) for seed in range(4)) == []
+
+
+@pytest.mark.parametrize("step", ["challenge", "manifest"])
+def test_hanging_manifests_are_covered_by_the_first_retry_and_named_by_doctor(step):
+    story = play(Case(Fault(step, "silent"), pods=10))
+
+    assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= 1) == 10
+    assert any("sick/app" in one and "considered down" in one for one in story.findings)
+
+
+@pytest.mark.parametrize(
+    ("fault", "failed", "requests"),
+    [
+        (Fault("connect", "refused"), 0, 0),
+        (Fault("connect", "dropped"), 0, 0),
+        (Fault("HTTP", "5xx"), 0, 50),
+        (Fault("HTTP", "page"), 0, 50),
+        (Fault("token", "5xx"), 30, 200),
+    ],
+    ids=str,
+)
+def test_thirty_pods_share_the_proof_of_a_whole_host(fault, failed, requests):
+    story = play(Case(fault, pods=30))
+
+    assert [one.resolver for one in story.queue] == [None] * failed + ["cluster"] * 30
+    assert story.requests <= requests
