@@ -92,6 +92,8 @@ _CHANNEL_OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     # Some versions derive the authority from the socket's path, which grpc-go refuses.
     ("grpc.default_authority", "localhost"),
+    # Otherwise a second thread receives each stream, and the two poll 15 times a second while it is silent.
+    ("SingleThreadedUnaryStream", 1),
 )
 
 
