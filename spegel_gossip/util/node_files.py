@@ -27,7 +27,12 @@ def node_root(path: Path) -> Path:
 
 
 def is_in_pod() -> bool:
-    return any(point.is_relative_to(NODE_ROOT) for point in _mount_points())
+    return _has_node_files(_mount_points())
+
+
+@cache
+def _has_node_files(mount_points: frozenset[Path]) -> bool:
+    return any(point.is_relative_to(NODE_ROOT) for point in mount_points)
 
 
 @cache

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -90,7 +91,7 @@ def read_hosts(directories: Sequence[Path], mirror: Address, registry: str) -> H
     folder = effective_folder(registry, directories, _ExistingFolders())
     with suppress(OSError, ValueError, TypeError, AttributeError, UneditableFileError):
         if content := _read(folder / HOSTS_FILE):
-            return HostList([*_parse(content, registry, folder, mirror)])
+            return _host_list(content, registry, folder, mirror)
     # containerd ignores a missing, empty or invalid file too, and uses the certificates in the folder.
     certificates: Mapping[str, object] = {}
     with suppress(OSError):
@@ -141,6 +142,12 @@ def _mistakes(table: object) -> Iterator[tuple[str, str]]:
     for name in settings.get("capabilities", []):
         if str(name).lower() not in _CAPABILITIES:
             yield f"the unknown capability {name!r}", "change the capability to pull, resolve or push"
+
+
+@lru_cache(maxsize=4)
+def _host_list(content: bytes, registry: str, folder: Path, mirror: Address) -> HostList:
+    """The file is read again for each layer that goes to the registry, but it rarely changes."""
+    return HostList([*_parse(content, registry, folder, mirror)])
 
 
 def _parse(content: bytes, registry: str, folder: Path, mirror: Address) -> Iterator[_Host]:
