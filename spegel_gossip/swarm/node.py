@@ -194,6 +194,8 @@ class SwarmNode:
             if not fetch.is_small:  # otherwise nobody can read it before it is advertised
                 self._committing[fetch.digest] = fetch
                 self._tell(fetch, NodeRole.COMMITTING, now)
+                # The owner hears of this copy in a report, so its advertisement can wait for other layers'.
+                self._directory.defer(fetch.key, max(fetch.owner.paused_until, now + REPORT_INTERVAL))
             if fetch.window is not None:
                 fetch.window.links.clear()
             return
