@@ -22,6 +22,7 @@ from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.health import Health
 from spegel_gossip.util.resources import run_in_thread, shortage
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 SEED_TIMEOUT = 1.0
 """Seconds after startup to wait for a seed before reporting ready without one."""
@@ -160,7 +161,7 @@ class NodeChecks:
     async def run(self) -> None:
         while True:
             await self.refresh()
-            await trio.sleep(FILES_INTERVAL)
+            await sleep_until_beat(FILES_INTERVAL)
 
     async def refresh(self) -> None:
         """Check the files again. That takes a thread, because their disk may hang."""

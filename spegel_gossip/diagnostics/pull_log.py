@@ -16,6 +16,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.transfer import metrics
 from spegel_gossip.util.findings import format_count
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 log = structlog.get_logger(__name__)
 
@@ -63,7 +64,7 @@ class PullLog(LedgerListener):
         This must be checked during the pull, because afterwards this node has a copy itself.
         """
         while True:
-            await trio.sleep(SAMPLE_INTERVAL)
+            await sleep_until_beat(SAMPLE_INTERVAL)
             now = trio.current_time()
             for pull in self.ledger.unfinished(now):
                 is_due = now - pull.started_at >= SAMPLE_INTERVAL and pull.samples < MAX_SAMPLES

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 from typing import Final
 
-import trio
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 TRIM_INTERVAL: Final = 10.0
 """Seconds between trims. Trimming after every `free` would cost a page fault for each page of a transfer."""
@@ -27,5 +27,5 @@ async def trim_heap() -> None:
     """Release the heap's free pages periodically."""
     malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while malloc_trim is not None:
-        await trio.sleep(TRIM_INTERVAL)
+        await sleep_until_beat(TRIM_INTERVAL)
         malloc_trim(ctypes.c_size_t(0))

@@ -13,6 +13,7 @@ import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, REMOVAL_GRAC
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import NODE_ROOT
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 CHECK_INTERVAL: Final = 2.0
 
@@ -69,7 +71,7 @@ class MountWatch:
                 seen, changed_at = self._replaced, trio.current_time()
             if seen and trio.current_time() >= changed_at + max(one.grace for one in seen.values()):
                 return self._describe()
-            await trio.sleep(CHECK_INTERVAL)
+            await sleep_until_beat(CHECK_INTERVAL)
 
     async def refresh(self) -> None:
         self._replaced = await run_in_thread(self._find, limiter=self._thread, abandon_on_cancel=True)
@@ -118,16 +120,22 @@ def _read_replacement(path: Path) -> _Replacement:
 
 
 def _read_mounts() -> dict[Path, _Mount]:
-    """Return this process's mounts by mount point (proc_pid_mountinfo(5))."""
-    lines = (line.split() for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    """Return this process's mounts by mount point."""
+    return {
+        point: _Mount(source, _is_in_parent(point) if has_parent else None)
+        for point, source, has_parent in _parse_mounts(Path("/proc/self/mountinfo").read_bytes())
+    }
+
+
+@lru_cache(maxsize=1)
+def _parse_mounts(table: bytes) -> list[tuple[Path, bytes, bool]]:
+    """Return each mount's point and source, and whether its parent is mounted (proc_pid_mountinfo(5))."""
+    lines = (line.split() for line in table.splitlines())
     sources = {
         Path(os.fsdecode(_ESCAPE.sub(lambda code: bytes([int(code[1], 8)]), point))): source
         for _, _, _, source, point, *_ in lines
     }
-    return {
-        point: _Mount(source, _is_in_parent(point) if _in_parent(point).parent in sources else None)
-        for point, source in sources.items()
-    }
+    return [(point, source, _in_parent(point).parent in sources) for point, source in sources.items()]
 
 
 def _in_parent(point: Path) -> Path:

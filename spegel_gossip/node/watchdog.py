@@ -13,12 +13,11 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NoReturn
 
-import trio
-
 from spegel_gossip.config.values import LogFormat
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node import watchdog_process
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 HEARTBEAT_INTERVAL: Final = 1.0
 
@@ -54,7 +53,7 @@ async def run_watchdog(server: HttpServer, log_format: LogFormat) -> NoReturn:
         while True:
             with suppress(BlockingIOError):
                 channel.send(b".")
-            await trio.sleep(HEARTBEAT_INTERVAL)
+            await sleep_until_beat(HEARTBEAT_INTERVAL)
 
 
 def _spawn(channel: socket.socket, stacks: int, log_format: LogFormat) -> subprocess.Popen[bytes]:

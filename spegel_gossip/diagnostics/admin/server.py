@@ -28,6 +28,7 @@ from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.util.resources import missing_resource, run_in_thread
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 REQUESTS = Counter(
     "spegel_gossip_admin_requests",
@@ -84,8 +85,8 @@ class AdminServer:
             async with trio.open_nursery() as nursery:
                 await nursery.start(HttpServer(listener, self._serve, LIMITS).run)
                 task_status.started()
-                while await run_in_thread(os.path.lexists, self._path, abandon_on_cancel=True):  # noqa: ASYNC110 - a file has no event
-                    await trio.sleep(SOCKET_CHECK_INTERVAL)
+                while await run_in_thread(os.path.lexists, self._path, abandon_on_cancel=True):
+                    await sleep_until_beat(SOCKET_CHECK_INTERVAL)
                 nursery.cancel_scope.cancel()
         finally:
             with trio.move_on_after(UNLINK_TIMEOUT, shield=True):

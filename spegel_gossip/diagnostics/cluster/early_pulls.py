@@ -27,6 +27,7 @@ from spegel_gossip.ledger.downloads import SourceKind
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swim.introspection import MemberDetail
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 NEW_NODE_AGE: Final = 3600.0
 """Seconds after containerd's start for which early pulls are counted. Some end after the mirror starts."""
@@ -63,7 +64,7 @@ class EarlyPulls:
 
     async def run(self) -> None:
         while self._age() < NEW_NODE_AGE:
-            await trio.sleep(COUNT_INTERVAL)
+            await sleep_until_beat(COUNT_INTERVAL)
             if self._pending and self.store.availability().is_connected and self._joined_a_running_cluster():
                 with suppress(ContentStoreError):
                     await self._count_pending()

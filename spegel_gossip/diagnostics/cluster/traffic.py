@@ -34,6 +34,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.durable import StateFile
 from spegel_gossip.util.saved_table import StateWriter
+from spegel_gossip.util.wakeups import next_beat
 
 TRAFFIC_PATH: Final = "/report/traffic"
 FILE_NAME: Final = "traffic.json"
@@ -164,7 +165,7 @@ class Traffic(LedgerListener):
     async def run(self, client: PeerClient, other_members: Callable[[], Sequence[Peer]]) -> None:
         try:
             while True:
-                with trio.move_on_after(SYNC_INTERVAL):
+                with trio.move_on_at(next_beat(SYNC_INTERVAL)):
                     await self._is_due.wait()
                 self._is_due = trio.Event()
                 async with trio.open_nursery() as nursery:

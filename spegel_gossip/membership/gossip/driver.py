@@ -60,6 +60,7 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import Supervise, unsupervised
 from spegel_gossip.util.findings import Finding
+from spegel_gossip.util.wakeups import Alarm
 
 LEAVE_TIMEOUT = 1.0
 """Maximum seconds spent announcing that this node is leaving. Other members then spread the news."""
@@ -116,8 +117,7 @@ class Gossip:
         self._event_log = EventLog()
         self._nursery: trio.Nursery | None = None
         self._is_flushing = False
-        self._sleeps_until = inf
-        self._wake = trio.Event()
+        self._alarm = Alarm()
         self._left = trio.Event()
         self.roster = DiscoveryRoster()
         self._streams = Streams(self._engine, client, self._flush)
@@ -321,9 +321,7 @@ class Gossip:
                 pass
         finally:
             self._is_flushing = False
-        next_at = self._engine.next_timer_at()
-        if next_at is not None and next_at < self._sleeps_until:
-            self._wake.set()
+        self._alarm.move_to(self._next_timer_at())
         if self._engine.has_left:
             self._left.set()
 
@@ -364,13 +362,12 @@ class Gossip:
         self._event_log.record(event)
         self._on_event(event)
 
+    def _next_timer_at(self) -> float:
+        return inf if (at := self._engine.next_timer_at()) is None else at
+
     async def _run_timer(self) -> None:
         while True:
-            self._wake = trio.Event()
-            next_at = self._engine.next_timer_at()
-            self._sleeps_until = inf if next_at is None else next_at
-            with trio.move_on_at(self._sleeps_until):
-                await self._wake.wait()
+            await self._alarm.sleep_until(self._next_timer_at())
             self._engine.handle_timer(trio.current_time())
             self._flush()
 

@@ -14,6 +14,8 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.util.wakeups import sleep_until_beat
+
 STALL_GRACE: Final = 1.0
 """Seconds that a client may stall a request before its connection may be closed to make room for another."""
 
@@ -84,12 +86,14 @@ class ConnectionLimiter:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._taken = 0
+        self._has_any = trio.lowlevel.ParkingLot()
         self.unused: dict[Permit, float] = {}
         self.idle: dict[Permit, float] = {}
         self.stalled: dict[Permit, float] = {}
 
     def acquire(self) -> Permit:
         self._taken += 1
+        self._has_any.unpark()
         return Permit(self)
 
     def release(self, permit: Permit) -> None:
@@ -126,7 +130,9 @@ class ConnectionLimiter:
     async def run(self) -> None:
         """Close connections that exceed their idle timeout, until cancelled."""
         while True:
-            await trio.sleep(self._limits.first_request_timeout)
+            if not self._taken:
+                await self._has_any.park()
+            await sleep_until_beat(self._limits.first_request_timeout)
             now = trio.current_time()
             for waiting, timeout in (
                 (self.unused, self._limits.first_request_timeout),
@@ -151,14 +157,14 @@ class DisconnectWatcher:
 
     def __init__(self) -> None:
         self._waiting: dict[int, trio.CancelScope] = {}
-        self._has_any = trio.Event()
+        self._has_any = trio.lowlevel.ParkingLot()
 
     @contextmanager
     def watching(self, fd: int) -> Iterator[trio.CancelScope]:
         """Return a scope that is cancelled when the client closes socket `fd`."""
         with trio.CancelScope() as scope:
             self._waiting[fd] = scope
-            self._has_any.set()
+            self._has_any.unpark()
             try:
                 yield scope
             finally:
@@ -167,12 +173,11 @@ class DisconnectWatcher:
     async def run(self) -> None:
         """Poll the watched sockets until cancelled."""
         while True:
-            await self._has_any.wait()
+            if not self._waiting:
+                await self._has_any.park()
             await trio.sleep(POLL_INTERVAL)
             poller = select.poll()
             for fd in self._waiting:
                 poller.register(fd, select.POLLRDHUP)
             for fd, _ in poller.poll(0):
                 self._waiting[fd].cancel()
-            if not self._waiting:
-                self._has_any = trio.Event()

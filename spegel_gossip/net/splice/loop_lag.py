@@ -8,6 +8,8 @@ import structlog
 import trio
 from prometheus_client import Histogram
 
+from spegel_gossip.util.wakeups import next_beat
+
 LOOP_LAG_SECONDS = Histogram(
     "spegel_gossip_loop_lateness_seconds",
     "Event loop lag: how late a sleeping task woke up. It adds to the latency of every request.",
@@ -19,7 +21,7 @@ log = structlog.get_logger(__name__)
 SAMPLE_INTERVAL = 0.1
 """Seconds between measurements of event loop lag while the loop is lagging."""
 
-IDLE_INTERVAL = 0.8
+IDLE_INTERVAL = 1.0
 """Seconds between measurements of event loop lag while the node is idle.
 
 The interval is long because ten measurements per second would double an idle node's CPU use. As a result,
@@ -40,7 +42,7 @@ async def monitor_loop_lag(on_freeze: Callable[[float], None] = lambda _seconds:
     """
     interval = SAMPLE_INTERVAL
     while True:
-        due_at = trio.current_time() + interval
+        due_at = next_beat(interval)
         await trio.sleep_until(due_at)
         late = max(0.0, trio.current_time() - due_at)
         LOOP_LAG_SECONDS.observe(late)

@@ -14,7 +14,6 @@ from itertools import count
 from pathlib import Path
 
 import structlog
-import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -25,6 +24,7 @@ from spegel_gossip.net.wire.keyring import KEY_BYTES, Keyring, load_keyring
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 log = structlog.get_logger(__name__)
 
@@ -236,7 +236,7 @@ async def run_keyring_reload(path: Path, credentials: Credentials) -> None:
     """
     problem = ""
     while True:
-        await trio.sleep(RELOAD_INTERVAL)
+        await sleep_until_beat(RELOAD_INTERVAL)
         try:
             found = await run_in_thread(load_keyring, path, abandon_on_cancel=True)
         except ConfigError as exc:

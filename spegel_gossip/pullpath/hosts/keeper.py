@@ -29,6 +29,7 @@ from spegel_gossip.pullpath.hosts.watch import Watch
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import locate, node_root
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 CHANGES = Counter(
     "spegel_gossip_hosts_changes",
@@ -184,9 +185,9 @@ class HostsKeeper:
         return self._config.is_on_loopback and await run_in_thread(is_behind_firewall, self._config)
 
     async def _wait_for_firewall_change(self) -> None:
-        await trio.sleep(FIREWALL_INTERVAL)
-        while await self._check_firewall() == self._is_behind_firewall:  # noqa: ASYNC110 - no event tells
-            await trio.sleep(FIREWALL_INTERVAL)
+        await sleep_until_beat(FIREWALL_INTERVAL)
+        while await self._check_firewall() == self._is_behind_firewall:
+            await sleep_until_beat(FIREWALL_INTERVAL)
 
     async def _edit_files(self) -> list[Change]:
         self._is_behind_firewall = await self._check_firewall()

@@ -24,6 +24,7 @@ from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import Alarm
 
 log = structlog.get_logger(__name__)
 
@@ -48,8 +49,7 @@ class DirectoryDriver:
         """Takes a swarm message and its sender, and returns the response, if any."""
         self._streaming = 0
         self._is_changing_ring = False
-        self._wakeup = trio.Event()
-        self._sleeps_until = -math.inf
+        self._alarm = Alarm()
         self._metrics_due_at = math.inf
         self._counted = directory.counts()
 
@@ -68,14 +68,17 @@ class DirectoryDriver:
                 self._flush()
                 self._start_queued(nursery)
                 self._update_metrics()
-                self._wakeup = trio.Event()
-                self._sleeps_until = self._next_timer_at()
-                with trio.move_on_at(self._sleeps_until):
-                    await self._wakeup.wait()
+                await self._alarm.sleep_until(self._next_timer_at())
 
     def wake(self) -> None:
         """Wake the timer loop, so that it starts queued work and recomputes its deadline."""
-        self._wakeup.set()
+        self._alarm.ring()
+
+    def flush(self) -> None:
+        """Send what a call of `Directory` has queued, and follow its timers, without waking the loop."""
+        self._flush()
+        self._schedule_metrics()
+        self._alarm.move_to(self._next_timer_at())
 
     def receive_datagram(self, body: bytes, sender: Sender) -> None:
         """Process a routing message received over UDP, and send the reply, if any.
@@ -121,10 +124,7 @@ class DirectoryDriver:
         if tag_of(body) >= FIRST_SWARM_TAG:
             return self.on_swarm_message(body, sender)
         reply = self._directory.receive(body, sender, now)
-        self._flush()
-        self._schedule_metrics()
-        if self._next_timer_at() < self._sleeps_until:
-            self.wake()
+        self.flush()
         return reply
 
     def _flush(self) -> None:

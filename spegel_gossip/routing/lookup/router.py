@@ -258,6 +258,8 @@ class Lookup:
                 return
             case BlobAdded(digest, size):
                 self._blob_added(digest, size, now)
+                self._driver.flush()  # The advertisement's timer wakes the driver.
+                return
             case BlobRemoved(digest):
                 if self._private is not None:
                     self._sizes.pop(digest, None)

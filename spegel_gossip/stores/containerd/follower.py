@@ -37,6 +37,7 @@ from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
 from spegel_gossip.util.resources import has_spare_threads, run_in_thread
+from spegel_gossip.util.wakeups import Alarm
 
 log = structlog.get_logger(__name__)
 
@@ -55,6 +56,9 @@ BLOB_RETRIES = 8
 containerd renames the file before it syncs its database, which is slow on a busy disk. The retries back off
 over 5 s. A blob that is still unlisted afterwards is assumed to belong to another namespace.
 """
+
+ATTEMPT_AFTER_EVENT = 5
+"""The retry with which a lookup begins if containerd reports new blobs. Its event usually comes first."""
 
 BLOB_BURST = 256
 """The number of blobs to process before yielding to other tasks, about 2 ms of work."""
@@ -110,6 +114,7 @@ class ContainerdFollower:
             ),
         )
         self._meanwhile: _Meanwhile | None = None
+        self._first_attempt = 0
 
     def remove_blobs(self, digests: Sequence[Digest]) -> None:
         """Remove blobs from the inventory, along with the tags that depend on them."""
@@ -137,7 +142,7 @@ class ContainerdFollower:
 
     def _on_blob_file(self, digest: Digest) -> None:
         if digest not in self._inventory.blobs:
-            self.queue.add_blob(digest)
+            self.queue.add_blob(digest, attempt=self._first_attempt)
 
     async def _follow(self) -> None:
         retry = self._config.min_retry_interval
@@ -204,6 +209,7 @@ class ContainerdFollower:
 
     def _handle_event(self, event: ServiceEvent) -> None:
         if isinstance(event, BlobAdded):
+            self._first_attempt = ATTEMPT_AFTER_EVENT
             self._on_blob_event(event.digest, event.size)
             return
         if reference_of(event.name) is not None:
@@ -216,6 +222,7 @@ class ContainerdFollower:
         root, is_listing = self.disk.root, self._meanwhile is not None
         with suppress(OSError):  # the lookup reports it
             if root is not None and not is_listing and root.blob_size(digest) == size:
+                self.queue.discard(digest)
                 if self._add_blob(digest, size):
                     self._recheck_images([digest])
                 return
@@ -389,6 +396,7 @@ class ContainerdFollower:
 
     def _on_disconnected(self, reason: str) -> None:
         self.link.close(reason)
+        self._first_attempt = 0
         for digest in self.queue.clear():
             self.ingests.finish_commit(digest)
         root = self.disk.root
@@ -427,7 +435,8 @@ class WorkQueue:
 
         The key None stands for a full listing of containerd's content.
         """
-        self._wakeup = trio.Event()
+        self._alarm = Alarm()
+        self._waits_until = math.inf
 
     def add_blob(self, digest: Digest, *, attempt: int = 0) -> bool:
         """Schedule a blob lookup with exponential backoff. Return False if no retries are left."""
@@ -447,7 +456,12 @@ class WorkQueue:
             item, after, attempt = None, 1.0, 0
         known_at, known_attempt = self._pending.get(item, (math.inf, 0))
         self._pending[item] = min(known_at, trio.current_time() + after), max(known_attempt, attempt)
-        self._wakeup.set()
+        if self._pending[item][0] < self._alarm.at:
+            self._alarm.move_to(self._pending[item][0])
+
+    def discard(self, digest: Digest) -> None:
+        if self._pending.pop(digest, None) is not None:
+            self._alarm.move_to(self._next_at())
 
     def is_reconcile_due(self) -> bool:
         return None in self._pending and self._pending[None][0] <= trio.current_time()
@@ -468,10 +482,9 @@ class WorkQueue:
 
     async def wait(self, until: float) -> None:
         """Wait until a queued item is due or the deadline `until` passes."""
-        while True:
-            next_at = min([until, *(at for at, _ in self._pending.values())])
-            if next_at <= trio.current_time():
-                return
-            self._wakeup = trio.Event()
-            with trio.move_on_at(next_at):
-                await self._wakeup.wait()
+        self._waits_until = until
+        while (next_at := self._next_at()) > trio.current_time():
+            await self._alarm.sleep_until(next_at)
+
+    def _next_at(self) -> float:
+        return min([self._waits_until, *(at for at, _ in self._pending.values())])

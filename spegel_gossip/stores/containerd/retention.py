@@ -43,6 +43,7 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 log = structlog.get_logger(__name__)
 
@@ -85,6 +86,8 @@ MAX_HANDLED: Final = 4_096
 
 MAX_LOOKUPS: Final = 16
 """The maximum number of concurrent lookups for peers that hold a layer."""
+
+_CHANGES: Final = (BlobAdded, BlobRemoved, TagChanged, ImageChanged, AvailabilityChanged)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,6 +193,7 @@ class LayerRetention:
         self._has_discarding = False
         self._kept: list[KeptLayer] = []
         self._is_stale = True
+        self._has_review = trio.lowlevel.ParkingLot()
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
         self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
@@ -217,8 +221,8 @@ class LayerRetention:
         """
         if isinstance(event, PartialChanged) and event.status.offset == 0:
             self._request(event.digest)
-        elif isinstance(event, BlobAdded | BlobRemoved | TagChanged | ImageChanged | AvailabilityChanged):
-            self._is_stale |= bool(self._kept) or self.may_discard()
+        elif isinstance(event, _CHANGES) and (self._kept or self.may_discard()):
+            self._mark_stale()
 
     async def run(self) -> None:
         """Protect new layers from garbage collection and enforce the disk limits, until cancelled."""
@@ -231,7 +235,9 @@ class LayerRetention:
                         await self._review()
                     except ContentStoreUnavailableError:
                         self._is_stale = True  # The store reports the outage.
-                    await trio.sleep(REVIEW_INTERVAL)
+                    if not (self._is_stale or self._kept):
+                        await self._has_review.park()
+                    await sleep_until_beat(REVIEW_INTERVAL)
         finally:
             self._is_running = False
 
@@ -324,7 +330,11 @@ class LayerRetention:
             await self.store.link.call(
                 partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
             )
-            self._is_stale = True
+            self._mark_stale()
+
+    def _mark_stale(self) -> None:
+        self._is_stale = True
+        self._has_review.unpark()
 
     async def _refresh(self) -> list[ManifestRecord]:
         """Reload the list of retained layers from containerd, and return all manifests."""
@@ -336,6 +346,8 @@ class LayerRetention:
         }
         self._has_discarding = any(map(_discards, records))
         self._kept = _kept_layers(records, self.store.blobs())
+        if self._kept:
+            self._has_review.unpark()
         KEPT_BYTES.set(sum(layer.size for layer in self._kept))
         return records
 

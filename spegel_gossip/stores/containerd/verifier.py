@@ -30,6 +30,7 @@ from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.ingests import IngestDirectory
 from spegel_gossip.stores.inventory import digest_of_ref
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 log = structlog.get_logger(__name__)
 
@@ -93,6 +94,7 @@ class IngestVerifier:
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _WatchedDownload] = {}
+        self._has_watched = trio.lowlevel.ParkingLot()
         self._deleted: list[_WatchedDownload] = []
         self._has_deleted = trio.lowlevel.ParkingLot()
 
@@ -101,6 +103,7 @@ class IngestVerifier:
         with suppress(OSError):
             file = os.open(root.ingest_data(ingest.id), os.O_RDONLY | os.O_CLOEXEC)
             self._watched[ingest.id] = _WatchedDownload(ingest, file)
+            self._has_watched.unpark()
         if len(self._watched) > MAX_OPEN:
             self._watched.pop(next(iter(self._watched))).close()
 
@@ -133,7 +136,9 @@ class IngestVerifier:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._verify_deleted)
                 while True:
-                    await trio.sleep(CHECK_INTERVAL)
+                    if not self._watched:
+                        await self._has_watched.park()
+                    await sleep_until_beat(CHECK_INTERVAL)
                     for ingest_id in list(self._watched):
                         # This ingest may have ended while another was being hashed.
                         if (watched := self._watched.get(ingest_id)) is not None:

@@ -26,6 +26,7 @@ from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import ImageRecord, Inventory
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, Signature, in_thread
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.wakeups import next_beat
 
 log = structlog.get_logger(__name__)
 
@@ -141,7 +142,7 @@ class LayoutFollower:
                 while True:
                     self._wakeup = trio.Event()
                     await self._poll()
-                    with trio.move_on_after(self._config.poll_interval):
+                    with trio.move_on_at(next_beat(self._config.poll_interval)):
                         await self._wakeup.wait()
             finally:
                 self._nursery = None

@@ -37,8 +37,8 @@ async def test_an_idle_event_loop_has_no_lag(autojump_clock: trio.testing.MockCl
     with trio.move_on_after(8 * IDLE_INTERVAL):
         await monitor_loop_lag()
 
-    # The sampling interval grows while there is no lag.
-    assert 7 <= samples("count") - count_before <= 10
+    # The sampling interval doubles four times, and then there is one sample for each idle interval.
+    assert 7 <= samples("count") - count_before <= 4 + 8
     assert samples("sum") - sum_before < 1e-9
 
 
