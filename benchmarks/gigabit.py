@@ -78,6 +78,9 @@ def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
     for figure, values in results[name].items():
         bench.figure(figure, values)
     for case in CASES if name == "ours" else ():
+        if "before" in results:
+            cpu = f"{case}, {CPU}"
+            bench.relative_figure(cpu, results[name][cpu], results["before"][cpu])
         bench.at_most(f"{case}, copies", median(results[name][f"{case}, copies"]), IDEAL_COPIES[case] + 0.02)
         for figure, other, limit in (
             (f"{case}, seconds", "no_mirror", 1.1),

@@ -1,6 +1,7 @@
 """Flags, progress output and result files shared by all benchmarks.
 
-A benchmark consists of named parts. Each part is saved as soon as it ends, with its release and machine.
+A benchmark consists of named parts. Each part is saved as soon as it ends, with its release, machine and
+interpreter.
 A target is a limit that the code meets, and that guards against a regression. A missed one changes the exit
 status only with `--strict`, because the cause may be a slow machine.
 """
@@ -15,16 +16,19 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from imagebuild import PYTHON
+from imagebuild.archives import SUITES
 from spegel_gossip.version import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
+OTHER_INTERPRETER = "another build of Python than the image's"
 
 Figure = float | str | list[float]
 
@@ -108,6 +112,12 @@ class Bench:
         self._figures[name] = round(value, 3) if isinstance(value, float) else value
         self.progress(f"  {name}: {self._figures[name]}")
 
+    def relative_figure(self, name: str, ours: Sequence[float], before: Sequence[float]) -> None:
+        """Record a figure's ratio to that of the checkout at $BEFORE, which took turns in the same rounds."""
+        self.figure(
+            f"{name}, relative to before", [one / other for one, other in zip(ours, before, strict=True)]
+        )
+
     def at_most(self, name: str, value: float, limit: float) -> None:
         """Record a target with an upper limit."""
         self._target(name, Target(round(value, 3), f"<= {limit:g}", value <= limit))
@@ -126,6 +136,7 @@ class Bench:
             "release": __version__,
             "commit": self.commit,
             "machine": machine(),
+            "interpreter": interpreter(),
             "load": round(os.getloadavg()[0], 1),
             "seed": self.seed,
             "figures": self._figures,
@@ -172,6 +183,15 @@ def machine() -> str:
     gibibytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 30
     software = f"Linux {platform.release()}, Python {platform.python_version()}"
     return f"{os.cpu_count()} x {model}, {gibibytes} GiB, {software}"
+
+
+def interpreter() -> str:
+    """Say whether the mirrors run on the container image's Python, which is built with optimisations."""
+    is_images = (
+        Path(sys.executable).resolve() == Path("/usr/bin", PYTHON)
+        and platform.freedesktop_os_release().get("VERSION_CODENAME") in SUITES
+    )
+    return "the image's Python" if is_images else OTHER_INTERPRETER
 
 
 def product_commit(checkout: Path | str) -> str:

@@ -1,6 +1,7 @@
 """CPU, memory and gossip traffic of idle nodes on loopback.
 
-Part `8` runs eight real nodes. Part `1000` runs one real node among 999 stub members.
+Part `8` runs eight real nodes. Part `1000` runs one real node among 999 stub members. The nodes share one
+empty containerd. If $BEFORE names a checkout, a cluster of that release runs at the same time.
 """
 
 from __future__ import annotations
@@ -10,16 +11,17 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.harness import ROOT, Bench, run
-from benchmarks.programs import Node, cpu_seconds, get, write_key
+from benchmarks.harness import ROOT, Bench, product_commit, run
+from benchmarks.programs import Node, checkouts, cpu_seconds, get, running, write_key
+from lab.containerd import NEWEST, Containerd
 from lab.process import Process, wait_until
 
 START_TIMEOUT = 180.0
@@ -32,8 +34,8 @@ FRAME_BYTES = 28
 
 
 def measure(bench: Bench) -> None:
-    bench.run_part("8", measure_eight)
-    bench.run_part("1000", measure_crowd)
+    bench.run_part("8", measure_clusters, start_eight, 8)
+    bench.run_part("1000", measure_clusters, start_in_crowd, 1000)
 
 
 @dataclass(frozen=True)
@@ -47,10 +49,14 @@ class Usage:
 
 
 class IdleNode(Node):
-    """A mirror with an empty store."""
+    """A mirror with an empty store, which keeps its hosts.toml as a default installation does."""
+
+    def __init__(self, name: str, directory: Path, stack: ExitStack, containerd: Containerd) -> None:
+        super().__init__(name, directory, stack)
+        self.containerd = containerd
 
     def start(self, key: Path, seed_ports: Sequence[int]) -> None:
-        super().start(key, seed_ports, "--store=layout", f"--layout-root={self.directory / 'layout'}")
+        super().start(key, seed_ports, "--write-hosts")
 
     def alive(self) -> int:
         """Return the number of members that the node sees as alive, or 0 if it is unreachable."""
@@ -107,53 +113,66 @@ def counters(node: IdleNode) -> tuple[float, float, float, float]:
     return time.monotonic(), *sent
 
 
-@contextmanager
-def workspace() -> Iterator[tuple[Path, Path, ExitStack]]:
-    """Yield a temporary directory, a cluster key file, and an exit stack for the processes."""
-    with tempfile.TemporaryDirectory(prefix="membership-") as directory, ExitStack() as stack:
-        yield Path(directory), write_key(Path(directory)), stack
+def start_eight(directory: Path, containerd: Containerd, stack: ExitStack) -> list[IdleNode]:
+    key = write_key(directory)
+    nodes = [IdleNode(f"node-{number:02d}", directory, stack, containerd) for number in range(8)]
+    for node in nodes:
+        node.start(key, [] if node is nodes[0] else [nodes[0].peers])
+    return nodes
 
 
-def measure_eight(bench: Bench) -> None:
-    with workspace() as (directory, key, stack):
-        nodes = [IdleNode(f"node-{number:02d}", directory, stack) for number in range(8)]
-        for node in nodes:
-            node.start(key, [] if node is nodes[0] else [nodes[0].peers])
-        report(bench, nodes, members=len(nodes))
+def start_in_crowd(directory: Path, containerd: Containerd, stack: ExitStack) -> list[IdleNode]:
+    """Start one real node among 999 stub members."""
+    key, port_file = write_key(directory), directory / "port"
+    argv = [sys.executable, "-m", "benchmarks.crowd", f"--key-file={key}", f"--port-file={port_file}"]
+    path = os.pathsep.join([str(ROOT), str(ROOT / "tests"), str(ROOT / "tests/support")])
+    crowd = Process(argv, log=directory / "crowd.log", environment={"PYTHONPATH": path})
+    stack.callback(crowd.kill)
+    wait_until(
+        port_file.exists, what="the crowd", timeout=START_TIMEOUT, logs=[crowd.log],
+        still_possible=crowd.is_running,
+    )  # fmt: skip
+    node = IdleNode("node", directory, stack, containerd)
+    node.start(key, [int(port_file.read_text())])
+    return [node]
 
 
-def measure_crowd(bench: Bench) -> None:
-    """Measure one real node among 999 stub members."""
-    with workspace() as (directory, key, stack):
-        port_file = directory / "port"
-        argv = [
-            sys.executable, "-m", "benchmarks.crowd", f"--key-file={key}", f"--port-file={port_file}",
-        ]  # fmt: skip
-        path = os.pathsep.join([str(ROOT), str(ROOT / "tests"), str(ROOT / "tests/support")])
-        crowd = Process(argv, log=directory / "crowd.log", environment={"PYTHONPATH": path})
-        stack.callback(crowd.kill)
-        wait_until(
-            port_file.exists, what="the crowd", timeout=START_TIMEOUT, logs=[crowd.log],
-            still_possible=crowd.is_running,
-        )  # fmt: skip
-        node = IdleNode("node", directory, stack)
-        node.start(key, [int(port_file.read_text())])
-        report(bench, [node], members=1000)
+def measure_clusters(bench: Bench, start: Callable[..., list[IdleNode]], members: int) -> None:
+    with tempfile.TemporaryDirectory(prefix="idle-") as parent, ExitStack() as stack:
+        containerd = Node("store", Path(parent), stack, containerd=NEWEST).containerd
+        stack.callback(containerd.kill)
+        containerd.start()
+        containerd.ctr("namespaces", "create", "k8s.io")  # Until it exists, mirrors poll for it.
+        clusters = {}
+        for release, checkout in checkouts().items():
+            (directory := Path(parent, release)).mkdir()
+            with running(checkout):
+                clusters[release] = start(directory, containerd, stack)
+        report(bench, clusters, members=members)
 
 
-def report(bench: Bench, nodes: Sequence[IdleNode], *, members: int) -> None:
-    """Wait for the cluster to settle, then record the median node's usage in each round."""
+def report(bench: Bench, clusters: dict[str, list[IdleNode]], *, members: int) -> None:
+    """Wait for the clusters to settle, then record the median node's usage in each round."""
+    nodes = [node for cluster in clusters.values() for node in cluster]
     for node in nodes:
         node.wait_alive(members)
     time.sleep(0 if bench.is_short else SETTLE_SECONDS)
-    rounds = [measure_usage(nodes, 2 if bench.is_short else ROUND_SECONDS) for _ in range(bench.rounds)]
+    seconds = 2 if bench.is_short else ROUND_SECONDS
+    rounds = [dict(zip(nodes, measure_usage(nodes, seconds), strict=True)) for _ in range(bench.rounds)]
     if any(node.alive() != members for node in nodes):
         raise RuntimeError("members failed during the measurement; rerun it on a less busy machine")
+
+    def medians(release: str, name: str) -> list[float]:
+        return [median(getattr(usages[node], name) for node in clusters[release]) for usages in rounds]
+
     for name, limit in LIMITS.items():
-        values = [median(getattr(usage, name) for usage in usages) for usages in rounds]
-        bench.figure(name, values)
+        bench.figure(name, values := medians("ours", name))
         bench.at_most(name, max(values), limit)
-    bench.figure("resident_mib", median(node.process.resident_bytes() for node in nodes) / 2**20)
+    bench.figure("resident_mib", median(node.process.resident_bytes() for node in clusters["ours"]) / 2**20)
+    if checkout := checkouts().get("before"):
+        bench.figure("earlier commit", product_commit(checkout))
+        bench.figure("cpu_percent, before", before := medians("before", "cpu_percent"))
+        bench.relative_figure("cpu_percent", medians("ours", "cpu_percent"), before)
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ from lab.process import Process
 
 MB = 1_000_000
 
+CPU = "CPU seconds per GB of the median reader"
 SHORT_LAYER = 2 * MB
 FAST_REGISTRY = Links(registry=1000.0, node=400.0)
 
@@ -148,8 +149,7 @@ def _pull(
         "registry copies": result.egress,
     }
     if mirrors:
-        per_node = median(cpu[node] for node in pulling)
-        figures["CPU seconds per GB of the median reader"] = per_node / (size / 1e9)
+        figures[CPU] = median(cpu[node] for node in pulling) / (size / 1e9)
     with ThreadPoolExecutor() as pool:
         list(pool.map(kubelet.remove, lab.nodes, repeat(reference)))
     return figures
@@ -177,6 +177,8 @@ def _report(bench: Bench, case: Case, contestant: str, results: Mapping[str, Sam
         bench.figure(figure, values)
     if contestant != "ours":
         return
+    if "before" in results:
+        bench.relative_figure(CPU, samples[CPU], results["before"][CPU])
     bench.at_most("registry copies", max(samples["registry copies"]), case.max_copies)
     if "no_mirror" in results:
         bound = 2 * median(results["no_mirror"]["seconds"]) + 3

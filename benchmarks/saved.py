@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from statistics import median
 
-from benchmarks.harness import RESULTS
+from benchmarks.harness import OTHER_INTERPRETER, RESULTS
 
 
 class NotSavedError(LookupError):
@@ -18,8 +18,8 @@ class NotSavedError(LookupError):
 class Results:
     def __init__(self, directory: Path = RESULTS) -> None:
         self._directory = directory
-        self._runs: dict[tuple[str, str], set[str]] = defaultdict(set)
-        """The benchmarks that have been read, by release and processor."""
+        self._runs: dict[tuple[str, str, str], set[str]] = defaultdict(set)
+        """The benchmarks that have been read, by release, processor and interpreter."""
 
     def values(self, benchmark: str, part: str, name: str) -> list[float]:
         """Return a figure's value in each round, or a target's value."""
@@ -27,17 +27,19 @@ class Results:
         if not path.exists() or (saved := json.loads(path.read_text()).get(part)) is None:
             raise NotSavedError(f"The part `{part}` has no saved result. Run `scripts/bench {benchmark}`.")
         value = saved["figures"][name] if name in saved["figures"] else saved["targets"][name]["value"]
-        self._runs[saved["release"], saved["machine"].partition(",")[0]].add(benchmark)
+        processor = saved["machine"].partition(",")[0]
+        self._runs[saved["release"], processor, saved.get("interpreter", OTHER_INTERPRETER)].add(benchmark)
         return value if isinstance(value, list) else [value]
 
     def median(self, benchmark: str, part: str, name: str) -> float:
         return median(self.values(benchmark, part, name))
 
     def origin(self) -> str:
-        """Say on which release and machine the values read so far were measured."""
+        """Say on which release, machine and interpreter the values read so far were measured."""
         return " ".join(
-            f"{_listed(f'`{name}`' for name in sorted(names))} ran on release {release} and {processor}."
-            for (release, processor), names in sorted(self._runs.items())
+            f"{_listed(f'`{name}`' for name in sorted(names))} ran on release {release} and {processor}, "
+            f"with {interpreter}."
+            for (release, processor, interpreter), names in sorted(self._runs.items())
         )
 
 

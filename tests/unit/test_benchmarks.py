@@ -72,12 +72,16 @@ def test_the_pages_and_the_chart_show_the_saved_results():
     )
 
 
-def test_a_table_names_each_release_and_machine_that_it_shows(tmp_path):
+def test_a_table_names_each_release_machine_and_interpreter_that_it_shows(tmp_path):
     for name, (release, machine) in {"a": ("1.0", "2 x Old"), "b": ("2.0", "2 x New")}.items():
         part = {"release": release, "machine": f"{machine}, 8 GiB", "load": 1, "figures": {"s": [1, 2, 9]}}
+        part |= {"interpreter": "the image's Python"} if name == "b" else {}
         unused = part | {"release": "0.1"}
         (tmp_path / f"{name}.json").write_text(json.dumps({"shown": part, "unused": unused}))
     results = importlib.import_module("benchmarks.saved").Results(tmp_path)
 
     assert [results.median(name, "shown", "s") for name in "ab"] == [2, 2]
-    assert results.origin() == "`a` ran on release 1.0 and 2 x Old. `b` ran on release 2.0 and 2 x New."
+    assert results.origin() == (
+        "`a` ran on release 1.0 and 2 x Old, with another build of Python than the image's. "
+        "`b` ran on release 2.0 and 2 x New, with the image's Python."
+    )
