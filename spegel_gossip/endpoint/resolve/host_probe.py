@@ -378,7 +378,7 @@ class _Exchange:
             method, url, headers=self._headers(url, token), extensions={"trace": self._trace}
         ) as response:
             if self._depth is Depth.SAMPLE and response.status == 206:
-                self._advance(Progress.RESPONDED)
+                self._progress = Progress.RESPONDED
                 self._rate = await time_sample(response.aiter_stream(), self._dialer.round_trip)
             else:
                 async for chunk in response.aiter_stream():
