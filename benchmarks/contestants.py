@@ -16,6 +16,7 @@ from pathlib import Path
 
 from benchmarks.harness import Bench, product_commit
 from benchmarks.programs import checkouts, running
+from lab.cgroups import ROOT, own_cgroups
 from lab.cluster import Lab
 from lab.containerd import TOOLS
 from lab.images import Artifact
@@ -100,11 +101,24 @@ def _start_release(
     for node, zone in zip(nodes, cycle(zones or [""])):
         # The lab's defaults differ from those of a production node.
         flags = ["--log-level=info", "--bypass-slow-peers", *([f"--zone={zone}"] if zone else []), *more]
+        node.wrapper = _with_cpu_cgroups()
         with running(checkouts()[release]):
             node.start(*flags, seeds=[other.address for other in cluster if other is not node])
     for node in nodes:
         node.wait_ready()
         node.wait_members(*(member.name for member in cluster))
+
+
+def _with_cpu_cgroups() -> list[str]:
+    """Return a command prefix that mounts cgroup v1's CPU hierarchy, which `ip netns exec` hides.
+
+    A mirror in a container sees it, and needs it to tell a busy node from a CPU limit.
+    """
+    controllers = next((names for names in own_cgroups() if "cpu" in names.split(",")), None)
+    mounts = (
+        f"mount -t tmpfs tmpfs {ROOT}; mkdir {ROOT}/cpu; mount -t cgroup -o {controllers} cgroup {ROOT}/cpu"
+    )
+    return ["sh", "-ec", f'{mounts}; exec "$@"', "sh"] if controllers else []
 
 
 def _start_spegel(nodes: Sequence[Node], cluster: Sequence[Node], stack: ExitStack) -> dict[Node, Process]:
