@@ -139,12 +139,14 @@ def _play_phase(stage, phase, node, *, is_mirrored):
         image = stage.registry.images[pod.repository]
         name = f"{stage.name}/{pod.repository}" + (f"@{image.root.digest}" if pod.by_digest else f":{TAG}")
         began_at, situation = time.monotonic(), stage.situation
-        result = _timed_pull(node, name, LOGINS[pod.login], PATIENCE * (1 + is_mirrored * is_answering))
+        result = _timed_pull(node, name, LOGINS[pod.login], PATIENCE * (1 + is_mirrored * may_wait_twice))
         requests = stage.registry.requests_of(node.name, began_at, time.monotonic())
         own = tuple(one for one in requests if one.repository == pod.repository)
         return _Run(replace(result, requests=own), began_at, situation)
 
     is_answering = not any(fault.response in LONG_FAULTS for fault in phase.faults)
+    # A silence that spares the check is met twice, because the mirror redirects.
+    may_wait_twice = is_answering or any(fault.step != "all" or fault.repository for fault in phase.faults)
     # containerd keeps nothing between pulls. So with no mirror, no pod waits for another's timeout,
     # and a pause changes nothing.
     at_once = phase.at_once or not (is_mirrored or is_answering)

@@ -284,18 +284,14 @@ def _state_of_failure(situation: Situation) -> RegistryState:
         return RegistryState.UNDISCLOSED
     if is_failure and not is_outage and result.progress is Progress.NONE:
         return RegistryState.NEVER_REACHED
-    # A stall is worth a proof only for the pull's own probe of a name that the cluster has.
-    if result.is_pending and not (is_outage and situation.probe and situation.origin is not Origin.ABSENT):
-        return RegistryState.UNDISCLOSED
-    if not is_outage:
-        return (
-            RegistryState.SUSPECT if is_failure or result.has_bad_certificate else RegistryState.UNDISCLOSED
-        )
     # Probes and test pulls have no login. Only the pod's own attempt shows that logins fail too.
-    may_spare_logins = any(host.step.depends_on_login for host in result.failures)
-    if may_spare_logins and not situation.is_retry:
-        return RegistryState.SUSPECT
-    return RegistryState.UNDISCLOSED if situation.is_proved is False else RegistryState.DOWN
+    may_spare_logins = not situation.is_retry and any(host.step.depends_on_login for host in result.failures)
+    # A stall is worth a proof only for the pull's own probe of a name that the cluster has.
+    is_mere_delay = result.is_pending and (situation.probe is None or situation.origin is Origin.ABSENT)
+    if is_outage and not (may_spare_logins or is_mere_delay):
+        return RegistryState.UNDISCLOSED if situation.is_proved is False else RegistryState.DOWN
+    has_error = (is_failure and not result.is_pending) or result.has_bad_certificate
+    return RegistryState.SUSPECT if has_error else RegistryState.UNDISCLOSED
 
 
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:

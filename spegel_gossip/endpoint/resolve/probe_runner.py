@@ -56,6 +56,7 @@ class ProbeRun:
     """When the probe last reached another step."""
 
     repeats: ProbeResult | None = None
+    had_slow_step: bool = False
     ended_at: float = math.inf
 
     result: ProbeResult = NO_RESULT
@@ -77,9 +78,9 @@ class ProbeRun:
 
     def is_slow_to_fail(self, now: float) -> bool:
         if not self.done.is_set():
-            return now - self.moved_at >= CHECK_PATIENCE
+            return self.had_slow_step or now - self.moved_at >= CHECK_PATIENCE
         is_slow = self.ended_at - self.started_at > SLOW_FAILURE
-        return self.result.is_silent or (self.result.outcome.is_failure and is_slow)
+        return self.had_slow_step or (self.result.outcome.is_failure and is_slow)
 
 
 @dataclass(slots=True)
@@ -144,7 +145,7 @@ class ProbeRunner:
         return self.best_progress(registry)
 
     def is_slow_to_fail(self, name: Reference) -> bool:
-        """Return whether a probe that concerns a name is overdue, or the latest one was slow to fail."""
+        """Return whether a running probe that concerns a name is slow, or the latest one was."""
         known, now = self.registries.get(name.registry), trio.current_time()
         runs = [*self._running, *([known.latest] if known and known.latest else ())]
         return any(
@@ -242,6 +243,7 @@ class ProbeRunner:
         steps = {host.endpoint: host.step for host in run.result.hosts}
         for host in so_far.hosts:
             if host.step > (before := steps.get(host.endpoint, Step.CONNECTION)):
+                run.had_slow_step |= now - run.moved_at >= CHECK_PATIENCE
                 run.moved_at = now
                 registry.evidence.responded(host, before, run.repository, now)
         run.result = so_far

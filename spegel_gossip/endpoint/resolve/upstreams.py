@@ -108,7 +108,7 @@ class Upstreams:
             match need:
                 case Need.CHECK:
                     run = self._start_check(name)
-                    result = NO_RESULT if run is None else await self._wait(run, situation.origin, deadline)
+                    result = NO_RESULT if run is None else await self._wait(run, situation, deadline)
                     situation = replace(situation, check=result, furthest=await self._furthest(name, result))
                 case Need.PROBE:
                     if run is None or run.depth.is_check:
@@ -132,7 +132,10 @@ class Upstreams:
         if self.is_declared_down(name):
             return NO_RESULT
         run = self._probes.start(name, Depth.RESOLVE)
-        return await self._wait(run, Origin.PULLED, run.started_at + PROBE_WAIT)
+        run.is_awaited = True
+        with trio.move_on_at(run.started_at + PROBE_WAIT):
+            await run.done.wait()
+        return run.result
 
     async def is_up(self, name: Reference) -> bool:
         """Return whether the registry answers a probe of `name` now. In doubt, return False."""
@@ -176,7 +179,7 @@ class Upstreams:
 
     async def _add_probe(self, situation: Situation, run: ProbeRun, deadline: float) -> Situation:
         name, access = run.name, self._probes.access
-        result = await self._wait(run, situation.origin, deadline)
+        result = await self._wait(run, situation, deadline)
         is_listed = False
         if situation.origin.is_local and result.outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
             self._probes.start_soon(partial(access.record_listing, name, result, self._probes.unix_ms()))
@@ -203,29 +206,33 @@ class Upstreams:
             return await self._add_probe(situation, run, deadline)
         return replace(situation, is_proved=False)
 
-    async def _wait(self, run: ProbeRun, origin: Origin, deadline: float) -> ProbeResult:
+    async def _wait(self, run: ProbeRun, situation: Situation, deadline: float) -> ProbeResult:
         """Return a probe's result, or its pending result once it has stalled. It then runs on."""
         registry, run.is_awaited = self._probes.registry(run.name.registry), True
-        if origin is Origin.IMPORTED:
-            deadline = min(deadline, run.started_at + PROBE_WAIT)
         while not run.done.is_set():
-            waiting = [host for host in run.result.hosts if host.is_pending]
-            is_stuck = bool(waiting) and all(self._has_timed_out(run, host, origin) for host in waiting)
-            is_connected = run.depth.is_check and any(host.step > Step.CONNECTION for host in waiting)
-            patience = CHECK_PATIENCE if is_connected else STUCK_WAIT if is_stuck else TEST_TIMEOUT
-            if trio.current_time() >= (stalls_at := min(deadline, run.moved_at + patience)):
+            if trio.current_time() >= (stalls_at := min(deadline, self._stalls_at(run, situation))):
                 so_far = await self._probes.without_cache_miss(run.name.registry, run.result)
                 return run.result if run.done.is_set() else so_far
             with trio.move_on_at(stalls_at):
                 await registry.changed.wait()
         return run.result
 
-    def _has_timed_out(self, run: ProbeRun, host: ProbeResult, origin: Origin) -> bool:
+    def _stalls_at(self, run: ProbeRun, situation: Situation) -> float:
+        """Return when a pull stops waiting, unless its probe gets further before."""
+        evidence = self._probes.registry(run.name.registry).evidence
+        waiting = [host for host in run.result.hosts if host.is_pending]
+        step = max((host.step for host in waiting), default=Step.CONNECTION)
+        if run.depth.is_check and step > Step.CONNECTION:
+            return run.moved_at + CHECK_PATIENCE
+        if step.depends_on_login and situation.origin is Origin.PULLED and not situation.is_retry:
+            return run.started_at + CHECK_PATIENCE  # No result would cover this attempt.
+        is_import = situation.origin is Origin.IMPORTED
+        runs = [evidence.runs_at(host, run.repository) for host in waiting]
+        is_stuck = bool(runs) and all(any(one.has_timed_out for one in at_host) for at_host in runs)
         # An import needs no proof, which would tell a silent registry from one that is back but slow.
-        if origin is Origin.IMPORTED and host.step > Step.CONNECTION:
-            return False
-        runs = self._probes.registry(run.name.registry).evidence.runs_at(host, run.repository)
-        return any(one.has_timed_out for one in runs)
+        if is_stuck and not (is_import and step > Step.CONNECTION):
+            return run.moved_at + STUCK_WAIT
+        return run.started_at + PROBE_WAIT if is_import else run.moved_at + TEST_TIMEOUT
 
     async def _furthest(self, name: Reference, result: ProbeResult) -> Progress:
         if result.outcome.is_failure:
