@@ -1,8 +1,7 @@
-"""`spegel-gossip cleanup taint`: leaves no Node tainted when `startupTaint.addToNewNodes` ends.
+"""`spegel-gossip cleanup taint`: the pod that leaves no Node with the taint of `startupTaint.addToNewNodes`.
 
-A node that is just joining has the taint, and the change that deletes the policy may also delete every mirror
-that could remove it. A hook cannot help, because a rollback runs only the hooks of the older revision. So the
-chart has Helm keep one pod with this command, which deletes itself when its work is done.
+With `--daemonset`, it is the remover of `membership/discovery/taint_remover.py`. Chart 0.9.0 does not give
+that option. Its policy needs no lease, and it has Helm keep this pod, which deletes itself after the policy.
 """
 
 from __future__ import annotations
@@ -14,8 +13,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from spegel_gossip.cli.output import print_line
+from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.cli.untaint import taint_option
+from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
 from spegel_gossip.errors import SpegelGossipError
 
 if TYPE_CHECKING:
@@ -31,18 +31,47 @@ POLICY_LAG = 10.0
 
 @click.command("taint")
 @taint_option
-@click.option(
-    "--name",
-    metavar="NAME",
-    required=True,
-    help="The name of the policy's binding, and of this pod's Deployment, ServiceAccount and ClusterRole.",
-)
+@click.option("--name", metavar="NAME", required=True, help="The name of the policy that taints new Nodes.")
 @click.option("--namespace", metavar="NAME", required=True, help="The namespace of this pod.")
-def cleanup_taint(taint: str, name: str, namespace: str) -> None:
-    """Once the policy that taints new Nodes is gone, remove its taint everywhere, and delete this pod."""
+@click.option(
+    "--daemonset",
+    metavar="NAME",
+    envvar="SPEGEL_GOSSIP_CLEANUP_DAEMONSET",
+    help="Let the policy taint new Nodes while this DaemonSet asks for it. Without this option, wait until "
+    "the policy is deleted, remove the taint everywhere, and delete this pod's Deployment.",
+)
+@click.option(
+    "--timeout",
+    type=Duration(min=1),
+    default=f"{STARTUP_TAINT_TIMEOUT:g}s",
+    show_default=True,
+    metavar="DURATION",
+    envvar="SPEGEL_GOSSIP_STARTUP_TAINT_TIMEOUT",
+    help="With --daemonset, remove the taint from Nodes of this age.",
+)
+def cleanup_taint(taint: str, name: str, namespace: str, daemonset: str | None, timeout: float) -> None:
+    """Remove the taint that the chart's policy adds from overdue Nodes, and from all Nodes at the end."""
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    if daemonset is None:
+        _outlast_policy(taint, name, namespace)
+        return
     # The Kubernetes client takes a second to import, which `--help` should not wait for.
+    from spegel_gossip.membership.discovery.taint_lease import TaintLease
+    from spegel_gossip.membership.discovery.taint_remover import TaintRemover
+    from spegel_gossip.membership.discovery.taints import StartupTaint
+
+    lease = TaintLease(namespace, name, daemonset=daemonset)
+    remover = TaintRemover(lease, StartupTaint(taint, token=lease.token), timeout=timeout, report=print_line)
+    try:
+        remover.run()
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        if not remover.stop():
+            raise click.ClickException("a node may keep the taint: run `kubectl spegel-gossip doctor`")
+
+
+def _outlast_policy(taint: str, name: str, namespace: str) -> None:
     from spegel_gossip.membership.discovery.taint_policy import TaintPolicy
     from spegel_gossip.membership.discovery.taints import StartupTaint
 

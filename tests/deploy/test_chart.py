@@ -186,7 +186,8 @@ def test_api_access_is_granted_only_as_needed(objects: Objects) -> None:
         expected["ClusterRole"] = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]
     if spec["containers"][-1]["name"] == "untaint":
         expected["ClusterRole"] = [
-            {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch", "patch"]}
+            {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch", "patch"]},
+            {"apiGroups": [""], "resources": ["events"], "verbs": ["create"]},
         ]
 
     assert rules == expected
@@ -475,7 +476,7 @@ def test_the_schema_lists_exactly_the_chart_values() -> None:
         known = schema.get("properties", {})
         if not known:
             return
-        assert set(values) == set(known) - {"global"}, where
+        assert set(values) == set(known) - ({"enabled", "global"} if where == "values" else set()), where
         for name, value in values.items():
             if isinstance(value, dict):
                 compare(value, known[name], f"{where}.{name}")

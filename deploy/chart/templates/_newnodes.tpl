@@ -1,4 +1,4 @@
-{{/* For startupTaint.addToNewNodes: the admission policy that taints new Nodes, and the pod that outlasts it. */}}
+{{/* For startupTaint.addToNewNodes: the admission policy that taints new Nodes, and the pod that removes the taint. */}}
 
 {{/* The name of all their objects. It depends on the taint's key, so that a former key is removed like any other. */}}
 {{- define "spegel-gossip.newNodesName" -}}
@@ -21,9 +21,23 @@
 name: {{ include "spegel-gossip.newNodesName" . | quote }}
 labels:
   {{- include "spegel-gossip.cleanupObjectLabels" . | nindent 2 }}
-annotations:
-  helm.sh/resource-policy: keep
-  argocd.argoproj.io/sync-options: Prune=false,Delete=false
+{{- end }}
+
+{{/* The name of the ServiceAccount, ClusterRole and ClusterRoleBinding that the running remover creates. */}}
+{{- define "spegel-gossip.taintLeaseName" -}}
+{{ include "spegel-gossip.newNodesName" . }}-lease
+{{- end }}
+
+{{/*
+A CEL expression: whether the remover's lease covers this moment (membership/discovery/taint_lease.py).
+A policy has no clock, but the API server stamps the request's entry in managedFields before admission.
+An authorizer that allows everything would also allow a slot that no lease has, and then proves nothing.
+*/}}
+{{- define "spegel-gossip.celIsLeased" -}}
+{{- $account := printf "authorizer.serviceAccount(%q, %q)" (include "spegel-gossip.namespace" .) (include "spegel-gossip.taintLeaseName" .) }}
+{{- $slots := print $account `.group("spegel-gossip").resource("timeslots")` }}
+{{- $now := "int(timestamp(object.metadata.managedFields[size(object.metadata.managedFields) - 1].time))" }}
+{{- printf `%s.name(string(%s / 20)).check("use").allowed() && !%s.name("never").check("use").allowed()` $slots $now $slots }}
 {{- end }}
 
 {{/* A CEL expression: whether the nodeSelector and the required node affinity of a placement admit the Node `object`. */}}

@@ -4,7 +4,9 @@
 {{- $name := include "spegel-gossip.clusterScopedName" . }}
 {{- $prefix := printf "system:serviceaccount:%s:" (include "spegel-gossip.namespace" .) }}
 {{- $users := list (print $prefix (include "spegel-gossip.serviceAccountName" .)) }}
-{{- if .Values.startupTaint.addToNewNodes }}{{ $users = append $users (print $prefix (include "spegel-gossip.newNodesName" .)) }}{{ end }}
+{{- $lease := include "spegel-gossip.taintLeaseName" . }}
+{{- $removers := list (print $prefix (include "spegel-gossip.newNodesName" .)) (print $prefix $lease) }}
+{{- if .Values.startupTaint.addToNewNodes }}{{ $users = concat $users $removers }}{{ end }}
 # RBAC can only grant `patch` on whole Nodes. This policy narrows it to removing the startup taint.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -42,4 +44,41 @@ metadata:
 spec:
   policyName: {{ $name | quote }}
   validationActions: [Deny]
+{{- if .Values.startupTaint.addToNewNodes }}
+---
+# The remover writes its own lease, and could otherwise pass its rights to an account that the policy above does not limit.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $lease | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [rbac.authorization.k8s.io]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        resources: [clusterroles, clusterrolebindings]
+        resourceNames: [{{ $lease | quote }}]
+  matchConditions:
+    - name: from-the-remover
+      expression: {{ printf "request.userInfo.username in %s" (toJson $removers) | quote }}
+  validations:
+    - message: spegel-gossip may not share its lease
+      expression: >-
+        dyn(object).?subjects.orValue([]).all(one, one.kind == "ServiceAccount"
+        && one.name == {{ $lease | quote }} && one.namespace == {{ include "spegel-gossip.namespace" . | quote }})
+        && !object.metadata.?labels.orValue({}).exists(key, key.contains("aggregate"))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $lease | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
+spec:
+  policyName: {{ $lease | quote }}
+  validationActions: [Deny]
+{{- end }}
 {{- end }}

@@ -17,7 +17,12 @@ metadata:
   labels:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
   annotations:
-    {{- merge (dict "spegel-gossip/hosts-history" $history) (.Values.daemonsetAnnotations | default dict) | toYaml | nindent 4 }}
+    {{- $annotations := dict "spegel-gossip/hosts-history" $history }}
+    {{- if .Values.startupTaint.addToNewNodes }}
+    {{- /* Without pruning, the policy and its remover stay when the value is turned off. This annotation does not. */}}
+    {{- $_ := set $annotations "spegel-gossip/taint-policy" (include "spegel-gossip.newNodesName" .) }}
+    {{- end }}
+    {{- merge $annotations (.Values.daemonsetAnnotations | default dict) | toYaml | nindent 4 }}
 spec:
   revisionHistoryLimit: {{ .Values.revisionHistoryLimit }}
   {{- with .Values.minReadySeconds }}

@@ -28,6 +28,8 @@ spec:
       expression: {{ include "spegel-gossip.celSelects" $placement | quote }}
     - name: the-mirror-tolerates-it
       expression: {{ include "spegel-gossip.celTolerates" $placement | quote }}
+    - name: the-remover-is-alive
+      expression: {{ include "spegel-gossip.celIsLeased" . | quote }}
   mutations:
     - patchType: JSONPatch
       jsonPatch:

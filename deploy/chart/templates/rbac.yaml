@@ -41,6 +41,11 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get{{ if include "spegel-gossip.startupTaint" . }}, list, watch, patch{{ end }}]
+  {{- if include "spegel-gossip.startupTaint" . }}
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -2,10 +2,11 @@
 {{- if .Values.startupTaint.addToNewNodes }}
 {{- $taint := include "spegel-gossip.startupTaint" . }}
 {{- $name := include "spegel-gossip.newNodesName" . }}
+{{- $lease := include "spegel-gossip.taintLeaseName" . }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
 {{- $selector := include "spegel-gossip.cleanupLabels" . | fromYaml | merge (dict "app.kubernetes.io/component" "cleanup" "spegel-gossip/policy" (sha256sum $name | trunc 8)) }}
-# These objects outlast the policy in newnodes.yaml, whether an upgrade, a rollback or an uninstall deletes it. Their pod
-# then removes the taint from the nodes that were just joining, and deletes them.
+# The policy in newnodes.yaml adds the taint only while this pod renews its lease. The lease is also an account, with which
+# the pod frees the joining nodes after these objects are deleted.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -17,26 +18,54 @@ kind: ClusterRole
 metadata:
   {{- include "spegel-gossip.taintRemoverMetadata" . | nindent 2 }}
 rules:
+  # RBAC lets the pod give its lease only rights that it has itself.
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list, watch, patch]
-  - apiGroups: [admissionregistration.k8s.io]
-    resources: [mutatingadmissionpolicybindings]
-    resourceNames: [{{ $name | quote }}]
-    verbs: [get]
-  - apiGroups: [apps]
-    resources: [deployments]
-    resourceNames: [{{ $name | quote }}]
-    verbs: [delete]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]
+  - apiGroups: [spegel-gossip]
+    resources: [timeslots]
+    verbs: [use]
   - apiGroups: [rbac.authorization.k8s.io]
-    resources: [clusterroles]
-    resourceNames: [{{ $name | quote }}]
-    verbs: [get, delete]
-  # To set their owner. Some clusters allow that only to those who may delete them.
-  - apiGroups: ["", rbac.authorization.k8s.io]
-    resources: [serviceaccounts, clusterrolebindings]
-    resourceNames: [{{ $name | quote }}]
-    verbs: [patch, delete]
+    resources: [clusterroles, clusterrolebindings]
+    resourceNames: [{{ $lease | quote }}]
+    verbs: [get, create, patch, delete]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "spegel-gossip.taintRemoverMetadata" . | nindent 2 }}
+  namespace: {{ $namespace | quote }}
+rules:
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [{{ include "spegel-gossip.fullname" . | quote }}]
+    verbs: [get]
+  # Some clusters let only those set an object's owner who may delete the object.
+  - apiGroups: [""]
+    resources: [serviceaccounts]
+    resourceNames: [{{ $lease | quote }}]
+    verbs: [create, patch, delete]
+  - apiGroups: [""]
+    resources: [serviceaccounts/token]
+    resourceNames: [{{ $lease | quote }}]
+    verbs: [create]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "spegel-gossip.taintRemoverMetadata" . | nindent 2 }}
+  namespace: {{ $namespace | quote }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $name | quote }}
+subjects:
+  - kind: ServiceAccount
+    name: {{ $name | quote }}
+    namespace: {{ $namespace | quote }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -72,6 +101,8 @@ spec:
       hostNetwork: {{ .Values.hostNetwork }}
       serviceAccountName: {{ $name | quote }}
       enableServiceLinks: false
+      # It usually needs 5 s, but hundreds of nodes may be joining. A namespace's deletion can wait for half of this.
+      terminationGracePeriodSeconds: 60
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
@@ -87,10 +118,17 @@ spec:
             - {{ printf "--taint=%s" $taint | quote }}
             - {{ printf "--name=%s" $name | quote }}
             - {{ printf "--namespace=%s" $namespace | quote }}
-          {{- with .Values.extraEnv }}
           env:
+            # Set by environment, because older images reject flags that they do not know.
+            - name: SPEGEL_GOSSIP_CLEANUP_DAEMONSET
+              value: {{ include "spegel-gossip.fullname" . | quote }}
+            {{- with .Values.startupTaint.timeoutSeconds }}
+            - name: SPEGEL_GOSSIP_STARTUP_TAINT_TIMEOUT
+              value: {{ int . }}s
+            {{- end }}
+            {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
-          {{- end }}
+            {{- end }}
           resources:
             {{- .Values.startupTaint.resources | default .Values.resources | toYaml | nindent 12 }}
           securityContext:

@@ -25,6 +25,8 @@ REQUEST_TIMEOUT: Final = 5.0
 
 PAGE_SIZE: Final = 50
 
+JSON_PATCH: Final = "application/json-patch+json"
+
 Configure = Callable[[Configuration], None]
 _Item = TypeVar("_Item")
 
@@ -38,14 +40,19 @@ class NoSuchObjectError(ApiRequestError):
 
 
 class RestClient:
-    def __init__(self, configure: Configure, *, kind: str, rights: str) -> None:
+    def __init__(
+        self, configure: Configure, *, kind: str, rights: str, token: Callable[[], str] | None = None
+    ) -> None:
         """Load the pod's Kubernetes credentials. Errors name the `kind` of object, and the `rights` needed.
+
+        `token` returns a bearer token to use instead of the pod's own.
 
         Raises:
             ConfigError: no credentials were found.
         """
         self._kind = kind
         self._rights = rights
+        self._token = token
         try:
             self._configuration = client_configuration(configure)
         except ConfigException as exc:
@@ -74,11 +81,12 @@ class RestClient:
         method: str,
         path: str,
         *,
-        patch: object = None,
+        body: object = None,
+        content_type: str = "application/json",
         read_timeout: float = REQUEST_TIMEOUT,
         pool: urllib3.PoolManager | None = None,
     ) -> Iterator[urllib3.HTTPResponse]:
-        """Send a request, with a JSON patch if given. Errors from parsing the response are translated too.
+        """Send a request, with `body` as JSON if given. Errors from parsing the response are translated too.
 
         Raises:
             ApiRequestError: the request failed.
@@ -86,19 +94,21 @@ class RestClient:
         configuration: Any = self._configuration
         try:
             headers = {one["key"]: one["value"] for one in configuration.auth_settings().values()}
+            if self._token is not None:
+                headers = {"authorization": f"Bearer {self._token()}"}
             connections: Any = pool or self._pool()
             with (
                 nullcontext() if pool else connections,
                 connections.request(
                     method,
                     f"{configuration.host}{path}",
-                    body=json.dumps(patch) if patch else None,
-                    headers=headers | {"Content-Type": "application/json-patch+json"},
+                    body=json.dumps(body) if body else None,
+                    headers=headers | {"Content-Type": content_type},
                     timeout=urllib3.Timeout(connect=REQUEST_TIMEOUT, read=read_timeout),
                     preload_content=False,
                 ) as response,
             ):
-                if response.status != HTTPStatus.OK:
+                if response.status not in {HTTPStatus.OK, HTTPStatus.CREATED}:
                     raise self._error(response)
                 yield response
         except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:

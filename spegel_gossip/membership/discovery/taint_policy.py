@@ -1,4 +1,4 @@
-"""The admission policy that taints new Nodes, and the objects of the pod that outlasts it. Every call blocks.
+"""The admission policy of chart 0.9.0, and the objects of the pod that outlasts it. Every call blocks.
 
 Import this module lazily, for the reason given in `kubernetes.py`.
 """
@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from spegel_gossip.membership.discovery.kubernetes import MAX_NODE_BYTES, configure_in_cluster
-from spegel_gossip.membership.discovery.rest import Configure, NoSuchObjectError, RestClient
+from spegel_gossip.membership.discovery.rest import JSON_PATCH, Configure, NoSuchObjectError, RestClient
 
 POLICY_VERSIONS: Final = ("v1", "v1beta1")
 """An upgrade of Kubernetes can change the version in which a policy is served."""
@@ -62,5 +62,8 @@ class TaintPolicy:
             ("DELETE", f"/apis/apps/v1/namespaces/{self._namespace}/deployments/{self._name}", None),
             ("DELETE", role, None),
         ):
-            with suppress(NoSuchObjectError), self._api.request(method, path, patch=patch):
+            with (
+                suppress(NoSuchObjectError),
+                self._api.request(method, path, body=patch, content_type=JSON_PATCH),
+            ):
                 pass

@@ -8,9 +8,10 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -21,9 +22,18 @@ from spegel_gossip.membership.discovery.kubernetes import (
     configure_in_cluster,
     watch_lines,
 )
-from spegel_gossip.membership.discovery.rest import ApiRequestError, Configure, RestClient, server_time
+from spegel_gossip.membership.discovery.rest import (
+    JSON_PATCH,
+    ApiRequestError,
+    Configure,
+    RestClient,
+    server_time,
+)
 
 _NODES: Final = "/api/v1/nodes"
+
+REMOVED_EVENT: Final = "StartupTaintRemoved"
+"""The reason of the Node's event, from which `kubectl spegel-gossip why` learns that a pod waited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +47,17 @@ class NodeChanged:
 
 
 class StartupTaint:
-    def __init__(self, key: str, *, configure: Configure = configure_in_cluster) -> None:
-        """Load the pod's Kubernetes credentials.
+    def __init__(
+        self, key: str, *, configure: Configure = configure_in_cluster, token: Callable[[], str] | None = None
+    ) -> None:
+        """Load the pod's Kubernetes credentials. `token` returns a bearer token to use instead.
 
         Raises:
             ConfigError: no credentials were found.
         """
         self.key = key
         self._version = ""
-        self._api = RestClient(configure, kind="Node", rights="get, list, watch and patch Nodes")
+        self._api = RestClient(configure, kind="Node", rights="get, list, watch and patch Nodes", token=token)
 
     def remove(self, node: str) -> bool:
         """Remove the taint from a Node, with any value and effect, and return whether the Node had it.
@@ -65,8 +77,27 @@ class StartupTaint:
             {"op": "test", "path": "/spec/taints", "value": taints},
             {"op": "replace", "path": "/spec/taints", "value": remaining},
         ]
-        with self._api.request("PATCH", path, patch=patch):
-            return True
+        with self._api.request("PATCH", path, body=patch, content_type=JSON_PATCH) as response:
+            removed_at = server_time(response)
+        self._report_removal(node, removed_at)
+        return True
+
+    def _report_removal(self, node: str, removed_at: float) -> None:
+        timestamp = f"{datetime.fromtimestamp(removed_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        event = {
+            "metadata": {"generateName": "spegel-gossip-"},
+            # As in the kubelet's events, the UID is the name, by which `kubectl describe node` finds them.
+            "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": node, "uid": node},
+            "type": "Normal",
+            "reason": REMOVED_EVENT,
+            "message": f"Removed the taint {self.key}",
+            "source": {"component": "spegel-gossip"},
+            "firstTimestamp": timestamp,
+            "lastTimestamp": timestamp,
+        }
+        path = "/api/v1/namespaces/default/events"
+        with suppress(ApiRequestError), self._api.request("POST", path, body=event):
+            pass
 
     def count_nodes(self) -> int:
         """Return the number of Nodes, at the cost of reading one.
