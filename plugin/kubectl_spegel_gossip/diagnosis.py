@@ -139,13 +139,10 @@ def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> st
         return f"unknown, because {mirror.absence}"
     if head_start := _head_start(pull, mirror):
         subject = "the pod started" if pull.state is PullState.UNKNOWN else "the pull began"
-        when = f"{subject} {format_seconds(head_start)} before this node's mirror ran"
-        guess = (
-            "unknown"
-            if pull.state is PullState.UNKNOWN
-            else "the registry, unless an earlier mirror served it"
+        # An earlier mirror may have served the pull, and its record is gone.
+        return (
+            f"unknown, because {subject} {format_seconds(head_start)} before this node's mirror last started"
         )
-        return f"{guess}: {when}"
     if mirror.is_forbidden:
         return ""
     if _bypass(pull, mirror, record):

@@ -1,4 +1,4 @@
-"""`doctor`: the mirrors' own checks, and the state of their pods."""
+"""`doctor`: the mirrors' own checks, the state of their pods, and the startup taint."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass
 from typing import Final
 
 import click
 
 from kubectl_spegel_gossip import session
 from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
-from kubectl_spegel_gossip.kubectl import Json
+from kubectl_spegel_gossip.kubectl import ClusterError, ForbiddenError, Json, Kubectl, field_selector
 from kubectl_spegel_gossip.output import (
     INDENT,
     check_new_file,
@@ -26,10 +27,12 @@ from kubectl_spegel_gossip.output import (
     write_new_file,
 )
 from kubectl_spegel_gossip.pod_checks import PodProblem, check_nodes_without_pod, check_pod
-from kubectl_spegel_gossip.releases import Mirror
+from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, Release, find_releases
+from kubectl_spegel_gossip.startup_taint import Policy, TaintProblem, check_taints, our_policies
 from kubectl_spegel_gossip.target import Target
 
 CHECK: Final = "pods"
+TAINT_CHECK: Final = "startup-taint"
 LINK: Final = (
     "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
 )
@@ -70,9 +73,8 @@ class _PodReport:
         return _worst(problem.level for problem in self.problems)
 
 
-def _check_pods(target: Target) -> _PodReport:
+def _check_pods(target: Target, nodes: Sequence[Json] | None) -> _PodReport:
     kubectl, release = target.kubectl, target.release
-    nodes = kubectl.items_if_allowed("nodes")
     if nodes is None:
         print_line("note: you may not list nodes, so those without a mirror pod are not shown", err=True)
     served = {mirror.node for other in target.releases for mirror in other.mirrors}
@@ -128,26 +130,72 @@ def _findings(problems: Sequence[PodProblem]) -> list[Json]:
     ]
 
 
-def _print_problems(problems: Sequence[PodProblem]) -> None:
-    findings = _findings(problems)
-    for finding in findings[:MAX_LISTED]:
-        print_level(finding["level"], f"{CHECK}: {finding['title']}")
+def _print_findings(findings: Sequence[Json]) -> None:
+    for finding in findings:
+        print_level(finding["level"], f"{finding['check']}: {finding['title']}")
         print_wrapped(INDENT, finding["summary"])
         print_wrapped(INDENT, finding["remedy"])
+
+
+def _print_problems(problems: Sequence[PodProblem]) -> None:
+    findings = _findings(problems)
+    _print_findings(findings[:MAX_LISTED])
     if len(findings) > MAX_LISTED:
         print_line(f"{INDENT}use --json to see all {len(findings):,} problems with pods")
 
 
+def _check_taints(kubectl: Kubectl, nodes: Sequence[Json], releases: Sequence[Release]) -> list[TaintProblem]:
+    policies = {
+        policy: kubectl.items_if_allowed(
+            "clusterroles", field_selector("metadata.name", f"{policy.name}-lease")
+        )
+        for policy in _bound_policies(kubectl)
+    }
+    problems = check_taints(nodes, policies, releases, now=time.time())
+    if problems and releases:
+        # With -n, a release in another namespace may be the one that removes the taint.
+        with suppress(ForbiddenError):
+            return check_taints(nodes, policies, find_releases(kubectl, None), now=time.time())
+    return problems
+
+
+def _bound_policies(kubectl: Kubectl) -> list[Policy]:
+    try:
+        policies = list(our_policies(kubectl.items("mutatingadmissionpolicies")))
+        bindings = kubectl.items("mutatingadmissionpolicybindings") if policies else []
+    except ClusterError:
+        raise
+    except click.ClickException:
+        return []  # The API server lacks the kind, or the user may not list it.
+    return [one for one in policies if any(bound["spec"]["policyName"] == one.name for bound in bindings)]
+
+
+def _taint_findings(problems: Sequence[TaintProblem]) -> list[Json]:
+    return [{"check": TAINT_CHECK, **asdict(problem), "about": [], "link": LINK} for problem in problems]
+
+
 def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
-    pods = _check_pods(target)
+    try:
+        releases = target.releases
+    except NotInstalledError:
+        nodes = target.kubectl.items_if_allowed("nodes")
+        left_over = _taint_findings(_check_taints(target.kubectl, nodes or [], []))
+        if left_over and as_json:
+            print_json(_no_health() | {"findings": left_over})
+        else:
+            _print_findings(left_over)
+        raise
+    nodes = target.kubectl.items_if_allowed("nodes")
+    pods = _check_pods(target, nodes)
+    taints = _taint_findings(_check_taints(target.kubectl, nodes or [], releases))
     if as_json:
-        health = _cluster_json(target, flags, pods)
+        health = _cluster_json(target, flags, pods, taints)
         print_json(health)
         return int(health["level"] == "fail")
     arguments = ["doctor", "--cluster", *flags]
-    if not pods.problems:
+    if not (pods.problems or taints):
         return session.run(target.kubectl, target.mirrors, arguments).code
-    has_failed = pods.level == "fail"
+    has_failed = _worst([pods.level, *(one["level"] for one in taints)]) == "fail"
     try:
         terminals = [STDOUT] if sys.stdout.isatty() else []
         outcome = session.run(
@@ -161,11 +209,14 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
         report = outcome.stdout.rstrip().rpartition(b"\n")[0]
         session.write(sys.stdout.buffer, session.local_hints(report) + b"\n\n" * bool(report))
         has_failed |= outcome.code != 0
+    _print_findings(taints)
     _print_problems(pods.problems)
     print_line()
     count = f"{len(pods.problems):,} of {format_count(pods.nodes, 'node')}"
     verdict, colour = ("unhealthy", "red") if has_failed else ("working, with warnings", "yellow")
-    print_line(f"{verdict}: the mirror's pod needs attention on {count}", colour=colour)
+    subjects = ["the startup taint needs attention"] * bool(taints)
+    subjects += [f"the mirror's pod needs attention on {count}"] * bool(pods.problems)
+    print_line(f"{verdict}: {', and '.join(subjects)}", colour=colour)
     return int(has_failed)
 
 
@@ -175,25 +226,30 @@ def _askable(target: Target) -> list[Mirror]:
     return target.mirrors
 
 
-def _cluster_json(target: Target, flags: Sequence[str], pods: _PodReport) -> Json:
+def _no_health() -> Json:
+    return {"level": "fail", "nodes": 0, "failing": 0, "checks": [], "findings": []}
+
+
+def _cluster_json(target: Target, flags: Sequence[str], pods: _PodReport, taints: Sequence[Json]) -> Json:
     try:
         health, _ = session.query(target.kubectl, _askable(target), "doctor", "--cluster", *flags)
     except session.SessionError as exc:
-        if not pods.problems:
+        if not (pods.problems or taints):
             raise
         print_line(f"warning: {exc.message}", err=True)
-        health = {"level": "fail", "nodes": 0, "failing": 0, "checks": [], "findings": []}
+        health = _no_health()
     levels = Counter(problem.level for problem in pods.problems)
     passed = pods.nodes - levels.total()
     health["checks"].append({"check": CHECK, "ok": passed, "warn": levels["warn"], "fail": levels["fail"]})
-    findings = [*_findings(pods.problems), *health["findings"]]
+    findings = [*taints, *_findings(pods.problems), *health["findings"]]
     health["findings"] = sorted(findings, key=lambda finding: -_LEVELS.index(finding["level"]))
-    health["level"] = _worst([health["level"], pods.level])
+    health["level"] = _worst([health["level"], pods.level, *(one["level"] for one in taints)])
     return health
 
 
 def _check_stopped_node(target: Target, *, as_json: bool) -> int:
-    problems = [problem for problem in _check_pods(target).problems if problem.node == target.node]
+    pods = _check_pods(target, target.kubectl.items_if_allowed("nodes"))
+    problems = [problem for problem in pods.problems if problem.node == target.node]
     if not problems:
         _ = target.mirrors  # raises the error for an unknown node
     if as_json:

@@ -156,7 +156,7 @@ def _exclusion(node: Json, pod_spec: Json) -> tuple[str, str] | None:
             return f"the node lacks the label {key}={value}", "nodeSelector"
     for taint in node["spec"].get("taints", []):
         is_binding = taint["effect"] != "PreferNoSchedule" and not taint["key"].startswith(_AUTOMATIC_TAINTS)
-        if is_binding and not any(_tolerates(one, taint) for one in pod_spec.get("tolerations", [])):
+        if is_binding and not any(tolerates(one, taint) for one in pod_spec.get("tolerations", [])):
             return f"it does not tolerate the node's taint {taint['key']}", "tolerations"
     terms = node_selector_terms(pod_spec)
     if terms and not any(_matches(node, term) for term in terms):
@@ -164,7 +164,7 @@ def _exclusion(node: Json, pod_spec: Json) -> tuple[str, str] | None:
     return None
 
 
-def _tolerates(toleration: Json, taint: Json) -> bool:
+def tolerates(toleration: Json, taint: Json) -> bool:
     return (
         toleration.get("key") in {None, "", taint["key"]}
         and toleration.get("effect") in {None, "", taint["effect"]}

@@ -21,6 +21,10 @@ USUAL_NAMESPACES: Final = ("spegel-gossip", "kube-system")
 """Where to look, besides the context's namespace, for a user who may not list pods in all namespaces."""
 
 
+class NotInstalledError(click.ClickException):
+    """The user can see no release."""
+
+
 @dataclass(frozen=True)
 class Mirror:
     """One pod of the DaemonSet."""
@@ -105,7 +109,7 @@ def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
             f"spegel-gossip is not in namespace {namespace}, but in {namespaces}: omit -n, or give that name"
         )
     where = "" if namespace is None else f"namespace {namespace} of "
-    raise click.ClickException(
+    raise NotInstalledError(
         f"spegel-gossip is not installed in {where}context {kubectl.context}: install it with "
         "scripts/install, or choose another --context"
     )

@@ -11,8 +11,15 @@ from functools import partial
 import click
 
 from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.diagnosis import Diagnosis, MirrorAccount, describe_missing, diagnose, record_of
-from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector
+from kubectl_spegel_gossip.diagnosis import (
+    SLOW_SECONDS,
+    Diagnosis,
+    MirrorAccount,
+    describe_missing,
+    diagnose,
+    record_of,
+)
+from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector, unix_time
 from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, missing_pull_secrets, pulls_of
 from kubectl_spegel_gossip.output import (
     INDENT,
@@ -24,7 +31,8 @@ from kubectl_spegel_gossip.output import (
     print_line,
     print_wrapped,
 )
-from kubectl_spegel_gossip.releases import Mirror
+from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, find_releases
+from kubectl_spegel_gossip.startup_taint import scheduled_at, taint_wait, tainted_nodes
 from kubectl_spegel_gossip.target import Target
 
 
@@ -38,10 +46,11 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
     if not (node := found["spec"].get("nodeName")):
         conditions = found["status"].get("conditions", [])
         cause = next((f" ({one['message'].rstrip('. ')})" for one in conditions if one.get("message")), "")
-        raise click.ClickException(
-            f"pod {name} has no node yet{cause}, so nothing was pulled: see `kubectl -n {namespace} describe "
-            f"pod {name}`"
-        )
+        remedy = f"see `kubectl -n {namespace} describe pod {name}`"
+        if "untolerated taint" in cause and (tainted := _tainted_nodes(target)):
+            names = format_names(tainted)
+            remedy = f"the startup taint is on {names}, and `{PROGRAM} doctor` says if it is overdue"
+        raise click.ClickException(f"pod {name} has no node yet{cause}, so nothing was pulled: {remedy}")
     events = kubectl.items_if_allowed(
         "events", field_selector("involvedObject.name", name), namespace=namespace
     )
@@ -51,13 +60,16 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
         diagnose(pull, account, node=node, missing_secrets=secrets)
         for pull, account in zip(pulls, accounts, strict=True)
     ]
-    note = _note_on_rights(has_events=events is not None, accounts=accounts)
+    held = _taint_wait(kubectl, found, node)
+    note = _note_on_rights(has_events=events is not None, has_node=held is not None, accounts=accounts)
     if as_json:
         images = [dataclasses.asdict(diagnosis) for diagnosis in diagnoses]
-        subject = {"pod": name, "namespace": namespace, "node": node}
+        subject = {"pod": name, "namespace": namespace, "node": node, "startup_taint_s": held}
         print_json(subject | {"images": images, "missing_pull_secrets": secrets, "note": note})
     else:
         print_line(f"pod {namespace}/{name} on node {node}")
+        if held:
+            _print_taint_wait(held, node)
         for diagnosis in diagnoses:
             _print(diagnosis, has_events=events is not None)
         _print_missing(secrets, diagnoses)
@@ -67,8 +79,45 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
     return int(any(diagnosis.level == "fail" for diagnosis in diagnoses))
 
 
-def _note_on_rights(*, has_events: bool, accounts: Sequence[MirrorAccount]) -> str:
+def _tainted_nodes(target: Target) -> list[str]:
+    nodes = target.kubectl.items_if_allowed("nodes") or []
+    try:
+        releases = find_releases(target.kubectl, None) if nodes else []
+    except (NotInstalledError, ForbiddenError):
+        releases = []
+    return tainted_nodes(nodes, releases)
+
+
+def _taint_wait(kubectl: Kubectl, pod: Json, node: str) -> float | None:
+    """Return for how long the pod waited for the startup taint, or None if the user may not find out."""
+    if (scheduled_at(pod) or 0.0) - unix_time(pod["metadata"]["creationTimestamp"]) <= 1:
+        return 0.0
+    nodes = kubectl.items_if_allowed("nodes", field_selector("metadata.name", node))
+    events = kubectl.items_if_allowed(
+        "events", field_selector("involvedObject.name", node), namespace="default"
+    )
+    if nodes is None or events is None:
+        return None
+    return taint_wait(pod, nodes[0], events) if nodes else 0.0
+
+
+def _print_taint_wait(seconds: float, node: str) -> None:
+    is_slow = seconds >= SLOW_SECONDS
+    print_line()
+    text = f"the pod waited {format_seconds(seconds)} for the startup taint of {node}, before any pull"
+    print_level("warn" if is_slow else "ok", text)
+    if is_slow:
+        remedy = (
+            f"see `{PROGRAM} doctor --node {node}` if the mirror did not start; to wait less, lower "
+            "the chart's startupTaint.timeoutSeconds"
+        )
+        print_wrapped(f"{INDENT}next:   ", remedy)
+
+
+def _note_on_rights(*, has_events: bool, has_node: bool, accounts: Sequence[MirrorAccount]) -> str:
     gains = []
+    if not has_node:
+        gains.append("the right to list nodes and their events would add any wait for the startup taint")
     if not has_events:
         gains.append("the right to list events would add the waits and any missing pull secret")
     if any(account.is_forbidden for account in accounts):

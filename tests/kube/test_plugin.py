@@ -258,7 +258,7 @@ def test_doctor_names_missing_pending_and_crashing_pods(cluster, release, laptop
     assert laptop.run("status", ADMIN).sentence.startswith("spegel-gossip is not installed in context admin")
     release.wait_gone()
     release.install()
-    assert "before this node's mirror ran" in why(laptop, "early")["source"]
+    assert "before this node's mirror last started" in why(laptop, "early")["source"]
 
 
 @pytest.mark.matrix

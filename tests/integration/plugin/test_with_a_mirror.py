@@ -10,6 +10,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from fakes.kube_objects import at, event, mirror_pod, node, workload
 from lab.process import WAIT_TIMEOUT
+from spegel_gossip.cli.untaint import DEFAULT_TAINT
 
 CRASHING = {
     "state": {"waiting": {"reason": "CrashLoopBackOff"}},
@@ -75,9 +76,40 @@ def test_why_says_that_a_pull_came_before_the_mirror(cluster, laptop):
 
     assert result.code == 0
     assert result.stdout.startswith(f"pod shop/api on node n1\n\nok    {image} (app)\n      waited: 3.0 s\n")
-    assert "the pull began 30.0 s before this node's mirror ran" in result.stdout
+    assert "the pull began 30.0 s before this node's mirror last started" in result.stdout
+
+
+def test_why_says_that_a_pod_waited_for_the_startup_taint(cluster, laptop):
+    pod = workload("app")
+    pod["status"]["conditions"] = [{"type": "PodScheduled", "status": "True", "lastTransitionTime": at(121)}]
+    removal = event(120, "StartupTaintRemoved", f"Removed the taint {DEFAULT_TAINT}")
+    removal |= {"metadata": {"namespace": "default"}, "involvedObject": {"name": "n1"}}
+    cluster.set(pods=[mirror_pod("n2"), pod], events=[removal])
+
+    assert (
+        "warn  the pod waited 2m0s for the startup taint of n1"
+        in laptop.run("why", "api", "-n", "shop").stdout
+    )
     screen = laptop.run("why", "api", "-n", "shop", terminals=["stdout"]).screen
-    assert screen.endswith("before this\n              node's mirror ran\n")
+    assert "\n              less, lower the chart's" in screen
+    assert json.loads(laptop.run("why", "api", "-n", "shop", "--json").stdout)["startup_taint_s"] == 120
+    cluster.set(rights=[["pods", "shop"], ["events", "shop"]])
+    assert "would add any wait for the startup taint" in laptop.run("why", "api", "-n", "shop").stdout
+
+
+def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster, laptop):
+    pending = workload("app", node="")
+    pending["status"]["conditions"] = [{"message": "1 node(s) had untolerated taint(s)."}]
+    nodes = [node("n1"), node("n2", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}])]
+    cluster.set(nodes=nodes)
+    installed = laptop.run("doctor")
+    cluster.set(pods=[pending])
+
+    for result in (installed, laptop.run("doctor"), laptop.run("doctor", "--json")):
+        assert result.code == 1
+        assert f"`kubectl taint nodes n2 {DEFAULT_TAINT}-`" in result.stdout
+    assert installed.stdout.endswith("unhealthy: the startup taint needs attention\n")
+    assert "the startup taint is on n2" in laptop.run("why", "api", "-n", "shop").sentence
 
 
 def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster, laptop):

@@ -13,7 +13,7 @@ def at(seconds):
 
 def node(name, *, labels=None, taints=(), is_ready=True):
     return {
-        "metadata": {"name": name, "labels": labels or {}},
+        "metadata": {"name": name, "labels": labels or {}, "creationTimestamp": at(0)},
         "spec": {"taints": list(taints)},
         "status": {"conditions": [{"type": "Ready", "status": str(is_ready)}]},
     }

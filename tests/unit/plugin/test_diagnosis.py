@@ -78,10 +78,10 @@ def test_the_events_of_an_earlier_pod_with_the_same_name_are_ignored():
     assert why([old, present(0)]).error == ""
 
 
-def test_a_pull_before_the_mirror_is_named_as_the_reason():
+def test_the_source_of_a_pull_before_the_mirrors_last_start_is_unknown():
     found = why([PULLING, pulled(30, "30s")], mirror_at=40)
 
-    assert found.source.endswith("the pull began 40.0 s before this node's mirror ran")
+    assert found.source == "unknown, because the pull began 40.0 s before this node's mirror last started"
     assert found.reason.startswith("the node's mirror was not running yet")
 
 

@@ -7,11 +7,12 @@ from pathlib import Path
 import click
 
 import imagebuild
-from kubectl_spegel_gossip import diagnosis, main, pull_secrets, session
+from kubectl_spegel_gossip import diagnosis, main, pull_secrets, session, startup_taint
 from spegel_gossip.cli import prefetch
 from spegel_gossip.cli.main import cli
-from spegel_gossip.config import SETTINGS
+from spegel_gossip.config import SETTINGS, STARTUP_TAINT_TIMEOUT
 from spegel_gossip.diagnostics.doctor import image
+from spegel_gossip.membership.discovery import taint_lease, taints
 
 NOT_FOR_A_LAPTOP = {"run", "demo", "pull", "push", "serve", "gc", "cleanup", "untaint"}
 SET_BY_THE_CHART = {"config", *SETTINGS}
@@ -49,6 +50,10 @@ def test_shared_constants_agree():
     assert session.PYTHON == imagebuild.PYTHON
     assert diagnosis.SLOW_SECONDS == image.SLOW_SECONDS
     assert pull_secrets.MAX_LOGINS_BYTES == prefetch.MAX_LOGINS_BYTES
+    assert startup_taint.DEFAULT_TIMEOUT == STARTUP_TAINT_TIMEOUT
+    assert startup_taint.POLICY_ANNOTATION == taint_lease.POLICY_ANNOTATION
+    assert startup_taint.SLOT_DURATION == taint_lease.SLOT_DURATION
+    assert startup_taint.REMOVED_EVENT == taints.REMOVED_EVENT
 
 
 def test_the_help_needs_only_click_and_no_unix_module():

@@ -1,0 +1,178 @@
+"""Says whether the startup taint harms a cluster or has delayed a pod, from Kubernetes objects, without I/O.
+
+None of this needs a mirror, because the taint and its policy can outlast the release.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from kubectl_spegel_gossip.kubectl import Json, unix_time
+from kubectl_spegel_gossip.output import format_names
+from kubectl_spegel_gossip.pod_checks import tolerates
+from kubectl_spegel_gossip.releases import Release
+
+POLICY_ANNOTATION: Final = "spegel-gossip/taint-policy"
+REMOVED_EVENT: Final = "StartupTaintRemoved"
+SLOT_DURATION: Final = 20
+DEFAULT_TIMEOUT: Final = 120.0
+
+GRACE: Final = 30.0
+"""Seconds by which a removal, a renewal or the scheduler may be late, or this machine's clock ahead."""
+
+_KEY = re.compile(r'taint\.key == "([^"]+)"')
+_POOLS: Final = "first remove it from any node pool that sets it, and from Karpenter's startupTaints"
+
+
+@dataclass(frozen=True)
+class TaintProblem:
+    level: str
+    title: str
+    summary: str
+    remedy: str
+    nodes: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Policy:
+    """A MutatingAdmissionPolicy of the chart."""
+
+    name: str
+    key: str
+    needs_lease: bool
+    """False for chart 0.9.0, whose policy taints nodes whether or not anything removes the taint."""
+
+
+def our_policies(policies: Sequence[Json]) -> Iterator[Policy]:
+    for policy in policies:
+        conditions = {one["name"]: one["expression"] for one in policy["spec"].get("matchConditions", [])}
+        key = _KEY.search(conditions.get("lacks-the-taint", ""))
+        if key and "the-mirror-selects-it" in conditions:
+            yield Policy(policy["metadata"]["name"], key[1], "the-remover-is-alive" in conditions)
+
+
+def check_taints(
+    nodes: Sequence[Json],
+    policies: Mapping[Policy, Sequence[Json] | None],
+    releases: Sequence[Release],
+    *,
+    now: float,
+) -> list[TaintProblem]:
+    """`policies` has the ClusterRoles that are each policy's lease, or None if the user may not list them."""
+    timeouts = dict(filter(None, map(_removed_taint, releases)))
+    found = [_check_policy(one, leases, releases, now) for one, leases in policies.items()]
+    keys = _our_keys(nodes, {*timeouts, *(policy.key for policy in policies)})
+    found += (_check_nodes(nodes, key, timeouts.get(key), now) for key in sorted(keys))
+    return [problem for problem in found if problem]
+
+
+def tainted_nodes(nodes: Sequence[Json], releases: Sequence[Release]) -> list[str]:
+    keys = _our_keys(nodes, {key for key, _ in filter(None, map(_removed_taint, releases))})
+    return sorted(node["metadata"]["name"] for node in nodes if keys & _keys(node))
+
+
+def _keys(node: Json) -> set[str]:
+    return {taint["key"] for taint in node["spec"].get("taints", [])}
+
+
+def _our_keys(nodes: Sequence[Json], known: set[str]) -> set[str]:
+    # After an uninstall, only its name tells our taint from others.
+    return {key for node in nodes for key in _keys(node) if key in known or key.endswith("/spegel-gossip")}
+
+
+def _removed_taint(release: Release) -> tuple[str, float] | None:
+    """Return the key of the taint that a release removes, and its timeout."""
+    pod = release.daemonset["spec"]["template"] if release.daemonset else release.mirrors[0].pod
+    variables = (one for container in pod["spec"]["containers"] for one in container.get("env", []))
+    values = {one["name"].removeprefix("SPEGEL_GOSSIP_"): one.get("value", "") for one in variables}
+    seconds = values.get("STARTUP_TAINT_TIMEOUT", "").removesuffix("s")
+    key = values.get("STARTUP_TAINT")
+    return (key, float(seconds) if seconds.isdecimal() else DEFAULT_TIMEOUT) if key else None
+
+
+def _asks_for(release: Release, policy: Policy) -> bool:
+    if policy.needs_lease and release.daemonset:
+        return bool(
+            release.daemonset["metadata"].get("annotations", {}).get(POLICY_ANNOTATION) == policy.name
+        )
+    removed = _removed_taint(release)
+    return removed is not None and removed[0] == policy.key
+
+
+def _check_policy(
+    policy: Policy, leases: Sequence[Json] | None, releases: Sequence[Release], now: float
+) -> TaintProblem | None:
+    release = next((one for one in releases if _asks_for(one, policy)), None)
+    if release is None:
+        delete = f"run `kubectl delete mutatingadmissionpolicybinding,mutatingadmissionpolicy {policy.name}`"
+        title = f"the admission policy {policy.name} is left over"
+        if policy.needs_lease:
+            return TaintProblem("warn", title, "no release uses it, so it adds no taint", delete)
+        harm = f"it gives each new node the taint {policy.key}, which nothing removes"
+        return TaintProblem("fail", title, harm, delete)
+    if policy.needs_lease and leases is not None and _expires_at(leases) + GRACE < now:
+        return TaintProblem(
+            "warn",
+            "new nodes get no startup taint, so their first images may come from the registry",
+            "the pod that removes the taint is starting, does not work, or has an image before 0.10.0",
+            f"see `kubectl -n {release.namespace} logs deployment/{policy.name}`",
+        )
+    return None
+
+
+def _expires_at(leases: Sequence[Json]) -> float:
+    rules = (rule for lease in leases for rule in lease.get("rules") or [])
+    names = (name for rule in rules for name in rule.get("resourceNames", []))
+    return max(((int(name) + 1) * SLOT_DURATION for name in names if name.isdecimal()), default=0.0)
+
+
+def _check_nodes(nodes: Sequence[Json], key: str, timeout: float | None, now: float) -> TaintProblem | None:
+    names = sorted(
+        node["metadata"]["name"]
+        for node in nodes
+        if key in _keys(node)
+        if timeout is None or now - unix_time(node["metadata"]["creationTimestamp"]) > timeout + GRACE
+    )
+    if not names:
+        return None
+    title = f"the startup taint keeps pods off {format_names(names)}"
+    remedy = f"run `kubectl taint nodes {' '.join(names)} {key}-`"
+    if timeout is None:
+        return TaintProblem("fail", title, f"no release removes {key}", f"{_POOLS}; then {remedy}", names)
+    return TaintProblem("fail", title, f"{key} has outlasted its timeout of {timeout:g} s", remedy, names)
+
+
+def scheduled_at(pod: Json) -> float | None:
+    return _true_since(pod, "PodScheduled")
+
+
+def taint_wait(pod: Json, node: Json, node_events: Sequence[Json]) -> float:
+    """Return for how many seconds the startup taint alone kept a pod off its node.
+
+    The scheduler does not name a taint. So this needs the event of the removal, just before the scheduling.
+    """
+    placed_at = scheduled_at(pod)
+    if placed_at is None:
+        return 0.0
+    waits = [0.0]
+    for event in (one for one in node_events if one.get("reason") == REMOVED_EVENT):
+        taint = {"key": event["message"].rpartition(" ")[2], "value": "true", "effect": "NoSchedule"}
+        removed_at = unix_time(event["firstTimestamp"])
+        # Both times are rounded down, and the event's is taken after the removal.
+        is_cause = -1 <= placed_at - removed_at <= GRACE
+        if is_cause and not any(tolerates(one, taint) for one in pod["spec"].get("tolerations", [])):
+            starts = [unix_time(one["metadata"]["creationTimestamp"]) for one in (pod, node)]
+            ready_at = _true_since(node, "Ready") or 0.0
+            # A node that became ready later has been down since, which says nothing about its start.
+            waits.append(removed_at - max(*starts, ready_at if ready_at <= placed_at else 0.0))
+    return max(waits)
+
+
+def _true_since(kube_object: Json, condition: str) -> float | None:
+    for one in kube_object["status"].get("conditions", []):
+        if (one["type"], one["status"]) == (condition, "True") and one.get("lastTransitionTime"):
+            return unix_time(one["lastTransitionTime"])
+    return None

@@ -1,0 +1,87 @@
+"""What the plugin concludes about the startup taint. tests/kube/test_taint_remover.py has real objects."""
+
+import pytest
+
+from fakes.kube_objects import EPOCH, at, event, mirror_pod, node, workload
+from kubectl_spegel_gossip.releases import Release
+from kubectl_spegel_gossip.startup_taint import (
+    POLICY_ANNOTATION,
+    REMOVED_EVENT,
+    SLOT_DURATION,
+    Policy,
+    check_taints,
+    taint_wait,
+)
+
+LEASED, UNLEASED = Policy("taint", "mine", needs_lease=True), Policy("taint", "mine", needs_lease=False)
+LEASE = [{"rules": [{"resourceNames": ["taint-lease", str(int(EPOCH) // SLOT_DURATION)]}]}]
+
+
+def release(*, key="mine", policy="taint"):
+    pod = mirror_pod("n1")
+    variables = {"SPEGEL_GOSSIP_STARTUP_TAINT": key, "SPEGEL_GOSSIP_STARTUP_TAINT_TIMEOUT": "300s"}
+    pod["spec"]["containers"][0]["env"] = [{"name": name, "value": one} for name, one in variables.items()]
+    daemonset = {"metadata": {"annotations": {POLICY_ANNOTATION: policy}}, "spec": {"template": pod}}
+    return Release("images", "mirror", [], daemonset)
+
+
+@pytest.mark.parametrize(
+    ("policy", "leases", "releases", "age", "expected"),
+    [
+        (LEASED, LEASE, [release()], 10, []),
+        (LEASED, None, [release()], 10, []),
+        (LEASED, LEASE, [release()], 60, [("warn", "logs deployment/taint")]),
+        (LEASED, [], [release()], 10, [("warn", "logs deployment/taint")]),
+        (LEASED, [], [release(policy="")], 10, [("warn", "kubectl delete")]),
+        (UNLEASED, [], [release(policy="")], 10, []),
+        (UNLEASED, [], [release(key="")], 10, [("fail", "kubectl delete")]),
+        (UNLEASED, [], [], 10, [("fail", "kubectl delete")]),
+    ],
+)
+def test_a_policy_fails_only_if_it_adds_a_taint_that_nothing_removes(policy, leases, releases, age, expected):
+    found = check_taints([], {policy: leases}, releases, now=EPOCH + age)
+
+    assert [one.level for one in found] == [level for level, _ in expected]
+    assert all(text in one.remedy for one, (_, text) in zip(found, expected, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("key", "releases", "age", "is_stranded"),
+    [
+        ("mine", [release()], 300, False),
+        ("mine", [release()], 400, True),
+        ("example.com/spegel-gossip", [release()], 1, True),
+        ("example.com/spegel-gossip", [], 1, True),
+        ("theirs", [release()], 400, False),
+    ],
+)
+def test_a_node_is_stranded_after_the_timeout_or_without_a_release(key, releases, age, is_stranded):
+    nodes = [node("n1"), *(node(name, taints=[{"key": key}]) for name in ("n2", "n3"))]
+
+    found = check_taints(nodes, {}, releases, now=EPOCH + age)
+
+    assert [one.remedy.endswith(f"`kubectl taint nodes n2 n3 {key}-`") for one in found] == [
+        True
+    ] * is_stranded
+
+
+@pytest.mark.parametrize(
+    ("scheduled", "ready", "tolerations", "expected"),
+    [
+        pytest.param(121, 20, [], 100, id="since the node was ready"),
+        pytest.param(121, 900, [], 120, id="the node was down later"),
+        pytest.param(125, 124, [], 0, id="the node was ready last"),
+        pytest.param(30, 20, [], 0, id="scheduled before"),
+        pytest.param(900, 20, [], 0, id="scheduled long after"),
+        pytest.param(121, 20, [{"operator": "Exists"}], 0, id="tolerated"),
+    ],
+)
+def test_the_taint_is_blamed_only_for_the_wait_that_it_ended(scheduled, ready, tolerations, expected):
+    pod, joined = workload("app"), node("n1")
+    pod["spec"]["tolerations"] = tolerations
+    pod["status"]["conditions"] = [
+        {"type": "PodScheduled", "status": "True", "lastTransitionTime": at(scheduled)}
+    ]
+    joined["status"]["conditions"][0]["lastTransitionTime"] = at(ready)
+
+    assert taint_wait(pod, joined, [event(120, REMOVED_EVENT, "Removed the taint mine")]) == expected
