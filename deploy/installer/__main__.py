@@ -14,7 +14,7 @@ from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
 from installer.image import build_image, parse_repository, push_image
 from installer.naming import name_options
-from installer.new_nodes import check_new_nodes, print_new_nodes
+from installer.new_nodes import check_new_nodes, check_node_pools, print_new_nodes
 from installer.nodes import (
     ARCHITECTURES,
     PLATFORMS,
@@ -94,6 +94,7 @@ def install(
         mirror = mirror_of(release)
         check_settings(mirror)
         check_new_nodes(cluster, release, detected)
+        check_node_pools(cluster, release, kept_values or {})
         # The uninstall hook also runs on nodes that are not selected.
         present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
         architectures = sorted({*arch, *present} & ARCHITECTURES)
@@ -126,7 +127,7 @@ def install(
     check_release(cluster)
     step("spegel-gossip is installed")
     print_next_steps(context)
-    print_new_nodes(cluster, release, detected)
+    print_new_nodes(cluster, release)
 
 
 if __name__ == "__main__":

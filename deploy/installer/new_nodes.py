@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -22,6 +24,8 @@ GROUP = "admissionregistration.k8s.io"
 FLAGS = f"--feature-gates=MutatingAdmissionPolicy=true --runtime-config={GROUP}/v1beta1=true"
 FIRST_WITH_FLAGS = (1, 34)
 """The first Kubernetes in which these flags turn the policies on."""
+
+LEASE_TIMEOUT = 60.0
 
 MANAGED = {"aks", "eks", "gke", "bottlerocket"}
 """The platforms on which the user cannot set the API server's flags."""
@@ -44,7 +48,7 @@ _NODE_SETTINGS = {
 
 def check_new_nodes(cluster: Cluster, release: Sequence[Manifest], platform: str) -> None:
     """Refuse a release whose admission policy the API server would reject or ignore."""
-    if _has_policy(release) and not _can_taint(cluster):
+    if _policy_name(release) and not _can_taint(cluster):
         lines = [
             f"{VALUE} needs MutatingAdmissionPolicy, which this API server lacks, so nothing was changed.",
             *_ways_without_policies(cluster, release, platform),
@@ -52,23 +56,58 @@ def check_new_nodes(cluster: Cluster, release: Sequence[Manifest], platform: str
         raise click.ClickException("\n".join(lines))
 
 
-def print_new_nodes(cluster: Cluster, release: Sequence[Manifest], platform: str) -> None:
-    """Say where the first images of a new node will come from, and how to change that."""
-    if _has_policy(release):
-        print_line("New nodes get their first images from peers, because their pods wait for the mirror.")
-        print_line(f"  To stop that, run this again with --set {VALUE}=false")
+def check_node_pools(cluster: Cluster, release: Sequence[Manifest], installed: Mapping[str, Any]) -> None:
+    """Refuse to stop removing a taint that Karpenter still adds. `installed` are the release's values."""
+    before = installed.get("startupTaint") or {}
+    key = before.get("key") or DEFAULT_TAINT
+    if not (before.get("enabled") or before.get("addToNewNodes")) or key == _taint_key(release):
         return
-    if key := _taint_key(release):
-        print_line(f"New nodes get their first images from peers only if they register with the taint {key}.")
-    else:
-        print_line(
-            "New nodes may get their first images from the registry: pods can start before the mirror."
+    try:
+        pools = cluster.items("nodepools.karpenter.sh")
+    except click.ClickException:
+        pools = []  # The cluster has no Karpenter, or the user may not see it.
+    if listing := [
+        pool["metadata"]["name"]
+        for pool in pools
+        if any(one["key"] == key for one in pool["spec"]["template"]["spec"].get("startupTaints", []))
+    ]:
+        raise click.ClickException(
+            f"Karpenter adds the taint {key} to new nodes, and nothing would remove it, so nothing was "
+            f"changed.\nFirst remove it from the startupTaints of these NodePools: {', '.join(listing)}"
         )
-    if _can_taint(cluster):
-        print_line(f"  To have every new node wait for its mirror, run this again with --set {VALUE}=true")
+    print_line(f"warning: nothing will remove the taint {key}: no node pool may still set it", err=True)
+
+
+def print_new_nodes(cluster: Cluster, release: Sequence[Manifest]) -> None:
+    """Say where the first images of a new node will come from, and how to change that."""
+    if policy := _policy_name(release):
+        if _wait_for_lease(cluster, policy):
+            print_line("New nodes get their first images from peers, because their pods wait for the mirror.")
+        else:
+            print_line("New nodes do not wait for the mirror yet, because the taint's remover does not work:")
+            print_line(f"  {shlex.join(cluster.kubectl_argv('logs', f'deployment/{policy}'))}")
+        print_line(
+            "  To turn that off, first remove the taint from Karpenter's startupTaints, if it is there."
+        )
+        print_line(f"  Then run this again with --set {VALUE}=false")
+    elif key := _taint_key(release):
+        print_line("New nodes get their first images from peers only if they register with this taint:")
+        print_line(f"  {key}=true:NoSchedule")
+        print_line(f"  Remove it from your node pools before you turn startupTaint off ({PAGE}).")
     else:
-        for line in _ways_without_policies(cluster, release, platform):
-            print_line(line)
+        print_line(f"A new node may get its first images from the registry. To avoid that, see {PAGE}.")
+
+
+def _wait_for_lease(cluster: Cluster, policy: str) -> bool:
+    """Return whether the remover lets the policy taint nodes, which takes it a few seconds."""
+    deadline = time.monotonic() + LEASE_TIMEOUT
+    while "timeslots" not in str(
+        cluster.items("clusterroles", f"--field-selector=metadata.name={policy}-lease")
+    ):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(1)  # noqa: TID251 - the installer has no event loop
+    return True
 
 
 def _ways_without_policies(cluster: Cluster, release: Sequence[Manifest], platform: str) -> list[str]:
@@ -77,16 +116,15 @@ def _ways_without_policies(cluster: Cluster, release: Sequence[Manifest], platfo
     upgrade = "upgrade to Kubernetes 1.36"
     if platform not in MANAGED and _version(cluster) >= FIRST_WITH_FLAGS:
         upgrade = f"start the API server with {FLAGS}"
-    instead = f"{VALUE}=false," if _has_policy(release) else ""
     return [
         f"  To have every new node wait for its mirror, do one of these ({PAGE}):",
         f"  - Use --set {VALUE}=true, after you {upgrade}",
-        f"  - Use --set {instead}startupTaint.enabled=true, and for each new node {setting}",
+        f"  - Use --set {VALUE}=false,startupTaint.enabled=true, and for each new node {setting}",
     ]
 
 
-def _has_policy(release: Sequence[Manifest]) -> bool:
-    return any(one["kind"] == "MutatingAdmissionPolicy" for one in release)
+def _policy_name(release: Sequence[Manifest]) -> str:
+    return next((one["metadata"]["name"] for one in release if one["kind"] == "MutatingAdmissionPolicy"), "")
 
 
 def _taint_key(release: Sequence[Manifest]) -> str:

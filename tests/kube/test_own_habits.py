@@ -80,7 +80,7 @@ def test_preferences_and_a_slow_login_do_not_change_the_install(cluster, release
 
     assert "Open this page to log in" in output
     assert "3 of 3 members checked" in output
-    assert "New nodes may get their first images from the registry" in output
+    assert "A new node may get its first images from the registry" in output
     assert "-test" not in cluster.kubectl("get", "pods", "-n", NAMESPACE)
 
 
