@@ -1,6 +1,7 @@
 """`startupTaint.addToNewNodes`: the API server taints new nodes, and no change leaves one tainted."""
 
 import json
+import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
@@ -10,7 +11,7 @@ from kube.documents import command
 from kube.objects import scheduled_pod
 from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image
-from kubelab.cluster import holds_yet
+from kubelab.cluster import ROOT, holds_yet
 from kubelab.programs import program
 from lab.built import previous_release
 from lab.images import MIB
@@ -20,7 +21,7 @@ from spegel_gossip.cli.untaint import DEFAULT_TAINT
 CLUSTER = {"api_server_flags": tuple(flag.removeprefix("--") for flag in FLAGS.split())}
 ON = "startupTaint.addToNewNodes=true"
 LINUX = {"kubernetes.io/os": "linux"}
-REMOVER = ("deployments,serviceaccounts,clusterroles,clusterrolebindings", "-n", NAMESPACE, "-o", "name")
+REMOVER = ("deployments,pods,serviceaccounts,clusterroles,clusterrolebindings", "-n", NAMESPACE, "-o", "name")
 
 
 def register(cluster, name, labels=LINUX, taints=(), *, options=()):
@@ -45,7 +46,7 @@ def removers(cluster):
 
 
 def wait_deleted(cluster, names):
-    wait_until(lambda: holds_yet(lambda: not names & removers(cluster)), what="the remover to delete itself")
+    wait_until(lambda: holds_yet(lambda: not names & removers(cluster)), what="the remover to be deleted")
 
 
 @pytest.fixture
@@ -55,6 +56,8 @@ def release(cluster):
     yield release
     cluster.kubectl("delete", "nodes", "--selector=bare")
     cluster.helm("uninstall", NAME, "-n", NAMESPACE, "--ignore-not-found", "--no-hooks")
+    kinds = "clusterroles,clusterrolebindings,mutatingadmissionpolicies,mutatingadmissionpolicybindings"
+    cluster.kubectl("delete", kinds, f"--selector=app.kubernetes.io/instance={NAME}")
     wait_deleted(cluster, removers(cluster))
 
 
@@ -74,6 +77,11 @@ def test_with_one_value_a_new_nodes_first_image_comes_from_its_peers(cluster, re
     assert cluster.registry.blob_bytes(image) == 0
     pod = release.pods()[new.name]["metadata"]["name"]
     assert cluster.kubectl("logs", "-n", NAMESPACE, pod, "-c", "untaint").startswith("removed taint")
+    plugin = (
+        f"PYTHONPATH={ROOT}/plugin {sys.executable} -c 'from kubectl_spegel_gossip.main import main; main()'"
+    )
+    assert f"for the startup taint of {new.name}" in cluster.shell(f"{plugin} why pending")
+    assert "startup-taint:" not in cluster.shell(f"{plugin} doctor")
     cluster.kubectl("delete", "pod/pending")
 
 
@@ -130,8 +138,8 @@ def upgrade(value):
     [
         pytest.param(("rollback", NAME, "1"), id="rollback to the previous release"),
         pytest.param(("uninstall", NAME), id="uninstall"),
-        pytest.param(upgrade("startupTaint.addToNewNodes=false"), id="turned off", marks=pytest.mark.matrix),
         pytest.param(upgrade("startupTaint.key=example.com/new"), id="another key", marks=pytest.mark.matrix),
+        pytest.param((), id="namespace deleted"),
     ],
 )
 def test_a_change_leaves_no_joining_node_tainted(cluster, release, change):
@@ -141,17 +149,19 @@ def test_a_change_leaves_no_joining_node_tainted(cluster, release, change):
     cluster.helm("install", NAME, previous, *options[2:], "--create-namespace")
     cluster.helm("upgrade", *options, f"--set={ON}")
     cluster.kubectl("rollout", "status", "deployment", "-n", NAMESPACE)
-    before, labels = removers(cluster), LINUX | {"bare": "yes"}
+    labels = LINUX | {"bare": "yes"}
     wait_until(lambda: would_be_tainted(cluster, "new", labels), what="the policy to apply")
+    before = removers(cluster)
     assert DEFAULT_TAINT in register(cluster, "joining", labels)
 
     with ThreadPoolExecutor() as pool:
-        helm = pool.submit(cluster.helm, *change, "-n", NAMESPACE)
+        deletion = (cluster.kubectl, "delete", "namespace", NAMESPACE)
+        helm = pool.submit(*((cluster.helm, *change, "-n", NAMESPACE) if change else deletion))
         for number in range(10):
             if wait([helm], timeout=0.2).not_done:
                 register(cluster, f"joining-{number}", labels)
         helm.result()
 
-    wait_deleted(cluster, before)
-    assert len(before) == 4
+    wait_deleted(cluster, before if change else {name for name in before if name.endswith("-lease")})
+    assert sum(name.endswith("-lease") for name in before) == 3
     assert tainted_nodes(cluster) == []

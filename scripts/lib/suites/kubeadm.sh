@@ -14,6 +14,7 @@ PYTHONPATH=deploy "$venv/bin/python" -c "from installer.image import build_image
 case "${1:-}" in
 "" | -*)
     sh scripts/make spegel
+    sh scripts/make helm
     sh scripts/make previous image
     set -- -m "not matrix" tests/kube "$@"
     ;;
