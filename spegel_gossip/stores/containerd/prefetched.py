@@ -82,10 +82,11 @@ class PrefetchedImages:
             await pull()
             with trio.CancelScope(shield=True):
                 after = await self._targets()
-                if (root := after.get(str(name))) is None:
+                if str(name) not in after:
                     raise ContentStoreError(
                         "the image was removed right after its pull: check the disk space"
                     )
+                root = after[str(name)]
                 if not _is_named(name, root, before):
                     # CRI also names an image by its ID, which no other name can look like.
                     ids = {
