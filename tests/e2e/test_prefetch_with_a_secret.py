@@ -22,7 +22,7 @@ WRONG = ("lab", "a-wrong-password")
 @pytest.fixture
 def private_lab(lab):
     lab.registry.start(is_private=True)
-    lab.start_nodes()
+    lab.start_nodes("--resolve-policy=/guarded$=login")
     lab.nodes[0].wait_settled()
     return lab
 
@@ -142,6 +142,20 @@ def test_a_copy_survives_a_restart_and_the_kubelet_can_remove_it(private_lab, pr
         kubelet.remove(one, placeholder_id(one, lambda name: "/team/lasting/" in name))
         one.containerd.collect_garbage()
         assert one.containerd.digests().isdisjoint(image.digests)
+
+
+def test_under_the_policy_login_an_outage_serves_the_copies_only_to_that_login(private_lab, prefetch):
+    first, *others = private_lab.nodes
+    image = images.image(8, [0, 0])
+    reference = private_lab.registry.push(image, "team/guarded", "v1")
+    assert prefetch(first, reference, logins={"registry.lab/team": WRONG, "*.lab": LOGIN}).returncode == 0
+
+    first.kill()
+    private_lab.registry.stop()
+
+    for node in others:
+        wait_until(lambda one=node: kubelet.pull(one, reference, LOGIN).image_id, what="the outage cover")
+        assert [kubelet.pull(node, reference, login).image_id for login in (None, WRONG)] == [None, None]
 
 
 @pytest.mark.matrix
