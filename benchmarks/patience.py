@@ -2,7 +2,7 @@
 
 Each part reports the registry's copies and the slowest pull, for this checkout and the one at $BEFORE. The
 parts are `holder_pauses`, `containerd_pauses`, `registry_pauses`, `registry_slows`, `registry_recovers`,
-`lease_holder_pauses`, `late_responses` and `unmeasured`.
+`lease_holder_pauses`, `late_responses`, `unmeasured`, `thin_uplink` and `shared_uplink`.
 """
 
 from __future__ import annotations
@@ -122,6 +122,22 @@ def unmeasured(lab: Lab) -> HerdResult:
     return _pull(_held(lab, [sum(LAYERS)]), lab.nodes[1:2])
 
 
+def thin_uplink(lab: Lab) -> HerdResult:
+    """All nodes share 2 Mbit/s to a registry that they have not measured."""
+    herds.limit(lab, Links(2, LINK))
+    return _pull(_new_herd(lab, [5 * MB // 2] * 3), lab.nodes)
+
+
+def shared_uplink(lab: Lab) -> HerdResult:
+    """Three nodes share 20 Mbit/s with a fourth, which is pulling another image."""
+    _measure_registry(lab, 20)
+    herd = _new_herd(lab, [16 * MB])
+    with _new_herd(lab, [25 * MB] * 2) as other:
+        other.begin(lab.nodes[3])
+        other.wait_for(MB)
+        return _pull(herd, lab.nodes[:3])
+
+
 SITUATIONS = {
     holder_pauses: (2, 0),
     containerd_pauses: (2, 0),
@@ -131,6 +147,8 @@ SITUATIONS = {
     registry_recovers: (2, 1),
     late_responses: (6, 2),
     unmeasured: (2, 0),
+    thin_uplink: (3, 1.25),
+    shared_uplink: (4, 1.25),
 }
 """The number of nodes, and the most copies that the registry should send. A lasting fault adds two."""
 
