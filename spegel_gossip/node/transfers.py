@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from functools import partial
-from typing import Final
-
-import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
-from spegel_gossip.endpoint.resolve.probe import Depth, ProbeResult, Progress
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.content import BlobRemoved, ContentStore
 from spegel_gossip.ledger.pulls import Ledger
@@ -18,29 +13,20 @@ from spegel_gossip.net.splice.delivery import Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.server import PeerServer
+from spegel_gossip.node.blob_probes import probe_registry
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.signals import Signal
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.pulls import BlobProbe
 from spegel_gossip.swarm.state import Fallback, Upstream
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.saved_history import restore_history
 from spegel_gossip.transfer.server import TransferServer
-from spegel_gossip.transfer.swarm import BlobAccess, Swarm
-
-PROBE_TIMEOUT: Final = 0.5
-"""Seconds for which a late pull waits for a probe of the registry's blob store."""
-
-TIMED_PROBE_TIMEOUT: Final = 3.0
-"""The same for a timed probe that gets a response. A download would have to wait as long as it does."""
-
-RESPONSE_ROUND_TRIPS: Final = 4
-"""TCP's handshake takes one, that of TLS up to two, and the request one."""
+from spegel_gossip.transfer.swarm import Swarm
 
 
 def make_transfers(
@@ -89,7 +75,7 @@ def make_transfers(
         send=lookup.send_swarm_message,
         upstream_of=partial(_upstream_of, resolver, config),
         layers_after=ledger.layers_after,
-        probe_registry=partial(_probe_registry, resolver),
+        probe_registry=partial(probe_registry, resolver),
         save_history=saved_history.run,
         cpu_delay=machine.cpu_delay,
     )
@@ -115,23 +101,3 @@ def _upstream_of(resolver: Resolver, config: NodeConfig, digest: Digest) -> Upst
         return Upstream(name.registry, name.repository, Fallback.LAST_RESORT)
     fallback = Fallback.WHEN_LATE if config.bypass_slow_peers else Fallback.WHEN_STALLED
     return Upstream(name.registry, name.repository, fallback)
-
-
-async def _probe_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
-    """In doubt, trust only a registry that has just resolved the image."""
-    if resolver.lacks_registry(probe.digest):
-        return BlobAccess(await resolver.serves_blob(probe.digest))
-    started_at = trio.current_time()
-
-    def on_progress(so_far: ProbeResult) -> None:
-        if probe.is_timed and so_far.progress >= Progress.CONNECTED:
-            # On a full link, each round trip until the first response is as slow as the handshake.
-            seconds = PROBE_TIMEOUT + RESPONSE_ROUND_TRIPS * (trio.current_time() - started_at)
-            seconds = math.inf if so_far.progress >= Progress.RESPONDED else seconds
-            scope.deadline = started_at + min(seconds, TIMED_PROBE_TIMEOUT)
-
-    with trio.move_on_at(started_at + PROBE_TIMEOUT) as scope:
-        depth = Depth.SAMPLE if probe.is_timed else Depth.BLOB
-        if result := await resolver.probe_blob(probe.digest, depth, on_progress):
-            return BlobAccess(result.status < 500, result.rate)
-    return BlobAccess()

@@ -118,7 +118,7 @@ class Estimate:
         the bound must hold in that case too.
         """
         rates = self.rates(now)
-        if not (self.ceiling or self.slot_rate or self._history.is_total_known(self._registry, now)):
+        if not (self.slot_rate or self._history.is_total_known(self._registry, now)):
             rates = rates._replace(total=rates.total * self._workload.slots)
         return self.schedule.spare(self._workload.work(), rates)
 

@@ -164,9 +164,12 @@ class Pull:
             self._move(Reason.REGISTRY_FAILED, now)
         elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
             reading = self.workload.reading()
-            in_transit = sum(one.in_transit for one in reading if one.has_bytes or one is fetch)
             self._tally.trials += 1
-            if cause is Reason.STALLED or self._beats_peers(rate, in_transit):
+            # A probe is brief, so all that the peers may have under way counts in their favour.
+            if self._cause is Reason.STALLED or self._beats_peers(
+                rate, sum(one.in_transit for one in reading)
+            ):
+                in_transit = sum(one.in_transit for one in reading if one.has_bytes or one is fetch)
                 self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders))
                 self._tally.spent += fetch.remaining
                 self._move(Reason.TRIAL_STARTED, now)

@@ -433,7 +433,9 @@ class Resolver:
         """Return the name under which the runtime last requested a blob or manifest."""
         return self._requested_as.get(digest)
 
-    async def probe_blob(self, digest: Digest, depth: Depth, on_progress: OnProgress) -> ProbeResult | None:
+    async def probe_blob(
+        self, digest: Digest, depth: Depth, on_progress: OnProgress | None = None
+    ) -> ProbeResult | None:
         """Probe the registry for a requested blob. Return None if its name may not be probed."""
         name = self._requested_as.get(digest)
         if name is None or not self._may_probe(name):

@@ -16,6 +16,9 @@ SAMPLE_BYTES: Final = 1 << 20
 SAMPLE_TIMEOUT: Final = 1.0
 """A sample ends after this many bytes or seconds."""
 
+SAMPLE_ROUND_TRIPS: Final = 10
+"""If round trips are long, it may take this many instead, so that it outlasts slow start."""
+
 INITIAL_WINDOW: Final = 14_600
 """The bytes that TCP sends in its first round trip. Slow start doubles them with each further one."""
 
@@ -26,7 +29,7 @@ NOISE: Final = 0.05
 async def time_sample(body: AsyncIterable[bytes], round_trip: float) -> float:
     """Return the most bytes per second that a download would get, or infinity if the sample cannot tell."""
     started_at, count = trio.current_time(), 0
-    with trio.move_on_after(SAMPLE_TIMEOUT):
+    with trio.move_on_after(max(SAMPLE_TIMEOUT, SAMPLE_ROUND_TRIPS * round_trip)):
         async for chunk in body:
             count += len(chunk)
             if count > SAMPLE_BYTES:  # the server has ignored the end of the range

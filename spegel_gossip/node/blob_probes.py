@@ -1,0 +1,57 @@
+"""Probes a registry for a late pull, and decides how long the pull waits for the result."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import trio
+
+from spegel_gossip.endpoint.resolve.probe import Depth, ProbeResult, Progress
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES
+from spegel_gossip.swarm.estimate import PATIENCE
+from spegel_gossip.swarm.pulls import BlobProbe
+from spegel_gossip.transfer.swarm import BlobAccess
+
+PROBE_TIMEOUT: Final = 0.5
+"""Seconds for which a late pull waits for a probe of the registry's blob store."""
+
+HANDSHAKE_TIMEOUT: Final = 3.0
+"""Seconds for which a timed probe may connect, if an earlier probe has. A full link queues or drops packets."""
+
+RESPONSE_ROUND_TRIPS: Final = 4
+"""TCP's handshake takes one, that of TLS up to two, and the request one."""
+
+
+async def probe_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
+    """In doubt, trust only a registry that has just resolved the image."""
+    if resolver.lacks_registry(probe.digest):
+        return BlobAccess(await resolver.serves_blob(probe.digest))
+    if probe.is_timed:
+        return await _time_registry(resolver, probe)
+    with trio.move_on_after(PROBE_TIMEOUT):
+        return _access(await resolver.probe_blob(probe.digest, Depth.BLOB))
+    return BlobAccess()
+
+
+async def _time_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
+    """Wait for a probe while it makes progress, because a download would have to wait just as long."""
+    started_at, progress = trio.current_time(), Progress.NONE
+
+    def on_progress(so_far: ProbeResult) -> None:
+        nonlocal progress
+        if so_far.progress > progress:
+            progress, handshake = so_far.progress, trio.current_time() - started_at
+            first_response = PROBE_TIMEOUT + RESPONSE_ROUND_TRIPS * handshake
+            is_waiting = progress is Progress.CONNECTED
+            scope.deadline = started_at + (min(first_response, PATIENCE) if is_waiting else PATIENCE)
+
+    has_connected = resolver.upstreams.distance(probe.pull.upstream.registry) > 0
+    with trio.move_on_after(HANDSHAKE_TIMEOUT if has_connected else PROBE_TIMEOUT) as scope:
+        return _access(await resolver.probe_blob(probe.digest, Depth.SAMPLE, on_progress))
+    return BlobAccess(rate=SAMPLE_BYTES / PATIENCE if progress >= Progress.RESPONDED else math.inf)
+
+
+def _access(result: ProbeResult | None) -> BlobAccess:
+    return BlobAccess() if result is None else BlobAccess(result.status < 500, result.rate)
