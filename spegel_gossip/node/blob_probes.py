@@ -18,7 +18,7 @@ PROBE_TIMEOUT: Final = 0.5
 """Seconds for which a late pull waits for a probe of the registry's blob store."""
 
 HANDSHAKE_TIMEOUT: Final = 3.0
-"""Seconds for which a timed probe may connect, if an earlier probe has. A full link queues or drops packets."""
+"""Seconds for which a timed probe may connect, if an earlier one has. A full link delays packets."""
 
 RESPONSE_ROUND_TRIPS: Final = 4
 """TCP's handshake takes one, that of TLS up to two, and the request one."""

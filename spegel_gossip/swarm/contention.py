@@ -26,7 +26,7 @@ class CpuDelay(NamedTuple):
     """Its event loop could have run, but had no CPU."""
 
     throttled: float
-    """It had used up its CPU limit. Depending on the kernel, `waiting` includes this time."""
+    """It had used up its CPU limit, or may have. Depending on the kernel, `waiting` includes this time."""
 
 
 class Contention:

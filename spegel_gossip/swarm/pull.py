@@ -106,6 +106,9 @@ class Pull:
         """The bytes per second and request since the pull last kept pace."""
 
         self._from_peers = 0
+        self._holds_leases = False
+        """Whether the pull has downloads at the registry besides its trial."""
+
         self._failures: dict[str, Failure] = {}
         self._tally = Tally()
         self._turn = Turn(0, (), is_granted=False)
@@ -248,6 +251,7 @@ class Pull:
     def _advance(self, now: float, seconds: float, node: Conditions) -> None:
         requests = len(self.workload.reading())
         self.workload.running(max(requests, sum(lease.has_bytes for lease in node.leases)))
+        self._holds_leases = len(node.leases) > bool(self.trial)
         self._estimate.advance(now, seconds, node)
         self._history.received(self._from_peers / max(TICK_INTERVAL, now - self._started_at))
         self._peers.add(seconds=seconds * requests)
@@ -315,8 +319,9 @@ class Pull:
 
     def _lose(self, now: float, *, cost: int, ceiling: float) -> None:
         self._tally.lost += cost
-        self._tally.ceiling = max(self._tally.ceiling, math.ceil(ceiling))
-        self._estimate.ceiling = max(self._estimate.ceiling, self._tally.ceiling)
+        self._estimate.ceiling = max(self._estimate.ceiling, math.ceil(ceiling))
+        if not self._holds_leases:  # or this node's own route may be what the others are waiting for
+            self._tally.ceiling = max(self._tally.ceiling, math.ceil(ceiling))
         self._estimate.slot_rate = 0.0
         self._back_off(now)
 

@@ -15,17 +15,29 @@ _THROTTLED_UNITS: Final = {"throttled_usec": 1e-6, "throttled_time": 1e-9}
 """The counters of cgroup v2 and v1, and their units in seconds."""
 
 
-def read_cpu_delay(proc: str = "/proc/thread-self", cgroups: str = "/sys/fs/cgroup") -> CpuDelay | None:
+def read_cpu_delay(proc: str = "/proc", cgroups: str = "/sys/fs/cgroup") -> CpuDelay | None:
     """Return the calling thread's delays, or None if the kernel does not show both."""
     try:
-        waiting = int(_read(f"{proc}/schedstat").split()[1]) / 1e9
-        words = _read(_statistics_file(_read(f"{proc}/cgroup"), cgroups)).split()
-        counters = dict(zip(words[::2], words[1::2], strict=True))
-        # A cgroup without the CPU controller has neither the counter nor a limit.
-        throttled = sum(int(counters.get(name, 0)) * unit for name, unit in _THROTTLED_UNITS.items())
+        waiting = int(_read(f"{proc}/thread-self/schedstat").split()[1]) / 1e9
+        try:
+            return CpuDelay(waiting, _throttled_seconds(proc, cgroups))
+        except OSError:
+            # Without a view of the cgroup, any wait beside an idle CPU may be due to a limit.
+            return CpuDelay(waiting, _idle_seconds(proc))
     except (OSError, ValueError, LookupError):
         return None
-    return CpuDelay(waiting, throttled)
+
+
+def _throttled_seconds(proc: str, cgroups: str) -> float:
+    words = _read(_statistics_file(_read(f"{proc}/thread-self/cgroup"), cgroups)).split()
+    counters = dict(zip(words[::2], words[1::2], strict=True))
+    # A cgroup without the CPU controller has neither the counter nor a limit.
+    return sum(int(counters.get(name, 0)) * unit for name, unit in _THROTTLED_UNITS.items())
+
+
+def _idle_seconds(proc: str) -> float:
+    idle, waiting_for_io = _read(f"{proc}/stat").split(maxsplit=6)[4:6]
+    return (int(idle) + int(waiting_for_io)) / os.sysconf("SC_CLK_TCK")
 
 
 @lru_cache(1)

@@ -379,6 +379,7 @@ class _Exchange:
         ) as response:
             if self._depth is Depth.SAMPLE and response.status == 206:
                 self._progress = Progress.RESPONDED
+                self._reach(Step.DONE)
                 self._rate = await time_sample(response.aiter_stream(), self._dialer.round_trip)
             else:
                 async for chunk in response.aiter_stream():
