@@ -13,7 +13,7 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.access import Access
-from spegel_gossip.endpoint.resolve.outage import HOST, Evidence, Place
+from spegel_gossip.endpoint.resolve.outage import HOST, MAX_PLACES, Evidence, Place
 from spegel_gossip.endpoint.resolve.probe import (
     CHECK_PATIENCE,
     NO_RESULT,
@@ -92,6 +92,9 @@ class KnownRegistry:
 
     check: ProbeRun | None = None
     """The latest `GET /v2/` for a pull, unless a probe has failed since."""
+
+    failed: BoundedTable[str, ProbeRun] = field(default_factory=lambda: BoundedTable(MAX_PLACES))
+    """The latest failed probe of each repository, for `doctor`."""
 
     round_trip: float = 0.0
     has_pulled_images: bool = False
@@ -263,6 +266,8 @@ class ProbeRunner:
             registry.latest, registry.round_trip = run, result.round_trip or registry.round_trip
             if result.outcome.is_failure or result.has_bad_certificate:
                 registry.check = None
+        if result.outcome.is_failure:
+            registry.failed[run.repository] = run
         if run.is_awaited or not result.outcome.is_failure:
             was_failing = registry.evidence.failure_of(run.repository, now) is not None
             if result.outcome.is_failure and not was_failing:

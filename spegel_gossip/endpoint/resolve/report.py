@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.decision import Origin, RegistryState, Situation, registry_state
-from spegel_gossip.endpoint.resolve.outage import HOST, Run
+from spegel_gossip.endpoint.resolve.outage import HOST
 from spegel_gossip.endpoint.resolve.probe import Depth, Opinion, Progress
 from spegel_gossip.endpoint.resolve.probe_runner import MAX_REGISTRIES, KnownRegistry, ProbeRun, ProbeRunner
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
@@ -25,6 +25,9 @@ _FIX_PROBES: Final = (
     "certificates as containerd"
 )
 
+MAX_RECHECKED_REPOSITORIES: Final = 16
+"""Failing repositories of one registry that one `doctor` probes again."""
+
 BLOCKED_REMEDY: Final = (
     "a firewall or a CDN refuses this node's requests, so check the node's proxy, or ask the registry to "
     "unblock the node's public address"
@@ -33,9 +36,6 @@ BLOCKED_REMEDY: Final = (
 
 @dataclass(frozen=True, slots=True)
 class _Recheck:
-    run: ProbeRun
-    """The probe that was repeated."""
-
     ended_at: float
     has_recovered: bool
 
@@ -48,7 +48,7 @@ class RegistryReporter:
         self._upstreams = upstreams
         self._pulls = pulls
         self._unix_ms = unix_ms
-        self._rechecks: BoundedTable[str, _Recheck] = BoundedTable(MAX_REGISTRIES)
+        self._rechecks: BoundedTable[ProbeRun, _Recheck] = BoundedTable(MAX_REGISTRIES)
 
     def considered_down(self) -> list[str]:
         return [run.name.registry for _, run in self._unrecovered() if self.outage_of(_whole(run.name))]
@@ -76,14 +76,17 @@ class RegistryReporter:
             has_recovered = result.progress >= Progress.RESPONDED and not (
                 result.outcome.is_failure or result.has_unknown_hosts
             )
-            self._rechecks[run.name.registry] = _Recheck(run, trio.current_time(), has_recovered)
+            self._rechecks[run] = _Recheck(trio.current_time(), has_recovered)
             if has_recovered:
                 self._probes.publish(run.name, depth, result)
 
+        runs = [run for known, run in self._unrecovered() if self._problem(known, run)]
+        for known in self._probes.registries.values():
+            runs += self._failing_repositories(known)[:MAX_RECHECKED_REPOSITORIES]
         with trio.move_on_after(RECHECK_TIMEOUT):
             async with trio.open_nursery() as nursery:
-                for known, run in self._unrecovered():
-                    if self._age(run) >= RECHECK_INTERVAL and self._problem(known, run):
+                for run in dict.fromkeys(runs):
+                    if self._age(run) >= RECHECK_INTERVAL:
                         nursery.start_soon(repeat, run)
 
     def findings(self) -> Iterator[Finding]:
@@ -102,26 +105,32 @@ class RegistryReporter:
             else "no upstream registry outage detected"
         )
         for registry, known in [*self._probes.registries.items()]:
-            yield from self._failing_repositories(registry, known)
+            if runs := self._failing_repositories(known):
+                yield self._repositories_finding(registry, runs)
         yield from self._failing_pulls()
 
-    def _failing_repositories(self, registry: str, known: KnownRegistry) -> Iterator[Finding]:
-        """Report the repositories that fail although their registry as a whole is not considered down."""
-        now, down = trio.current_time(), dict[Reference, Run]()
-        for run in known.evidence.runs(now):
-            name = Reference(registry, run.place.repository, None, None)
-            # One prompt error may be chance. After a timeout, the retry that needs a proof may be far off.
-            is_failing = run.was_proved or (run.has_timed_out and not run.is_unconfirmed)
-            if name.repository != HOST and is_failing and not self._upstreams.is_declared_down(name):
-                down[name] = run
-        if not down or self.outage_of(Reference(registry, HOST, None, None)):
-            return
-        latest = max(down.values(), key=lambda run: run.active_at)
-        yield Check.REGISTRY.warn(
-            f"{format_names([*map(repository_of, down)])} {'are' if len(down) > 1 else 'is'} considered down "
-            f"({latest.failure.detail}); the cluster serves the images that it holds, at the latest when a "
-            f"pod retries (probed {now - latest.active_at:.0f} s ago)",
-            f"check the registry; to spare pods a failed attempt, run {start_command(registry)}",
+    def _failing_repositories(self, known: KnownRegistry) -> list[ProbeRun]:
+        """Return a failed probe of each repository that is down, unless its whole registry is."""
+        # One prompt error may be chance. After a timeout, the retry that needs a proof may be far off.
+        down = {
+            run.place.repository: None
+            for run in known.evidence.runs(trio.current_time())
+            if run.was_proved or (run.has_timed_out and not run.is_unconfirmed)
+        }
+        return [
+            run
+            for repository in down
+            if repository != HOST and (run := known.failed.get(repository)) and not self._has_recovered(run)
+            if not (self._upstreams.is_declared_down(run.name) or self.outage_of(_whole(run.name)))
+        ]
+
+    def _repositories_finding(self, registry: str, runs: list[ProbeRun]) -> Finding:
+        names, latest = [repository_of(run.name) for run in runs], min(runs, key=self._age)
+        return Check.REGISTRY.warn(
+            f"{format_names(names)} {'are' if names[1:] else 'is'} considered down ({latest.result.detail}); "
+            "the cluster serves the images that it holds, at the latest when a pod retries "
+            f"(probed {self._age(latest):.0f} s ago)",
+            "check the registry, and any registry behind it that these repositories mirror",
             cause=f"some repositories of {registry} are considered down",
         )
 
@@ -192,15 +201,14 @@ class RegistryReporter:
     def _unrecovered(self) -> Iterator[tuple[KnownRegistry, ProbeRun]]:
         """Yield each registry with its latest probe, unless a repetition of that probe has succeeded."""
         for known in [*self._probes.registries.values()]:
-            if (run := known.latest) and not ((recheck := self._recheck_of(run)) and recheck.has_recovered):
+            if (run := known.latest) and not self._has_recovered(run):
                 yield known, run
 
-    def _recheck_of(self, run: ProbeRun) -> _Recheck | None:
-        recheck = self._rechecks.get(run.name.registry)
-        return recheck if recheck is not None and recheck.run is run else None
+    def _has_recovered(self, run: ProbeRun) -> bool:
+        return run in self._rechecks and self._rechecks[run].has_recovered
 
     def _age(self, run: ProbeRun) -> float:
-        return trio.current_time() - (self._recheck_of(run) or run).ended_at
+        return trio.current_time() - self._rechecks.get(run, run).ended_at
 
 
 def _whole(name: Reference) -> Reference:

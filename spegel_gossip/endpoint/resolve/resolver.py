@@ -328,6 +328,8 @@ class Resolver:
         if candidate and is_covered and await self._probes.access.is_public(name):
             # Such a client does not come back after a failure, so it counts as a retry.
             situation = replace(self._situation(name, candidate, None), failed_ago=0.0)
+            if not probe.outcome.is_failure:
+                situation = replace(situation, probe=probe, is_public=True)
             situation, verdict, served = await self._assess(
                 name, candidate, situation, load_in_scope, login=None, began_at=began_at
             )

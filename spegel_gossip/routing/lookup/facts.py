@@ -252,7 +252,8 @@ class FactTable:
     def _trim(self, topic: str) -> None:
         """Every node forgets the same fact, so that the followers of a full topic still come to agree."""
         if len(self._durable_keys.get(topic)) > MAX_FACTS_PER_TOPIC:
-            self._forget(next(key for key, _ in self.shared(topic) if key.subject != topic))
+            for key in [key for key, _ in self.shared(topic) if key.subject != topic][:1]:
+                self._forget(key)
 
     def _forget(self, key: FactKey) -> None:
         self._own.pop(key, None)

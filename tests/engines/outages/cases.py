@@ -71,6 +71,9 @@ class Story:
     findings: list = field(default_factory=list)
     """`doctor`'s warnings at that time."""
 
+    later_findings: list = field(default_factory=list)
+    """Its warnings after the recovery, when most repositories have had no pull since."""
+
     @property
     def attempts(self):
         return [one for one in self.node.attempts if one.began_at >= self.began_at]
@@ -127,6 +130,8 @@ def play(case, seed=0):
             for pause in (0.0, 1.0, 3.0, 11.0):
                 await trio.sleep(pause)
                 await node.pull("sick/app0", has_secret=False)
+            await node.resolver.report.recheck()
+            story.later_findings = [one.summary for one in node.resolver.report.findings() if one.remedy]
             background.cancel_scope.cancel()
         return story
 

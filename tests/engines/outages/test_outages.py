@@ -72,6 +72,7 @@ def test_hanging_manifests_are_covered_by_the_first_retry_and_named_by_doctor(st
 
     assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= 1) == 10
     assert any("sick/app" in one and "considered down" in one for one in story.findings)
+    assert not any("considered down" in one for one in story.later_findings)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.endpoint import logins
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.resolve import probe_runner, upstreams
 from spegel_gossip.endpoint.resolve.access import Access
@@ -766,3 +767,63 @@ async def test_a_redirect_keeps_the_spelling_of_the_request(start, query, locati
     reply = await mirror.client.ask(f"/v2/app/{LAYER}{query}", headers=[("User-Agent", "containerd/v2.4.3")])
 
     assert reply.headers.get("location") == location
+
+
+class Pod:
+    """containerd with one login, under the policy `login`."""
+
+    def __init__(self, mirror, password=None):
+        self._mirror, self._password, self._token = mirror, password, []
+
+    async def _ask(self, method, path, accept="a/b, c/d, */*"):
+        client, headers = self._mirror.client, [("User-Agent", "containerd/v1.7.27"), ("Accept", accept)]
+        target = f"/v2/team/app/manifests/{path}?ns={NAME.registry}"
+        if not self._token:
+            challenge = (await client.ask(target, method=method, headers=headers)).headers["www-authenticate"]
+            realm = challenge.split('"')[1].removeprefix("http://registry.test")
+            form = {"method": "POST", "body": f"username=u&password={self._password}".encode()}
+            granted = await client.ask(realm, **(form if self._password else {}))
+            self._token = [("Authorization", f"Bearer {granted.json()['access_token']}")]
+        return await client.ask(target, method=method, headers=headers + self._token)
+
+    async def download(self, image, accept=f"{images.MANIFEST}, */*"):
+        await self._ask("GET", image.root.digest, accept)
+
+    async def is_served(self):
+        return (await self._ask("HEAD", "v1")).status == 200
+
+
+@pytest.fixture
+async def guarded(start):
+    mirror = await start(resolve_policies=ResolvePolicies.parse(["team/=login"]))
+    mirror.is_declared = True
+    return mirror
+
+
+async def test_only_a_download_that_is_stored_earns_a_grant(guarded):
+    await Pod(guarded, "right").download(OLD)
+    await Pod(guarded, "resolving").download(OLD, accept="a/b, c/d, */*")
+    await guarded.add(OLD, SOURCE)
+    await Pod(guarded).download(OLD)  # into another namespace of containerd
+
+    served = [await Pod(guarded, password).is_served() for password in ("resolving", "wrong", None, "right")]
+
+    assert served == [False, False, False, True]
+    assert await guarded.resolve() == 503  # Docker gives a mirror no login.
+
+
+async def test_an_import_has_no_grant(guarded):
+    await guarded.add(OLD)
+
+    assert not await Pod(guarded).is_served()
+
+
+async def test_a_login_beyond_the_budget_is_not_taken_for_a_pull_without_one(guarded, monkeypatch):
+    await Pod(guarded, "known").download(OLD)
+    monkeypatch.setattr(logins, "HASH_BURST", 0)
+    await Pod(guarded, "new").download(OLD)
+    await guarded.add(OLD, SOURCE)
+
+    served = [await Pod(guarded, password).is_served() for password in ("new", None, "known")]
+
+    assert served == [False, False, True]

@@ -86,6 +86,19 @@ async def test_a_move_reaches_more_holders_than_a_lookup_lists_and_nobody_else(n
     assert bystander.lookup.facts.known(CONFIRMED) is None
 
 
+async def test_the_followers_of_a_full_topic_agree_on_its_newest_facts(nodes):
+    a, b, _ = await nodes.three()
+    limit, tables = facts_module.MAX_FACTS_PER_TOPIC, (a.lookup.facts, b.lookup.facts)
+    entries = [(FactKey(FactKind.GRANTED, f"{TAG} at {number}"), Fact(number)) for number in range(limit + 9)]
+    for facts in tables:
+        facts.hold(TAG)
+
+    for key, fact in entries:
+        tables[fact.version % 2].publish(key, fact)
+
+    await until_true(lambda: all(facts.shared(TAG) == entries[-limit:] for facts in tables))
+
+
 async def test_a_purged_image_stays_purged_after_the_purge_has_expired(nodes, monkeypatch):
     facts, held = (await nodes.make("a")).lookup.facts, FactKey(FactKind.HELD, TAG)
     facts.publish(held, Fact(2, OLD))
