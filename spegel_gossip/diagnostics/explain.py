@@ -204,7 +204,7 @@ class Explainer:
 
     async def _resolve(self, name: Reference) -> tuple[DecisionShape, Candidate | None]:
         preview = await self._parts.resolver.preview(name)
-        candidate, situation, verdict = preview.candidate, preview.situation, preview.verdict
+        candidate, situation, verdict = preview.candidate, preview.situation, preview.decision
         decision = from_registry(verdict.why)
         if candidate is None:
             return decision, None

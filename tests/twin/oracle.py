@@ -181,6 +181,8 @@ def cover_promised_by(attempt):
         return None
     if len(attempt.pull.faults) != 1 or not faults or attempt.plain.is_resolved:
         return None
+    if "failed to update image store" in attempt.mirrored.error:
+        return None  # An attempt that had no cover has left a web page under the name.
     if faults[0].share < 1 or (attempt.setup.checks_logins and attempt.pull.login != "right"):
         return None
     fault, has_tokens = faults[0], story.access in {"public", "private", "members"}

@@ -57,7 +57,7 @@ def play_queue(stage, queue):
                     _situation(stage, pod, run, earlier, on_node),
                     plain_runs[number].result,
                     run.result,
-                    _retry(pod, run, earlier),
+                    _retry(pod, run, earlier, sees_login=stage.setup.checks_logins),
                     pod=pod,
                     phase=phase,
                 )
@@ -100,9 +100,10 @@ def _situation(stage, pod, run, earlier, on_node):
     )
 
 
-def _retry(pod, run, earlier):
+def _retry(pod, run, earlier, *, sees_login):
     for other, one, attempt in reversed(earlier):
-        if (other.repository, other.by_digest) == (pod.repository, pod.by_digest):
+        is_same_name = (other.repository, other.by_digest) == (pod.repository, pod.by_digest)
+        if is_same_name and (other.login == pod.login or not sees_login):
             return 0 if one.result.image else attempt.retry + (run.began_at - one.ended_at >= BACK_OFF)
     return 0
 

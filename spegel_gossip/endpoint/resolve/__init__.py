@@ -5,7 +5,7 @@ content. While the registry is down, the cluster resolves the names of the image
 
 - `decision`: decides whether the registry or the cluster resolves a name, without I/O.
 - `upstreams`: gathers the inputs that the decision asks for.
-- `resolver`: finds the image for a request, and applies the verdict.
+- `resolver`: finds the image for a request, and applies the decision.
 - `outage`: keeps the evidence about a registry, without I/O.
 - `proof`: turns a run of failures into the proof of an outage, with more probes and with test pulls.
 - `grants`: remembers the logins with which the registry has served each image.

@@ -1,6 +1,6 @@
 """Decides whether an image name is resolved to a digest by the upstream registry or by the cluster.
 
-`decide` takes a `Situation`, which holds everything that the verdict depends on. Some of that costs a
+`decide` takes a `Situation`, which holds everything that the decision depends on. Some of that costs a
 request, so `decide` asks for it only where it matters. `upstreams` gathers it. This module does no I/O.
 """
 
@@ -86,7 +86,7 @@ class Action(StrEnum):
 
 
 class Need(Enum):
-    """An input without which there is no verdict. Each fills the `Situation` field of a like name."""
+    """An input without which there is no decision. Each fills the `Situation` field of a like name."""
 
     CHECK = auto()
     PROBE = auto()
@@ -96,7 +96,7 @@ class Need(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class NameDecision:
     action: Action
     why: str
 
@@ -209,24 +209,24 @@ _REASONS: Final = {
 }
 
 
-def decide(situation: Situation) -> Verdict | Need:
+def decide(situation: Situation) -> NameDecision | Need:
     if situation.policy is ResolvePolicy.REGISTRY:
-        return Verdict(_DEFER, ONLY_THE_REGISTRY)
+        return NameDecision(_DEFER, ONLY_THE_REGISTRY)
     if request := _next_request(situation):
         return request
     action = _action(situation)
     if not action.is_served:
-        return Verdict(action, REGISTRY_DECIDES)
+        return NameDecision(action, REGISTRY_DECIDES)
     refusal = _action(replace(situation, origin=Origin.ABSENT))
     if situation.policy is ResolvePolicy.LOGIN and not situation.has_grant:
-        return Need.GRANT if situation.has_grant is None else Verdict(refusal, UNKNOWN_LOGIN)
+        return Need.GRANT if situation.has_grant is None else NameDecision(refusal, UNKNOWN_LOGIN)
     if not situation.has_manifest:
-        missing = Verdict(refusal, "no node could supply the manifest")
+        missing = NameDecision(refusal, "no node could supply the manifest")
         return Need.MANIFEST if situation.has_manifest is None else missing
-    # A proof is the most expensive input, so it comes last, and only if the verdict turns on it.
+    # A proof is the most expensive input, so it comes last, and only if the decision turns on it.
     if situation.is_proved is None and _action(replace(situation, is_proved=False)) is not action:
         return Need.PROOF
-    return Verdict(action, _REASONS[action])
+    return NameDecision(action, _REASONS[action])
 
 
 def _next_request(situation: Situation) -> Need | None:

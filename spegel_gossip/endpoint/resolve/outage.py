@@ -1,7 +1,7 @@
 """Keeps this node's evidence about one registry. docs/internals/resolving.md explains the three rules.
 
 1. Evidence belongs to the `Place` at which it was seen.
-2. Only an unbroken `Run` of failures is an outage.
+2. Only an unbroken `FailureRun` of failures is an outage.
 3. A response is a success, however slow, and counts when it arrives.
 
 The two errors are not equal. A false outage serves a stale tag or skips a login, while a missed outage costs
@@ -58,7 +58,7 @@ class Place(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Run:
+class FailureRun:
     """The failures at one place since its last response. All pulls share it."""
 
     place: Place
@@ -136,7 +136,7 @@ class Evidence:
     """Where a method takes `began_at`, that is when the probe began. Older evidence never replaces newer."""
 
     def __init__(self) -> None:
-        self._runs: BoundedTable[Place, Run] = BoundedTable(MAX_PLACES)
+        self._runs: BoundedTable[Place, FailureRun] = BoundedTable(MAX_PLACES)
         self._responded_at: BoundedTable[Place, float] = BoundedTable(MAX_PLACES)
 
         self._failure: _Failure | None = None
@@ -157,10 +157,10 @@ class Evidence:
         """Return whether probes alone may prove an outage, where containerd cannot make a test pull."""
         return not self.are_probes_blocked or now - self._blocked_at >= MEMORY
 
-    def runs(self, now: float) -> list[Run]:
+    def runs(self, now: float) -> list[FailureRun]:
         return [run for run in self._runs.values() if now - run.active_at < MEMORY]
 
-    def runs_at(self, failure: ProbeResult, repository: str) -> list[Run]:
+    def runs_at(self, failure: ProbeResult, repository: str) -> list[FailureRun]:
         """Return the runs of the host and of the repository, at the step at which one host has failed."""
         places = {Place.of(failure, scope): None for scope in (HOST, repository)}
         return [run for place in places if (run := self._runs.get(place))]
@@ -192,12 +192,12 @@ class Evidence:
                 if run := self._runs.get(place):
                     self.end(run)
 
-    def open(self, failure: ProbeResult, repository: str, began_at: float, now: float) -> Run | None:
+    def open(self, failure: ProbeResult, repository: str, began_at: float, now: float) -> FailureRun | None:
         """Return the run to which one host's failure belongs, or None if a response has come since."""
         place = Place.of(failure, repository)
         if self._responded_at.get(place, -math.inf) > began_at:
             return None
-        run = self._runs[place] = self._runs.get(place) or Run(place, failure, began_at, now)
+        run = self._runs[place] = self._runs.get(place) or FailureRun(place, failure, began_at, now)
         run.touch(now)
         if not failure.is_pending:
             run.failure = failure
@@ -219,19 +219,19 @@ class Evidence:
         if self._blocked_step is not None and result.step > self._blocked_step:
             self._blocked_step = None
 
-    def end(self, run: Run) -> None:
+    def end(self, run: FailureRun) -> None:
         run.is_broken = True
         if self._runs.get(run.place) is run:
             del self._runs[run.place]
 
     # -- containerd -----------------------------------------------------------------------------
 
-    def tested(self, run: Run, opinion: Opinion, repository: str, now: float) -> None:
+    def tested(self, run: FailureRun, opinion: Opinion, repository: str, now: float) -> None:
         run.opinion, run.tested_repository, run.tested_at = opinion, repository, now
         if opinion is Opinion.GOT_FURTHER and not run.place.step.depends_on_login:
             self._blocked_step, self._blocked_at = run.place.step, now
 
-    def proved(self, run: Run, now: float) -> None:
+    def proved(self, run: FailureRun, now: float) -> None:
         """Record that a pull relies on a run. containerd fails too, so probes are not at fault."""
         run.was_proved, self._proved_at, self._blocked_step = True, now, None
 

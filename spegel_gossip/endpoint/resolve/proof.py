@@ -10,7 +10,7 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.endpoint.resolve.outage import HOST, IDLE_TIMEOUT, RUN_LENGTH, TEST_INTERVAL, Run
+from spegel_gossip.endpoint.resolve.outage import HOST, IDLE_TIMEOUT, RUN_LENGTH, TEST_INTERVAL, FailureRun
 from spegel_gossip.endpoint.resolve.probe import Depth, Opinion, ProbeResult, SecondOpinion, Step
 from spegel_gossip.endpoint.resolve.probe_runner import ProbeRun, ProbeRunner
 from spegel_gossip.oci.reference import Reference
@@ -31,7 +31,7 @@ class OutageProver:
     def __init__(self, probes: ProbeRunner, second_opinion: SecondOpinion | None) -> None:
         self._probes = probes
         self._second_opinion = second_opinion
-        self._proofs: set[Run] = set()
+        self._proofs: set[FailureRun] = set()
         """The runs that a background task is proving or watching."""
 
     async def prove(self, probe: ProbeRun, failure: ProbeResult) -> bool:
@@ -50,7 +50,7 @@ class OutageProver:
         """Try the whole host first, because that proof serves all its repositories."""
         evidence = self._probes.registry(probe.name.registry).evidence
 
-        def open_run(repository: str) -> Run | None:
+        def open_run(repository: str) -> FailureRun | None:
             return evidence.open(failure, repository, probe.started_at, trio.current_time())
 
         if (own := open_run(probe.name.repository)) is None:
@@ -64,7 +64,7 @@ class OutageProver:
             own.is_confined = True
         return await self._await_proof(own, probe)
 
-    async def _await_proof(self, run: Run, probe: ProbeRun) -> bool:
+    async def _await_proof(self, run: FailureRun, probe: ProbeRun) -> bool:
         name, has_tried = probe.name, False
         registry = self._probes.registry(name.registry)
         while (own := probe.failure_at(run.place)) and not run.is_broken:
@@ -86,7 +86,7 @@ class OutageProver:
             await registry.changed.wait()
         return False
 
-    async def _run_proof(self, run: Run, name: Reference, failure: ProbeResult) -> None:
+    async def _run_proof(self, run: FailureRun, name: Reference, failure: ProbeResult) -> None:
         registry, is_long_enough = self._probes.registry(name.registry), trio.Event()
 
         async def lengthen() -> None:
@@ -120,7 +120,7 @@ class OutageProver:
             self._proofs.remove(run)
             registry.notify()
 
-    async def _confirm(self, run: Run, name: Reference, failure: ProbeResult) -> bool:
+    async def _confirm(self, run: FailureRun, name: Reference, failure: ProbeResult) -> bool:
         """Run the tests that are due, and return whether containerd fails too."""
         opinions: list[Opinion] = []
 
@@ -144,7 +144,7 @@ class OutageProver:
             self._probes.start(name, Depth.RESOLVE, may_join=False)
         return opinion.is_failure
 
-    async def _watch(self, run: Run, name: Reference, failure: ProbeResult) -> None:
+    async def _watch(self, run: FailureRun, name: Reference, failure: ProbeResult) -> None:
         """Keep a proof fresh whose tests take so long that no pull should wait for the next one."""
         due_at = 0.0
         while run.is_like_probes and trio.current_time() - run.needed_at < IDLE_TIMEOUT:
@@ -159,12 +159,12 @@ class OutageProver:
                 self._probes.registry(name.registry).evidence.end(run)
                 return
 
-    def _record(self, run: Run, name: Reference, opinion: Opinion) -> None:
+    def _record(self, run: FailureRun, name: Reference, opinion: Opinion) -> None:
         registry = self._probes.registry(name.registry)
         registry.evidence.tested(run, opinion, name.repository, trio.current_time())
         registry.notify()
 
-    async def _ask(self, run: Run, name: Reference, failure: ProbeResult) -> Opinion:
+    async def _ask(self, run: FailureRun, name: Reference, failure: ProbeResult) -> Opinion:
         """Have containerd make a test pull. If it cannot, send a probe, unless those may be blocked."""
         if self._second_opinion and (opinion := await self._second_opinion(name, failure)):
             return opinion
@@ -189,11 +189,11 @@ async def _hedge(request: Callable[[], Awaitable[None]], count: int, spacing: fl
             await trio.lowlevel.checkpoint()  # A response has cancelled the rest by now.
 
 
-def _depth_of(run: Run) -> Depth:
+def _depth_of(run: FailureRun) -> Depth:
     if run.place.repository != HOST:
         return Depth.RESOLVE
     return Depth.TOKEN if run.place.step is Step.TOKEN else Depth.PING
 
 
-def _describe(run: Run, name: Reference) -> dict[str, str]:
+def _describe(run: FailureRun, name: Reference) -> dict[str, str]:
     return {"registry": name.registry} | ({"repository": name.repository} if run.place.repository else {})

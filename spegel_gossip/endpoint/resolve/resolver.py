@@ -20,10 +20,10 @@ from spegel_gossip.endpoint.resolve.decision import (
     REGISTRY_DECIDES,
     UNKNOWN_LOGIN,
     Action,
+    NameDecision,
     Origin,
     RegistryState,
     Situation,
-    Verdict,
     covers_outages,
     decide,
     effective_policy,
@@ -82,7 +82,7 @@ _NOT_ASSESSED: Final = Situation(policy=ResolvePolicy.REGISTRY, origin=Origin.AB
 class Preview:
     candidate: Candidate | None
     situation: Situation
-    verdict: Verdict
+    decision: NameDecision
 
     was_refused: bool
     """Whether the policy `login` has kept the image from the latest pull."""
@@ -172,7 +172,7 @@ class Resolver:
         is_held = covers_outages(policy) and _is_pulled(name, next(iter(known), None))
         if is_held:
             self.upstreams.note_pulled_image(name, is_local=False)
-        situation, verdict, manifest = await self._assess(
+        situation, decision, manifest = await self._assess(
             name,
             candidate,
             replace(self._situation(name, candidate, failed), may_hang=may_hang),
@@ -180,16 +180,16 @@ class Resolver:
             login=login,
             began_at=began_at,
         )
-        if candidate and manifest and verdict.action.is_served:
-            await self._begin_cluster_pull(name, candidate, manifest, verdict.action)
-            self._report(name, candidate.digest, verdict.action, situation.detail)
-            return manifest, why or verdict.why
+        if candidate and manifest and decision.action.is_served:
+            await self._begin_cluster_pull(name, candidate, manifest, decision.action)
+            self._report(name, candidate.digest, decision.action, situation.detail)
+            return manifest, why or decision.why
         if situation.has_grant is False:
             log.warning("not resolved without the registry", image=str(name), reason=UNKNOWN_LOGIN)
         self._defer(name, known, situation, is_held=is_held, login=login)
-        if verdict.action is Action.REPORT_OUTAGE:
+        if decision.action is Action.REPORT_OUTAGE:
             raise RegistryDownError(_describe(name.registry, situation, is_held=is_held))
-        why = why if why and candidate is None else verdict.why
+        why = why if why and candidate is None else decision.why
         raise DeferredToRegistryError(why, None if candidate is None else candidate.digest)
 
     async def _choose(
@@ -230,7 +230,7 @@ class Resolver:
         *,
         login: str | None,
         began_at: float,
-    ) -> tuple[Situation, Verdict, VerifiedManifest | None]:
+    ) -> tuple[Situation, NameDecision, VerifiedManifest | None]:
         manifest: VerifiedManifest | None = None
 
         async def has_grant() -> bool:
@@ -242,10 +242,10 @@ class Resolver:
                 manifest = None if candidate is None else await load(candidate.digest)
             return manifest is not None
 
-        situation, verdict = await self.upstreams.assess(
+        situation, decision = await self.upstreams.assess(
             name, situation, began_at=began_at, has_grant=has_grant, has_manifest=has_manifest
         )
-        return situation, verdict, manifest
+        return situation, decision, manifest
 
     async def _look_up(self, name: Reference) -> tuple[list[Candidate], bool]:
         """Return the images that a name could mean, and whether the cluster may serve them under it."""
@@ -330,12 +330,12 @@ class Resolver:
             situation = replace(self._situation(name, candidate, None), failed_ago=0.0)
             if not probe.outcome.is_failure:
                 situation = replace(situation, probe=probe, is_public=True)
-            situation, verdict, served = await self._assess(
+            situation, decision, served = await self._assess(
                 name, candidate, situation, load_in_scope, login=None, began_at=began_at
             )
-            if served and verdict.action.is_served:
-                self._report(name, candidate.digest, verdict.action, situation.detail)
-                return served, verdict.why
+            if served and decision.action.is_served:
+                self._report(name, candidate.digest, decision.action, situation.detail)
+                return served, decision.why
         raise DeferredToRegistryError(f"{name} is not known to be public ({probe.detail})")
 
     async def _require_unsigned(self, name: Reference, manifest: VerifiedManifest) -> None:
@@ -368,10 +368,10 @@ class Resolver:
         if chosen and policy is ResolvePolicy.LOGIN:
             has_grant = not was_refused and await self.grants.has_any(pinned(name, chosen.digest))
             situation = replace(situation, has_grant=has_grant)
-        verdict = decide(situation)
-        assert isinstance(verdict, Verdict)  # noqa: S101 - every input has been assumed
-        verdict = replace(verdict, why=why or verdict.why)
-        return Preview(chosen or next(iter(known), None), situation, verdict, was_refused)
+        decision = decide(situation)
+        assert isinstance(decision, NameDecision)  # noqa: S101 - every input has been assumed
+        decision = replace(decision, why=why or decision.why)
+        return Preview(chosen or next(iter(known), None), situation, decision, was_refused)
 
     async def _begin_cluster_pull(
         self, name: Reference, candidate: Candidate, manifest: VerifiedManifest, action: Action

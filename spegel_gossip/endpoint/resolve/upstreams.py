@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.decision import Need, Origin, Situation, Verdict, decide
+from spegel_gossip.endpoint.resolve.decision import NameDecision, Need, Origin, Situation, decide
 from spegel_gossip.endpoint.resolve.probe import (
     CHECK_PATIENCE,
     NO_RESULT,
@@ -98,8 +98,8 @@ class Upstreams:
         began_at: float,
         has_grant: Lookup,
         has_manifest: Lookup,
-    ) -> tuple[Situation, Verdict]:
-        """Gather inputs until there is a verdict. `began_at` is when the client sent its request."""
+    ) -> tuple[Situation, NameDecision]:
+        """Gather inputs until there is a decision. `began_at` is when the client sent its request."""
         deadline = (
             trio.current_time() + BRIEF_WAIT if situation.origin is Origin.ABSENT else began_at + PULL_WAIT
         )
