@@ -116,6 +116,10 @@ class SwarmNode:
     def is_idle(self) -> bool:
         return not (self.pulls.active or self.owner.rollouts or self._committing or self.leases())
 
+    def can_rest(self, now: float) -> bool:
+        """Return whether a tick would only forget old state and repeat reports, as during unpacking."""
+        return not (self.fetches or self._committing or self.leases()) and self.pulls.are_quiet(now)
+
     def leases(self) -> list[Lease]:
         return [lease for lease in self.slots.leases.values() if lease.is_active]
 
@@ -500,7 +504,7 @@ class SwarmNode:
             if fetch.window is None:
                 on_run = self.pulls.bandwidth.run_timed
                 fetch.window = Window(
-                    Layout(fetch.size), fetch.offset, self._run_bytes, on_run, self._distance
+                    Layout(fetch.size), fetch.offset, self._run_bytes, on_run, self._distance, self.contention
                 )
                 self._move_window(fetch)
                 if (supply := self.supplies.get(fetch.digest)) and supply.layout.size == fetch.size:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.util.bounded import BoundedTable
 
 STEP_BYTES: Final = 1 << 20
@@ -33,7 +34,10 @@ MEMORY_BUDGET: Final = 32 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""
 
 RUN_SECONDS: Final = 0.1
-"""The time that a run of several pieces should take. Each run costs a round trip and a wake-up."""
+"""The time that a run of several pieces should take. Each run costs a round trip and a wake-up.
+
+A node that waits for a CPU stretches it. Shorter runs would cost it more CPU time, and so slow it further.
+"""
 
 ROUND_TRIPS_PER_RUN: Final = 4
 """A run on a long link takes this many round trips instead, so that the link idles for only one of them."""
@@ -189,6 +193,7 @@ class Window:
         run_bytes: dict[str, int] | None = None,
         on_run: Callable[[str, int, float, float], None] = lambda *_: None,
         distance: Callable[[str], float] = lambda _source: 0.0,
+        contention: Contention | None = None,
     ) -> None:
         """A node's windows share `run_bytes`, the size of each source's runs, so that links start warm.
 
@@ -196,6 +201,7 @@ class Window:
         """
         self.layout, self._run_bytes = layout, {} if run_bytes is None else run_bytes
         self._on_run, self._distance = on_run, distance
+        self._contention = contention or Contention()
         self.links: dict[str, Link] = {}
         self.pieces: dict[int, bytes] = {}
         self.have = 0
@@ -272,10 +278,14 @@ class Window:
         if offer.sent.length:
             seconds = max(now - link.asked_at, 1e-6)
             self._on_run(link.source, self.layout.length_of(*offer.sent), seconds, now)
-            target = max(RUN_SECONDS, ROUND_TRIPS_PER_RUN * self._distance(link.source))
+            target = max(self._run_seconds, ROUND_TRIPS_PER_RUN * self._distance(link.source))
             fitting = int(offer.sent.length * target / seconds)
             link.longest = self._limited(min(fitting, 2 * link.longest))
             self._run_bytes[link.source] = min(fitting, link.longest) * self.layout.piece_size
+
+    @property
+    def _run_seconds(self) -> float:
+        return RUN_SECONDS * self._contention.multiplier
 
     def _limited(self, length: int) -> int:
         return max(1, min(length, self._longest_run, self.layout.count - 1))
@@ -293,8 +303,9 @@ class Window:
         wanted, end = self._span(self._next) & ~self.have, self._first + self._length
         if end < self.layout.count:  # a full window must open by whole runs, or they would shrink to a piece
             wanted &= (1 << end - end % self._longest_run) - 1
+        overdue = OVERDUE_FACTOR * self._usual_time
         for link in self.links.values():
-            if now - link.asked_at < max(OVERDUE_FACTOR * self._usual_time, RUN_SECONDS * (link.longest > 1)):
+            if now - link.asked_at < max(overdue, self._run_seconds * (link.longest > 1)):
                 wanted &= ~link.taking.pieces
         return wanted
 

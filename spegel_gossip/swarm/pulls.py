@@ -28,6 +28,9 @@ from spegel_gossip.swarm.turns import PullTurns
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
+QUIET_AFTER: Final = 1.0
+"""Seconds without a download after which a pull is probably unpacking, and not between two requests."""
+
 STARVED_INTERVAL: Final = 2 * TICK_INTERVAL
 """The average seconds between ticks above which the mirror counts as short of CPU."""
 
@@ -215,6 +218,16 @@ class Pulls:
                 # Behind a lease holder, a trial may only compete with it for one uplink.
                 is_timed = not pull.wanted.holders and pull.wanted.remaining >= STEP_BYTES
                 self.checks.append(BlobProbe(pull, pull.wanted.digest, is_timed))
+
+    def are_quiet(self, now: float) -> bool:
+        """Return whether no pull has downloaded lately, has news to report, or is being delayed."""
+        return not self.is_starved and all(
+            now >= entry.active_at + QUIET_AFTER and not entry.has_news for entry in self.active.values()
+        )
+
+    def rested(self, now: float) -> None:
+        """Record that the driver has left out ticks on purpose, so that their time does not count as lag."""
+        self._ticked_at = now
 
     def tick(self, now: float, leases: list[Lease]) -> None:
         """Advance each pull. `leases` are this node's unfinished ones."""

@@ -85,6 +85,7 @@ class Swarm:
         self._readers: dict[Fetch, Reader] = {}
         self._nursery: trio.Nursery | None = None
         self._wakeup = trio.lowlevel.ParkingLot()
+        self._is_resting = False
         self._exported: Counter[tuple[object, str]] = Counter()
         self._exported_at = -math.inf
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
@@ -105,8 +106,20 @@ class Swarm:
                     self.engine.contention.update(None, trio.current_time())
                     await self._wakeup.park()
                     self.engine.contention.update(self._cpu_delay(), trio.current_time())
-                await trio.sleep(messages.TICK_INTERVAL)
+                if not await self._rest():
+                    await trio.sleep(messages.TICK_INTERVAL)
                 self._tick(trio.current_time())
+
+    async def _rest(self) -> bool:
+        """Sleep for a report interval if no bytes move. Return False if they do, or begin to."""
+        if self.uploads.by_blob or not self.engine.can_rest(trio.current_time()):
+            return False
+        self._is_resting = True
+        with trio.move_on_after(messages.REPORT_INTERVAL) as undisturbed:
+            await self._wakeup.park()
+        self._is_resting = False
+        self.engine.pulls.rested(trio.current_time())
+        return undisturbed.cancelled_caught
 
     def start_soon(self, work: Callable[[T], Awaitable[None]], argument: T) -> None:
         if self._nursery is not None:
@@ -201,7 +214,7 @@ class Swarm:
             self.start_soon(self._search, engine.region.searches.pop(0))
         while engine.pulls.checks:
             self.start_soon(self._check_registry, engine.pulls.checks.pop())
-        if not engine.is_idle:
+        if not (engine.is_idle or (self._is_resting and engine.can_rest(trio.current_time()))):
             self._wakeup.unpark()
 
     def _tick(self, now: float) -> None:

@@ -3,6 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.mesh import SOURCES, Mesh
 from spegel_gossip.swarm.pieces import (
     MEMORY_BUDGET,
@@ -177,3 +178,15 @@ def test_a_link_starts_with_the_runs_that_its_source_managed_for_the_last_blob(p
             now += piece_seconds * want.take.length
             lengths.append(deliver(window, link, now, suggested=Run(0, WINDOW)))
     assert (lengths[0], lengths[-1]) == (1, expected)
+
+
+@pytest.mark.parametrize(("multiplier", "longest"), [(1.0, 1), (8.0, 4)])
+def test_a_reader_that_waits_for_a_cpu_does_not_shorten_its_runs(multiplier, longest):
+    contention, link = Contention(), Link("source", taking=Run(0, 2), longest=2, asked_at=0.0)
+    contention.multiplier = multiplier
+    window = Window(LAYOUT, 0, contention=contention)
+    window.move(offset=0, stored=0, share=MEMORY_BUDGET)
+
+    window.receive(link, Offer(Run(0, 2), NONE, EVERYTHING), 0.3)
+
+    assert link.longest == longest
