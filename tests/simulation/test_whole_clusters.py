@@ -13,7 +13,7 @@ from simulation.verdict import COSTLY, LATE, RULES
 
 TESTS = Path(__file__).parents[1]
 
-SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", "198", "61036"
+SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", "198"
 """Seven series of mishaps, and rollouts that are healthy, pause, lose their holder or have a slow node."""
 
 

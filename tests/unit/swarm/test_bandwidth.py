@@ -1,3 +1,5 @@
+from types import SimpleNamespace
+
 import pytest
 
 from spegel_gossip.swarm.bandwidth import Bandwidth
@@ -28,3 +30,11 @@ def test_a_source_is_slow_only_beside_a_faster_one(origin, other, rate):
 
 def test_a_short_burst_says_nothing_about_a_link():
     assert timed(MIN_PIECE, a=[8] * 3).best(0) == 0
+
+
+@pytest.mark.parametrize(("origins", "link"), [(["slow"], 20), (["slow", "fast"], 20), (["fast"], None)])
+def test_one_slow_entry_point_leaves_the_link_unused(origins, link):
+    reading = [
+        SimpleNamespace(origins=[name], sources=[name], start=0, offset=1, started_at=0) for name in origins
+    ]
+    assert timed(slow=[1] * 3, fast=[20] * 3).unused_link(reading, 1) == link
