@@ -34,7 +34,7 @@ from spegel_gossip.swarm.estimate import PATIENCE
         ("small_layers_use_up_the_slack", 1),
         ("one_write_takes_over_20_seconds", 1),
         ("registry_owner_missed_the_measurements", 1),
-        ("dead_cache", 2),
+        ("dead_cache", 2.35),  # a trial, and its timed probe
         ("holder_is_cut_off", 1),
         ("unmeasured_and_nearly_done", 0),
         ("slow_holder_and_unmeasured_registry", 1),
