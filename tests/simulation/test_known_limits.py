@@ -17,7 +17,7 @@ UNMEASURED = "pulls leave for an unmeasured registry"
         ("starved_mirror_resumes_its_downloads", "own mirror starved"),
         ("tag_moves_before_the_retry_without_mirrors", "a retry without mirrors gets a newer image"),
         ("small_layers_in_different_orders", UNMEASURED),
-        ("first_readers_share_one_holder", UNMEASURED),
+        ("first_readers_share_one_holder", "finding out the registry's rate"),
         ("slow_node_leads_three_zones", "a fault costs each zone a copy"),
         ("failing_registry_falls_silent", None),
     ],
