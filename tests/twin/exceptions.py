@@ -118,6 +118,8 @@ def _wait_for_evidence(attempt, difference):
     is_held = attempt.situation.at_peer or attempt.situation.may_be_local
     has_no_quick_host = attempt.story.cache == "dead" and attempt.pull.faults
     is_in_doubt = attempt.lasting_faults or has_no_quick_host or attempt.are_probes_blocked or attempt.retry
+    # A pull that failed in an earlier phase makes this one a retry, which waits for each slow response.
+    is_in_doubt = is_in_doubt or (attempt.situation.ended_outage and attempt.pull.faults)
     is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + EVIDENCE + ALLOWANCE
     return difference.kind == "late" and is_held and is_in_doubt and is_bounded
 
