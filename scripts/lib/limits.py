@@ -23,17 +23,3 @@ ROWS = [
     ("recorded pulls", "ledger.pulls", "MAX_PULL_RECORDS", "`why` and the status page omit the oldest."),
     ("images listed by `images`", "diagnostics.cluster", "MAX_IMAGES", "The list is truncated, and says so."),
 ]
-
-# The page omits these. Their sentences belong in their constants' docstrings.
-UNLISTED = [
-    ("registries with an outage state", "endpoint.resolve", "MAX_REGISTRIES", "The least recent must prove its outage again."),
-    ("requested blobs", "endpoint.resolve", "MAX_TRACKED_BLOBS", "The oldest may be left to the registry, even in an outage."),
-    ("surveyed repositories", "endpoint.resolve", "MAX_SURVEYED", "The oldest may be probed again."),
-    ("blobs with a coordinated download", "swarm", "MAX_ROLLOUTS", "The least recent is forgotten."),
-    ("leases, sizes and failures of downloads", "swarm", "MAX_BLOBS", "The least recent is forgotten."),
-    ("turns at the registry for one repository", "swarm", "MAX_TURNS", "The oldest is forgotten."),
-    ("registries with a measured rate", "swarm", "MAX_REGISTRIES", "The least recent is measured again."),
-    ("peers with a measured rate", "swarm", "MAX_TIMED_SOURCES", "The least recent is measured again."),
-    ("pieces of one blob in memory", "swarm.pieces", "WINDOW", "The download waits for containerd."),
-    ("bytes of pieces in memory", "swarm", "MEMORY_BUDGET", "The windows shrink."),
-]

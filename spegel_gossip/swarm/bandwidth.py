@@ -26,6 +26,7 @@ MAX_RUNS: Final = 8
 """A source's usual rate is the median of its latest runs."""
 
 MAX_TIMED_SOURCES: Final = 256
+"""At the limit, the least recent peer is measured again."""
 
 
 @dataclass(slots=True)

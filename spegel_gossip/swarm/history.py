@@ -41,6 +41,7 @@ Slower downloads were held back by something else.
 """
 
 MAX_REGISTRIES: Final = 256
+"""At the limit, the least recent registry is measured again."""
 
 
 class Stopwatch:

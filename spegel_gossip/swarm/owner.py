@@ -28,7 +28,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_ROLLOUTS: Final = 4_096
-"""Maximum number of blobs whose downloads one owner coordinates. The least recently used is forgotten."""
+"""Blobs whose downloads one owner coordinates. At the limit, the least recently used is forgotten."""
 
 MAX_DEALT_HOLDERS: Final = 32
 """Maximum number of earlier holders per zone that are dealt as sources. It bounds the cost of a lone pull."""

@@ -28,7 +28,10 @@ MIN_PIECE: Final = 64 << 10
 MAX_PIECE: Final = 512 << 10
 
 WINDOW: Final = 64
-"""Maximum number of a blob's pieces that a reader keeps in memory: as many as a frame's mask has bits."""
+"""Maximum number of a blob's pieces that a reader keeps in memory: as many as a frame's mask has bits.
+
+At the limit, the download waits for containerd.
+"""
 
 MEMORY_BUDGET: Final = 32 << 20
 """Bytes of pieces that a node keeps in memory. Its downloads get equal shares."""

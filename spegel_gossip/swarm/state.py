@@ -16,7 +16,10 @@ from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
 from spegel_gossip.swarm.schedule import Rates
 
 MAX_BLOBS: Final = 1_024
-"""Capacity of each table by blob: a node's leases, its early ends, and the sizes in one pull."""
+"""Capacity of each table by blob: a node's leases, its early ends, and the sizes in one pull.
+
+At the limit, the least recent blob is forgotten, which can cost a copy.
+"""
 
 
 class Ending(Enum):

@@ -18,7 +18,7 @@ from spegel_gossip.swarm.schedule import CATCH_UP_INTERVAL
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_TURNS: Final = 128
-"""Maximum number of pulls with a turn that are remembered per repository."""
+"""Pulls with a turn that are remembered per repository. At the limit, the oldest is forgotten."""
 
 
 @dataclass(slots=True)

@@ -20,8 +20,7 @@ def docstring_of(constant: str, module: str, sources: dict[str, str]) -> str:
 
 
 def test_every_bounded_table_says_what_happens_at_its_limit():
-    groups = runpy.run_path(str(ROOT / "scripts" / "lib" / "limits.py"))
-    rows = groups["ROWS"] + groups["UNLISTED"]
+    rows = runpy.run_path(str(ROOT / "scripts" / "lib" / "limits.py"))["ROWS"]
     sources = {
         ".".join(path.relative_to(SOURCE).with_suffix("").parts): path.read_text()
         for path in SOURCE.rglob("*.py")

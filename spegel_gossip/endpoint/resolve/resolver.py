@@ -74,6 +74,7 @@ SCOPE_TIMEOUT: Final = 1.0
 """Seconds after which a manifest whose repository is still unknown is left to the registry."""
 
 MAX_TRACKED_BLOBS: Final = 4_096
+"""At the limit, the oldest requested blob may be left to the registry, even in an outage."""
 
 _NOT_ASSESSED: Final = Situation(policy=ResolvePolicy.REGISTRY, origin=Origin.ABSENT)
 

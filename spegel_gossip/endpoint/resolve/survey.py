@@ -21,6 +21,7 @@ SURVEY_RETRY_MS: Final = 600_000
 """The same after a survey whose probe did not complete."""
 
 MAX_SURVEYED: Final = 4_096
+"""At the limit, the oldest repository may be probed again."""
 
 
 class Surveyor:
