@@ -2,8 +2,8 @@
 
 A benchmark consists of named parts. Each part is saved as soon as it ends, with its release, machine and
 interpreter.
-A target is a limit that the code meets, and that guards against a regression. A missed one changes the exit
-status only with `--strict`, because the cause may be a slow machine.
+A target is a limit that guards against a regression. A missed one changes the exit status only with
+`--strict`, because the cause may be a slow machine. README.md must list each miss that is saved.
 """
 
 from __future__ import annotations

@@ -122,6 +122,20 @@ def cost(saved: Results) -> Rows:
 
 
 @table
+def savings(saved: Results) -> Rows:
+    yield "CPU time of", "relative to the previous release"
+    reader = "CPU seconds per GB of the median reader"
+    for title, benchmark, part, name in (
+        ("an idle mirror among 8", "idle", "8", "cpu_percent"),
+        ("an idle mirror among 1,000", "idle", "1000", "cpu_percent"),
+        ("a new image of twenty 3 MB layers", "cost", "cold-ours", reader),
+        ("a new image at 1 Gbit/s", "gigabit", "ours", "cold, CPU seconds per GB"),
+        ("an image that one node holds, at 1 Gbit/s", "gigabit", "ours", "held, CPU seconds per GB"),
+    ):
+        yield title, spread(saved.values(benchmark, part, f"{name}, relative to before"))
+
+
+@table
 def warm(saved: Results) -> Rows:
     yield "seconds", *COLUMNS
     for name, title in {
@@ -150,14 +164,18 @@ def updates(saved: Results) -> Rows:
 @table
 def busy(saved: Results) -> Rows:
     yield "the image, and the mirror's CPU request", "copies", "time relative to no mirror"
+    names = "copies", "time relative to no mirror", "idle nodes, time relative to no mirror"
     for part, title in {
         "programs_100m": "80 MB of programs, with the chart's 100m",
         "small_files_100m": "27 MB of small files, with 100m",
+        "random_bytes_100m": "80 MB of random bytes, with 100m",
         "programs_500m": "80 MB of programs, with 500m",
         "programs_1000m": "the same, with a whole core",
     }.items():
-        names = "copies", "time relative to no mirror"
-        yield title, *(spread(saved.values("busy", f"{part}-ours", name)) for name in names)
+        yield title, *(spread(saved.values("busy", f"{part}-ours", name)) for name in names[:2])
+    copies, busy_nodes, idle_nodes = (spread(saved.values("busy", "half_busy-ours", one)) for one in names)
+    yield "80 MB of programs with 100m, and only two nodes are busy", copies, busy_nodes
+    yield "the two idle nodes among them", "", idle_nodes
     copies = spread(saved.values("busy", "first_herd-ours", "copies"))
     yield "no busy pods, but eight new mirrors pull 100 MB on the same cores", copies, ""
 
@@ -184,7 +202,7 @@ def uneven(saved: Results) -> Rows:
         ("slow_link_first", "the same, and it starts first", ""),
         ("small_image_first", "the same, with an image of 28 MB", ""),
         ("large_layers_first", "the same, with four nodes and three layers of 20 MB", ""),
-        ("large_layers_first", "their next image, when the slow node is known", "next image, "),
+        ("large_layers_first", "their next image", "next image, "),
         ("slow_holder", "one node reads from a holder that uploads at 20 Mbit/s", ""),
     ):
         prefixes = {one: prefix * (one == "ours") for one in CONTESTANTS}
@@ -227,6 +245,8 @@ def patience(saved: Results) -> Rows:
         "registry_recovers": "the holder sends at a quarter of the link, after a slow spell of the registry",
         "late_responses": "each request takes 3 s longer, and six nodes pull 3 MB",
         "unmeasured": "a held image, and the registry is not measured",
+        "thin_uplink": "three nodes share 2 Mbit/s to a registry that is not measured",
+        "shared_uplink": "three nodes share 20 Mbit/s with another pull",
     }.items():
         copies, seconds = (saved.median("patience", part, f"{one}, ours") for one in ("copies", "seconds"))
         yield title, f"{copies:.2f}", f"{seconds:.0f}"

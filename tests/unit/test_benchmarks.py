@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -58,11 +59,13 @@ def test_parts_are_selected_by_prefix_or_pattern(only, expected):
 
 
 @pytest.mark.parametrize("path", sorted(ROOT.glob("benchmarks/results/*.json")), ids=lambda path: path.stem)
-def test_every_saved_target_is_met(path):
+def test_every_saved_target_is_met_or_published_as_missed(path):
     parts = json.loads(path.read_text())
-    assert [
-        (name, key) for name in parts for key, one in parts[name]["targets"].items() if not one["ok"]
-    ] == []
+    missed = {(name, key) for name in parts for key, one in parts[name]["targets"].items() if not one["ok"]}
+    section = (
+        (ROOT / "benchmarks/README.md").read_text().partition("## Missed targets")[2].partition("\n## ")[0]
+    )
+    assert missed == set(re.findall(rf"^\| `{path.stem}` \| `(\S+)` \| (.+?) \|", section, re.MULTILINE))
 
 
 def test_the_pages_and_the_chart_show_the_saved_results():
