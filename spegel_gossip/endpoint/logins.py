@@ -2,6 +2,9 @@
 
 The mirror challenges, and is its own token service. A Basic challenge would fail a pull that has no login.
 It accepts every login, because only the registry can judge one, and keeps nothing but hashes.
+
+A hash's salt is the registry's name, so all pods with one secret share one slow hash, and grants survive a
+new cluster key.
 """
 
 from __future__ import annotations

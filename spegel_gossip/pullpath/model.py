@@ -1,7 +1,14 @@
 """The model of the node's pull path, which the writer of hosts.toml, the prober and `doctor` share.
 
 A pod or a systemd unit sees less of a node than containerd does. What it cannot see is unknown, not absent:
-docs/internals/resolving.md#the-nodes-pull-path lists each part's source and its safe side.
+
+| part | source | if unknown |
+|---|---|---|
+| directories | containerd's API, then its files | No folder is created that could hide a later directory. |
+| hosts | the hosts.toml or `registry.mirrors` that lists the mirror | There is no outage cover. |
+| proxy, resolver | containerd's process | A test pull can overrule a failed probe. |
+| trust | hosts.toml, the CA bundle | A certificate error is no outage. |
+| store | containerd's API, and an empty test download | Blobs are read through the socket. |
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 A pod has a copy of the node's /etc/hosts from the time of its start, and neither a pod nor a unit can see
 containerd's proxy. So a probe can fail although containerd would get through. There is an outage only if a
 test pull fails too, at each host at which the probe has failed.
+
+A test pull can miss that a host has moved in these cases:
+
+- The old address still runs the registry, and fails only for the images that it has.
+- The registry has a CA in hosts.toml, and the old address of its token service responds with an error.
+- The old address fails slowly, and the new one takes longer than `TEST_TIMEOUT` too.
+- The new address fails twice in a row. Within 60 s of an outage, once is enough if it fails as it did then.
+- Both addresses respond with server errors, although the new one does so only for one repository.
+- containerd does not report the status of the `GET`, the registry needs no login, and its cache serves a web
+  page.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Has containerd pull a random digest, to see what it gets from a host at which a probe has failed.
 
-No registry has that digest, so the pull fails and stores nothing. Its requests come to the mirror first,
-which chooses their route.
+No registry has that digest, so the pull fails and stores nothing. A tag would not do, because containerd
+would store a web page as an image under it.
+
+containerd normally tries every host and reports one error, so a cache's error could pass for the registry's.
+The pull's requests come to the mirror first, which therefore chooses their `Route`.
 """
 
 from __future__ import annotations

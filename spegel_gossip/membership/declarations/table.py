@@ -55,7 +55,10 @@ class Topic(NamedTuple):
 PAUSE: Final = Topic("pause")
 OUTAGE: Final = "outage"
 REPOSITORY_OUTAGE: Final = "repository-outage"
-"""A kind of its own, which releases before 0.9 pass on unchanged and do not act on."""
+"""A kind of its own, which releases before 0.9 pass on unchanged and do not act on.
+
+They would drop an unknown field, and so spread an outage of the whole registry.
+"""
 
 OUTAGE_KINDS: Final = frozenset({OUTAGE, REPOSITORY_OUTAGE})
 PURGE: Final = "purge"
@@ -163,7 +166,8 @@ class DeclarationTable:
     def receive(self, declarations: TableSnapshot, now: float) -> list[Declaration]:
         """Like `merge`, but end each outage whose end this table may have evicted.
 
-        That is an unknown outage which is older than all the ended ones of a full table.
+        That is an unknown outage which is older than all the ended ones of a full table. A wrong guess costs
+        cover, while a revived outage would skip logins.
         """
         known = [self._aged(topic, now) for topic in self._entries if topic.kind != PURGE]
         ended = [one.version for one in known if one.topic.kind in OUTAGE_KINDS and not one.is_in_effect]
