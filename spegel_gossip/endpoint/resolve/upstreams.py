@@ -87,7 +87,7 @@ class Upstreams:
         runs = [
             run for host in failure.failures if known for run in known.evidence.runs_at(host, name.repository)
         ]
-        is_proved = not any(run.is_unconfirmed for run in runs)
+        is_proved = not (situation.are_probes_blocked or any(run.is_unconfirmed for run in runs))
         return replace(situation, probe=failure, has_manifest=True, is_proved=is_proved)
 
     async def assess(
