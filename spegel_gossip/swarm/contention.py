@@ -10,6 +10,7 @@ A CPU limit holds back only the mirror, while containerd runs freely. The time t
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 MAX_MULTIPLIER: Final = 8.0
@@ -49,3 +50,12 @@ class Contention:
         self._elapsed, self._lost = decay * self._elapsed + now - at, decay * self._lost + lost
         share = max(0.0, self._lost / self._elapsed) if self._elapsed else 0.0
         self.multiplier = 1 / max(1 - share, 1 / MAX_MULTIPLIER)
+
+
+def combined(own: float, lease_holders: Iterable[float]) -> float:
+    """Return the multiplier of a reader's deadline.
+
+    Bytes move only while neither end waits for a CPU, so the multipliers compound. A lease holder's counts
+    only up to the reader's own, because a reader that is less busy would do better at the registry.
+    """
+    return min(MAX_MULTIPLIER, own * min(own, max([1.0, *lease_holders])))

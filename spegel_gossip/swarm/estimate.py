@@ -10,6 +10,7 @@ import math
 from typing import Final, NamedTuple
 
 from spegel_gossip.swarm.bandwidth import SLOW_RATIO, Bandwidth
+from spegel_gossip.swarm.contention import combined
 from spegel_gossip.swarm.history import LAP_SECONDS, History
 from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule
 from spegel_gossip.swarm.state import Lease
@@ -89,7 +90,7 @@ class Estimate:
             self.rates(now),
             requests=max(1, min(workload.slots, len(reading) + len(node.leases))),
             in_transit=sum(fetch.in_transit for fetch in reading),
-            multiplier=node.multiplier,
+            multiplier=combined(node.multiplier, (fetch.origin_multiplier for fetch in reading)),
         )
 
     def is_measured(self, now: float) -> bool:

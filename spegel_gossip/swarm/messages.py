@@ -94,6 +94,9 @@ class Report(WireStruct, frozen=True, tag=40):
     is_impatient: bool = False
     """Whether the reader's pull has been slow, so that it also wants holders at farther sites."""
 
+    multiplier_percent: Unsigned = 100
+    """A lease holder's multiplier. See `contention`."""
+
 
 class Verdict(IntEnum):
     READ = 0
@@ -129,6 +132,9 @@ class Deal(WireStruct, frozen=True, tag=41):
 
     pause_ms: Unsigned = 0
     """How long the reader should send no routine report. See `pacing`."""
+
+    multiplier_percent: Unsigned = 100
+    """That of the entry point, if it is a lease holder."""
 
 
 Rate = Annotated[int, Meta(ge=1)]

@@ -425,6 +425,7 @@ class SwarmNode:
             reach_ms=math.ceil(fetch.reach * 1000) if fetch.reach < math.inf else 0,
             holders=tuple(map(name_hash, fetch.found or ())),
             is_impatient=fetch.is_impatient,
+            multiplier_percent=100 if lease is None else round(100 * self.contention.multiplier),
         )
         # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
         # A second lease for a small layer costs less than these reports. Manifests count against quotas.
@@ -454,6 +455,7 @@ class SwarmNode:
                 "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
             ] += 1
         fetch.has_deal, fetch.is_queued = True, deal.is_queued
+        fetch.origin_multiplier = deal.multiplier_percent / 100
         pull, sources = self.pulls.of(fetch), self._names(deal.sources)
         untried = (name for name in sources if name not in fetch.failed and name not in fetch.forgiven)
         unusable = {name: Failure.BROKEN for name in untried if not self._can_reach(name)}

@@ -343,7 +343,12 @@ class Owner:
                 node, reader
             )
 
-        deal = Deal(reader.report.id, Verdict.READ, origins=self._origins(rollout, reader, upstream.zone))
+        deal = Deal(
+            reader.report.id,
+            Verdict.READ,
+            origins=self._origins(rollout, reader, upstream.zone),
+            multiplier_percent=upstream.report.multiplier_percent,
+        )
         if upstream.report.is_queued:
             return replace(deal, is_queued=True)  # links would carry nothing yet
         names = self._own_copy(rollout, reader, upstream.zone)

@@ -80,6 +80,9 @@ class Fetch:
     origins: tuple[str, ...] = ()
     """The entry points behind the sources, if the owner has named them."""
 
+    origin_multiplier: float = 1.0
+    """How busy the lease holder is. See `contention`."""
+
     is_queued: bool = False
     wants_pieces: bool = False
     is_impatient: bool = False

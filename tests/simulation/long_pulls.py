@@ -243,6 +243,12 @@ unpacking_shares_busy_cpus = measured(
     *herd(BUSY, range(3)),
 )
 THIRTY = Image("registry.test/thirty:v1", layers("thirty", 30 * MB))
+busy_lease_holder_leaves_its_readers_little_to_do = measured(
+    [Node(down=100, ingest=66)] * 3,
+    THIRTY,
+    *(NodeFault(4, node, "cpu busy", time_slice=0.01) for node in range(3)),
+    *herd(THIRTY, range(3)),
+)
 slow_node_leads_the_first_herd = Scenario(
     (Node(down=20), *[Node(down=200)] * 2), (THIRTY,), (*herd(THIRTY, [0], 0), *herd(THIRTY, [1, 2], 0.25))
 )

@@ -51,6 +51,7 @@ from spegel_gossip.swarm.estimate import PATIENCE
         ("config_wins_a_trial", 0),
         ("first_herd", 1.05),
         ("unpacking_shares_busy_cpus", 1),
+        ("busy_lease_holder_leaves_its_readers_little_to_do", 1),
         ("slow_node_leads_the_first_herd", 2),
         ("slow_registry_in_the_first_herd", 1),
         ("crossed_leases_queue_again", 1),

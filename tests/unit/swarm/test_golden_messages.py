@@ -55,6 +55,8 @@ MESSAGES = {
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000),
     },
     "0.10.0": {
+        "report": Report(1, KEY, NodeRole.FETCHING, 2, 3, True, multiplier_percent=250),
+        "deal": Deal(1, Verdict.READ, (2, 3, 4), (3,), (2,), pause_ms=7_000, multiplier_percent=250),
         "pull report": PullReport(1, "registry.test", "app", SOLO, 8, 9, True, largest=7_000, ceiling=6_000),
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000, 6_000),
     },
