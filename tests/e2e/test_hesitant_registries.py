@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 
 import dns.message
 import dns.rrset
@@ -62,9 +63,9 @@ class Bench(Scene):
             text = "".join([f'server = "{urls[-1]}"\n{settings}\n', *mirror, *hosts])
             (node.hosts / HOST / "hosts.toml").write_text(text)
 
-    def start(self, *urls, settings="", arguments=()):
+    def start(self, *urls, settings=""):
         self.route(*urls, settings=settings)
-        self.restart_mirrors(*arguments)
+        self.restart_mirrors()
 
     def set_for_containerd_alone(self, **environment):
         with pytest.MonkeyPatch.context() as patch:
@@ -74,6 +75,16 @@ class Bench(Scene):
         self._stack.callback(enable_cri, self.lab.nodes)
         # Without capabilities, as in a pod or the systemd unit, containerd's environment is unreadable.
         self._monkeypatch.setattr(lab_node, "_AS_IN_A_CONTAINER", ("setpriv", "--bounding-set=-all", "--"))
+
+    def name_for_containerd_alone(self, host):
+        """Put the registry into containerd's /etc/hosts, so that only the mirrors send DNS queries."""
+        hosts = self.directory / "etc-hosts"
+        hosts.write_text(f"127.0.0.1 localhost\n{self.registry.namespace.address} {host}\n")
+        with pytest.MonkeyPatch.context() as patch:
+            for node in self.lab.nodes:
+                patch.setitem(node.namespace.files, Path("/etc/hosts"), hosts)
+            enable_cri(self.lab.nodes)
+        self._stack.callback(enable_cri, self.lab.nodes)
 
     def wait_surveyed(self):
         """Wait for the probe that follows the first pull from a repository, and its check."""
@@ -141,13 +152,10 @@ def losses(bench):
 
 
 def test_a_lost_dns_packet(bench, losses, monkeypatch):
-    # Only the mirrors know the registry by its name.
-    hosts = bench.directory / "hosts"
-    (hosts / HOST).mkdir(parents=True)
-    (hosts / HOST / "hosts.toml").write_text(f'server = "http://registry.test:{REGISTRY_PORT}"\n')
+    bench.name_for_containerd_alone("registry.test")
     script = f'mount --bind {bench.directory}/etc/resolv.conf /etc/resolv.conf && exec "$@"'
     monkeypatch.setattr(lab_node, "_AS_IN_A_CONTAINER", ("unshare", "--mount", "sh", "-c", script, "sh"))
-    bench.start(bench.registry.url, arguments=[f"--hosts-dir={hosts}"])
+    bench.start(f"http://registry.test:{REGISTRY_PORT}")
     new = bench.hold_then_move()
     losses.append(True)
 
