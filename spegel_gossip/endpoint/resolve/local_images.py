@@ -26,6 +26,7 @@ from spegel_gossip.interfaces.content import (
     TagChanged,
     TagRemoved,
     local_manifest,
+    walk_local,
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.ledger.resolutions import Resolutions
@@ -56,6 +57,8 @@ class LocalImages:
         self._images: dict[Reference, ImageChanged] = {}
         self._tag_counts: Counter[Reference] = Counter()
         self._published: dict[Reference, dict[FactKey, Fact]] = {}
+        self._child_topics: dict[Reference, list[str]] = {}
+        """The topics of the grants for the manifests below an index, which a pod may name by digest."""
         self._backlog: dict[Reference, ImageChanged] = {}
         self._has_backlog = trio.Event()
         self.is_publishing = False
@@ -96,6 +99,7 @@ class LocalImages:
             case ImageRemoved(name):
                 self._forget(name)
                 self._replace_facts(name, {})
+                self._replace_child_topics(name, [])
             case TagChanged(tag) | TagRemoved(tag):
                 # The image became complete or incomplete.
                 await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
@@ -140,8 +144,10 @@ class LocalImages:
             if self._may_survey(image):
                 self._upstreams.note_pulled_image(image.name, is_local=True)
         facts = await self._catalog.describe(image, origin)
+        child_topics = await self._find_child_topics(image)
         if self._images.get(image.name) == image:
             self._replace_facts(image.name, facts)
+            self._replace_child_topics(image.name, child_topics)
 
     def _may_survey(self, image: ImageChanged) -> bool:
         """Return whether the image came from a registry that the mirror may probe."""
@@ -173,9 +179,24 @@ class LocalImages:
         if facts:
             self._published[name] = facts
 
+    async def _find_child_topics(self, image: ImageChanged) -> list[str]:
+        visits = await walk_local(self._catalog.store, image.digest) if self._checks_login(image) else []
+        children = (one.digest for one in visits if one.manifest and one.digest != image.digest)
+        return [topic_of(pinned(image.name, digest)) for digest in children]
+
+    def _replace_child_topics(self, name: Reference, topics: list[str]) -> None:
+        for topic in topics:
+            self._catalog.facts.hold(topic)
+        for topic in self._child_topics.pop(name, ()):
+            self._catalog.facts.release(topic)
+        if topics:
+            self._child_topics[name] = topics
+
+    def _checks_login(self, image: ImageChanged) -> bool:
+        return effective_policy(image.name, self._config) is ResolvePolicy.LOGIN
+
     def _topics(self, image: ImageChanged) -> list[str]:
         """Return the topics of the facts that decide whether a pull may get this image."""
         name, by_digest = image.name, pinned(image.name, image.digest)
         topics = [str(name), str(by_digest), repository_of(name), name.registry]
-        checks_login = effective_policy(name, self._config) is ResolvePolicy.LOGIN
-        return [*topics, topic_of(by_digest)] if checks_login else topics
+        return [*topics, topic_of(by_digest)] if self._checks_login(image) else topics
