@@ -28,7 +28,7 @@ from spegel_gossip.interfaces.pulling import (
     PullLogin,
     PullProblem,
 )
-from spegel_gossip.interfaces.routing import NoHolderError
+from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.interfaces.transfer import RangeFetcher
 from spegel_gossip.oci.descriptor import Descriptor
@@ -148,7 +148,15 @@ class PrivateImages:
 
     async def _read_part(self, image: Image, progress: CopyProgress, blob: Descriptor, offset: int) -> bytes:
         stop, is_layer = min(offset + READ_BYTES, blob.size), blob in image.parts[1:]
-        data, size = await self._read(blob.digest, offset, stop, is_layer=is_layer)
+        try:
+            data, size = await self._read(blob.digest, offset, stop, is_layer=is_layer)
+        except HoldersSkippedError:
+            raise
+        except NoHolderError as exc:
+            raise PullFailedError(
+                PullProblem.FAILED,
+                f"{exc}, which the first node may have only unpacked: prefetch again from this node (--node)",
+            ) from None
         if size != blob.size:
             raise ContentMismatchError(blob.digest, f"a peer's copy has {size} bytes instead of {blob.size}")
         progress.received += len(data)

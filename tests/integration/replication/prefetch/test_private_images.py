@@ -23,8 +23,14 @@ AMD64 = INDEX.manifests[0]
         ("arm64", AMD64.head, PullProblem.UNSUPPORTED, "no node has the image for linux/arm64.*--node"),
         ("s390x", AMD64.head, PullProblem.UNSUPPORTED, "has no image for linux/s390x"),
         ("amd64", INDEX.root.head, PullProblem.FAILED, "another manifest"),
+        ("amd64", AMD64.head, PullProblem.FAILED, "only unpacked.*--node"),
     ],
-    ids=["another platform than the first node", "a platform that the image lacks", "a wrong manifest"],
+    ids=[
+        "another platform than the first node",
+        "a platform that the image lacks",
+        "a wrong manifest",
+        "a discarded layer",
+    ],
 )
 async def test_a_node_that_cannot_copy_says_why(autojump_clock, architecture, sent, problem, said):
     held, rejected = {INDEX.root.digest: INDEX.root.head, AMD64.digest: sent}, []
@@ -37,9 +43,12 @@ async def test_a_node_that_cannot_copy_says_why(autojump_clock, architecture, se
     async def nothing(*_):
         pass
 
+    async def add(image, read_part):
+        await read_part(image.parts[-1], 0)
+
     private = PrivateImages(
         puller=None,
-        copies=SimpleNamespace(has_pulled=nothing),
+        copies=SimpleNamespace(has_pulled=nothing, add=add),
         content=MemoryStore(),
         fetcher=SimpleNamespace(read=read),
         platform=Platform("linux", architecture),
@@ -53,4 +62,4 @@ async def test_a_node_that_cannot_copy_says_why(autojump_clock, architecture, se
     with pytest.raises(PullFailedError, match=said) as raised:
         await private.copy(Reference.parse("r.io/app:v1"), Digest.parse(INDEX.root.digest), CopyProgress())
 
-    assert (raised.value.problem, bool(rejected)) == (problem, problem is PullProblem.FAILED)
+    assert (raised.value.problem, bool(rejected)) == (problem, sent != AMD64.head)
