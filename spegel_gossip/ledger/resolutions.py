@@ -57,7 +57,7 @@ class DeferredPull:
     is_watched: bool = True
     """Whether the client requests from the mirror every manifest that it downloads."""
 
-    login: str | None = None
+    login: str | None = field(default=None, repr=False)
     """Stands for the pull's login, where the mirror sees that."""
 
     lacks_grant: bool = False
@@ -199,9 +199,8 @@ class Resolutions:
             return False
         return pull.has_failed(now_ms) and now_ms - pull.resolved_at_ms < PULL_TTL * 1000
 
-    def lacked_grant(self, name: Reference, now_ms: int) -> bool:
-        """Return whether the latest unfinished pull of `name` had a login that the cluster refused."""
-        return any(pull.lacks_grant for pull in self._recent(name, now_ms)[-1:])
+    def latest_unfinished(self, name: Reference, now_ms: int) -> DeferredPull | None:
+        return next(reversed(self._recent(name, now_ms)), None)
 
     def is_under_way(self, name: Reference, now_ms: int) -> bool:
         """Return whether the registry has recently resolved a pull of `name` that has not finished."""

@@ -3,7 +3,7 @@
 import base64
 import http.client
 import json
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing
 
 import pytest
@@ -35,8 +35,8 @@ def image_id(image):
     return image.blobs[0].digest
 
 
-def hold(lab, node, seed, repository="team/app", tag="v1", login=LOGIN):
-    name = lab.registry.push(image := images.image(seed), repository, tag)
+def hold(lab, node, seed, repository="team/app", tag="v1", login=LOGIN, make=images.image):
+    name = lab.registry.push(image := make(seed), repository, tag)
     assert pull(node, name, login).image_id == image_id(image)
     wait_until(
         lambda: sum(one.is_manifest and "(probe)" in one.agent for one in lab.registry.requests()) >= 2,
@@ -95,9 +95,9 @@ def test_grants_outlast_the_first_puller_a_restart_and_the_cluster_key(lab, toke
     a, b, c = lab.nodes
     flags = (POLICY, "--min-copies=2", "--spare-delay=1s", ROOMY)
     lab.start_nodes(*flags, nodes=[a, b])
-    name, image = hold(lab, a, 9810)
+    name, image = hold(lab, a, 9810, make=images.index)
     wait_until(lambda: b.containerd.images(), what="the spare", logs=[a.log, b.log])
-    wait_grants(b, 1)
+    wait_grants(b, 2)
     a.stop()
     b.stop()
     lab.registry.stop()
@@ -106,7 +106,9 @@ def test_grants_outlast_the_first_puller_a_restart_and_the_cluster_key(lab, toke
     lab.start_nodes(*flags, nodes=[b, c])
     c.wait_settled()
 
-    assert [pull(c, name, login).image_id for login in (None, WRONG, LOGIN)] == [None, None, image_id(image)]
+    for reference in (name.replace(":v1", f"@{image.manifests[0].digest}"), name):
+        outcomes = [pull(c, reference, login).image_id for login in (None, WRONG, LOGIN)]
+        assert outcomes == [None, None, image_id(image)]
 
 
 @pytest.mark.matrix
@@ -165,21 +167,22 @@ def test_a_rule_for_a_tag_sees_the_login_of_its_download(lab, tokens):
 
 
 @pytest.mark.matrix
-def test_a_flood_of_logins_takes_neither_the_memory_nor_a_known_secrets_cover(lab, tokens):
+def test_a_flood_of_logins_takes_neither_the_memory_nor_a_valid_secrets_cover(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes(POLICY, nodes=[a, b])
     name, image = hold(lab, a, 9860)
     lab.registry.stop()
 
     def flood(thread):
-        with a.namespace.entered(), closing(http.client.HTTPConnection("127.0.0.1", MIRROR_PORT)) as client:
+        with b.namespace.entered(), closing(http.client.HTTPConnection("127.0.0.1", MIRROR_PORT)) as client:
             for number in range(100):
                 client.request("POST", f"/login?registry={HOST}", f"username=u{thread}&password={number}")
                 assert b"access_token" in client.getresponse().read()
 
     with ThreadPoolExecutor(30) as pool:
         floods = [pool.submit(flood, thread) for thread in range(30)]
-        assert pull(a, name, LOGIN).image_id == image_id(image)
+        next(as_completed(floods))
+        assert pull(b, name, LOGIN).image_id == image_id(image)
         assert [one.result() for one in floods] == [None] * 30
 
-    assert a.metrics()["process_resident_memory_bytes"] < 160 * images.MIB
+    assert b.metrics()["process_resident_memory_bytes"] < 160 * images.MIB

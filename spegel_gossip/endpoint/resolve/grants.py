@@ -7,8 +7,13 @@ Grants are shared facts, which all holders of the image copy and save.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
+from functools import partial
 from typing import Final
+
+import structlog
+import trio
 
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
@@ -17,6 +22,9 @@ from spegel_gossip.ledger.resolutions import MAX_COMMIT_MS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.resources import run_in_thread
+
+log = structlog.get_logger(__name__)
 
 NO_LOGIN: Final = "none"
 """The pull has no pull secret. The image is public, or containerd has a login of its own."""
@@ -24,35 +32,88 @@ NO_LOGIN: Final = "none"
 MAX_DOWNLOADS: Final = 1_024
 """Manifests that are requested but not yet stored. At the limit, the oldest earns no grant."""
 
+MAX_LOGINS: Final = 1_024
+"""Logins whose slow hash is remembered. At the limit, the least recently used is hashed again."""
+
+HASH_BURST: Final = 64
+"""New logins that may be hashed at once. Beyond that, a pull goes on as one with an unknown login."""
+
+HASH_INTERVAL: Final = 1.0
+"""Seconds after which one more is allowed, so that a flood of logins takes a few percent of a core."""
+
+_scrypt: Final = partial(hashlib.scrypt, salt=b"spegel-gossip login", n=2**14, r=8, p=1, dklen=32)
+"""Takes 16 MiB. Saved grants depend on these parameters."""
+
+
+class _SlowHashes:
+    """Makes a login expensive to guess from the grants that leave this process."""
+
+    def __init__(self) -> None:
+        self._hashes: BoundedTable[str, str] = BoundedTable(MAX_LOGINS)
+        self._turn = trio.Lock()
+        self._budget_full_at = 0.0
+        self._is_flooded = False
+
+    async def of(self, login: str) -> str | None:
+        """Return None if there are too many new logins."""
+        if login == NO_LOGIN:
+            return login
+        if login not in self._hashes:
+            async with self._turn:
+                if login not in self._hashes:
+                    if not self._may_hash():
+                        return None
+                    self._hashes[login] = (await run_in_thread(_scrypt, login.encode())).hex()
+        self._hashes.move_to_end(login)
+        return self._hashes[login]
+
+    def _may_hash(self) -> bool:
+        now, was_flooded = trio.current_time(), self._is_flooded
+        if self._budget_full_at <= now:
+            self._budget_full_at, self._is_flooded = now, False
+        if self._budget_full_at - now < HASH_BURST * HASH_INTERVAL:
+            self._budget_full_at += HASH_INTERVAL
+            return True
+        self._is_flooded = True
+        if not was_flooded:
+            log.warning("too many new logins at once; pulls with some of them get no outage cover")
+        return False
+
 
 class Grants:
-    """Every `image` is a repository with a digest. A `login` is a slow hash of one, or `NO_LOGIN`."""
+    """Every `image` is a repository with a digest.
+
+    A `login` is `NO_LOGIN`, or a fast hash of a registry and a login, which must not leave this process.
+    """
 
     def __init__(self, facts: Facts, cluster_ms: Callable[[], int]) -> None:
         self._facts = facts
         self._cluster_ms = cluster_ms
+        self._hashes = _SlowHashes()
         self._downloads: BoundedTable[tuple[Reference, str], int] = BoundedTable(MAX_DOWNLOADS)
 
-    def requested(self, image: Reference, login: str) -> None:
+    async def requested(self, image: Reference, login: str) -> None:
         """Record a download. It earns a grant once the manifest is in this node's store.
 
         Programs such as nerdctl and BuildKit withhold their login from a mirror, so their pulls look
         anonymous. They normally store their images in another namespace of containerd.
         """
-        self._downloads[image, login] = self._cluster_ms()
+        if hashed := await self._hashes.of(login):
+            self._downloads[image, hashed] = self._cluster_ms()
 
     def on_content(self, event: ContentEvent) -> None:
         if not isinstance(event, BlobAdded):
             return
-        for image, login in [one for one in self._downloads if one[0].digest == event.digest]:
-            requested_at_ms, key = self._downloads.pop((image, login)), _key(image, login)
+        for image, hashed in [one for one in self._downloads if one[0].digest == event.digest]:
+            requested_at_ms, key = self._downloads.pop((image, hashed)), _key(image, hashed)
             if self._cluster_ms() - requested_at_ms < MAX_COMMIT_MS and not self._facts.known(key):
                 self._facts.publish(key, Fact(requested_at_ms))
                 self._facts.publish(_any_key(image), Fact(1))
 
     async def allows(self, image: Reference, login: str | None) -> bool:
         """`login` is None if the mirror could not learn it. An image with no login is open to all."""
-        keys = [_key(image, one) for one in dict.fromkeys((login or NO_LOGIN, NO_LOGIN))]
+        hashed = login and await self._hashes.of(login)
+        keys = [_key(image, one) for one in dict.fromkeys((hashed or NO_LOGIN, NO_LOGIN))]
         return any(map(self._facts.known, keys)) or any([await self._facts.lookup(key) for key in keys])
 
     def knows_any(self, image: Reference) -> bool:
@@ -71,6 +132,6 @@ def _any_key(image: Reference) -> FactKey:
     return FactKey(FactKind.GRANTED, topic_of(image))
 
 
-def _key(image: Reference, login: str) -> FactKey:
+def _key(image: Reference, hashed: str) -> FactKey:
     # With the image in the hash, nobody can turn this grant into one for another image.
-    return FactKey(FactKind.GRANTED, f"{topic_of(image)} at {Digest.of(f'{image} {login}'.encode())}")
+    return FactKey(FactKind.GRANTED, f"{topic_of(image)} at {Digest.of(f'{image} {hashed}'.encode())}")

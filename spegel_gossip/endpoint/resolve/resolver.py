@@ -363,9 +363,10 @@ class Resolver:
         policy, now_ms = effective_policy(name, self._config), self._unix_ms()
         known, chosen, why = await self._choose(name, policy)
         known = known or await self.catalog.find(name)
-        failed = self._pulls.failed_attempt(name, now_ms)
+        latest = self._pulls.latest_unfinished(name, now_ms)
+        failed = self._pulls.failed_attempt(name, now_ms, latest.login if latest else None)
         situation = self.upstreams.assume(name, self._situation(name, chosen, failed))
-        was_refused = self._pulls.lacked_grant(name, now_ms)
+        was_refused = latest is not None and latest.lacks_grant
         if chosen and policy is ResolvePolicy.LOGIN:
             has_grant = not was_refused and await self.grants.has_any(pinned(name, chosen.digest))
             situation = replace(situation, has_grant=has_grant)
@@ -410,7 +411,7 @@ class Resolver:
         self._pulls.manifest_requested(name, digest, self._unix_ms())
         self._requested_as[digest] = name
         if login is not None and not self.lacks_registry(digest):
-            self.grants.requested(name, login)
+            await self.grants.requested(name, login)
         manifest = await manifests.get(digest, may_lease=True)
         for pull in self._cluster_pulls(digest):
             pull.digests.update(manifest.children)

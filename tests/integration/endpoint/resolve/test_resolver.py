@@ -16,9 +16,8 @@ from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
-from spegel_gossip.endpoint import logins
 from spegel_gossip.endpoint.decline import Decliner
-from spegel_gossip.endpoint.resolve import probe_runner, upstreams
+from spegel_gossip.endpoint.resolve import grants, probe_runner, upstreams
 from spegel_gossip.endpoint.resolve.access import Access
 from spegel_gossip.endpoint.resolve.probe import Depth, ProbeOutcome, ProbeResult, Progress, Step
 from spegel_gossip.endpoint.resolve.resolver import Resolver
@@ -773,10 +772,10 @@ class Pod:
     """containerd with one login, under the policy `login`."""
 
     def __init__(self, mirror, password=None):
-        self._mirror, self._password, self._token = mirror, password, []
+        self.mirror, self._password, self._token = mirror, password, []
 
     async def _ask(self, method, path, accept="a/b, c/d, */*"):
-        client, headers = self._mirror.client, [("User-Agent", "containerd/v1.7.27"), ("Accept", accept)]
+        client, headers = self.mirror.client, [("User-Agent", "containerd/v1.7.27"), ("Accept", accept)]
         target = f"/v2/team/app/manifests/{path}?ns={NAME.registry}"
         if not self._token:
             challenge = (await client.ask(target, method=method, headers=headers)).headers["www-authenticate"]
@@ -820,10 +819,41 @@ async def test_an_import_has_no_grant(guarded):
 
 async def test_a_login_beyond_the_budget_is_not_taken_for_a_pull_without_one(guarded, monkeypatch):
     await Pod(guarded, "known").download(OLD)
-    monkeypatch.setattr(logins, "HASH_BURST", 0)
+    monkeypatch.setattr(grants, "HASH_BURST", 0)
     await Pod(guarded, "new").download(OLD)
     await guarded.add(OLD, SOURCE)
 
     served = [await Pod(guarded, password).is_served() for password in ("new", None, "known")]
 
     assert served == [False, False, True]
+
+
+async def test_logins_that_get_no_image_leave_the_budget_to_one_that_does(guarded, monkeypatch):
+    monkeypatch.setattr(grants, "HASH_BURST", 1)
+    guarded.is_declared = False
+    for number in range(5):
+        assert not await Pod(guarded, f"wrong-{number}").is_served()
+    await Pod(guarded, "right").download(OLD)
+    await guarded.add(OLD, SOURCE)
+    guarded.is_declared = True
+
+    assert await Pod(guarded, "right").is_served()
+
+
+async def test_a_token_from_before_a_restart_is_not_taken_for_a_pull_without_a_login(start, guarded):
+    pod = Pod(await start("before", resolve_policies=ResolvePolicies.parse(["team/=login"])), "right")
+    await pod.download(OLD)
+    pod.mirror = guarded
+    await pod.download(OLD)
+    await guarded.add(OLD, SOURCE)
+
+    assert not await Pod(guarded).is_served()
+
+
+async def test_explain_takes_the_next_pull_for_the_retry_of_a_login_that_has_failed(guarded):
+    await guarded.add(OLD, SOURCE)
+    guarded.is_declared = False
+    await Pod(guarded, "right").is_served()
+    guarded.clock_offset += RETRY_AFTER
+
+    assert (await guarded.resolver.preview(NAME)).situation.is_retry
