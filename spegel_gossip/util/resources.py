@@ -10,7 +10,6 @@ import math
 import os
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
 from typing import Final, TypeVar, TypeVarTuple
 
 import trio
@@ -96,12 +95,15 @@ def shortage() -> Shortage:
 
 
 def _has_spare_descriptors() -> bool:
-    with ExitStack() as stack:
-        try:
-            for _ in range(SPARE_DESCRIPTORS):
-                stack.callback(os.close, os.eventfd(0))
-        except OSError:
-            return False
+    opened: list[int] = []
+    try:
+        while len(opened) < SPARE_DESCRIPTORS:
+            opened.append(os.eventfd(0))
+    except OSError:
+        return False
+    finally:
+        for descriptor in opened:
+            os.close(descriptor)
     return True
 
 
