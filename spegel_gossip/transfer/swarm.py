@@ -111,8 +111,8 @@ class Swarm:
                 self._tick(trio.current_time())
 
     async def _rest(self) -> bool:
-        """Sleep for a report interval if no bytes move. Return False if they do, or begin to."""
-        if self.uploads.by_blob or not self.engine.can_rest(trio.current_time()):
+        """Sleep for a report interval if no blob is arriving. Return False if one is, or begins to."""
+        if self.uploads.has_partial or not self.engine.can_rest(trio.current_time()):
             return False
         self._is_resting = True
         with trio.move_on_after(messages.REPORT_INTERVAL) as undisturbed:

@@ -75,6 +75,10 @@ class SourceLink:
                 self.tell()
         raise ClientStalledError("the reader is silent, or this node's download of the blob has stopped")
 
+    @property
+    def is_partial(self) -> bool:
+        return self._supply.stored < self._supply.layout.size
+
     def tell(self) -> None:
         """Tell the reader of new pieces, without waiting."""
         if self._is_sending:
@@ -158,6 +162,11 @@ class Uploads:
 
     def links(self, digest: Digest) -> list[SourceLink]:
         return [upload.link for upload in self.by_blob.get(digest, ()) if upload.link is not None]
+
+    @property
+    def has_partial(self) -> bool:
+        """Whether a link serves a blob that is still arriving, so that its offers may be delayed."""
+        return any(link.is_partial for digest in self.by_blob for link in self.links(digest))
 
     def tell_readers(self, digest: Digest) -> None:
         """Schedule an offer of a blob's new pieces to its readers. `run` sends it."""

@@ -46,5 +46,9 @@ async def test_ticks_slow_down_between_downloads_and_do_not_count_as_lag(autojum
     await trio.sleep(2)
     assert await gaps_in(6) == pytest.approx([REPORT_INTERVAL] * 11)
 
+    with swarm.uploads.active(first, "b", writer=None):
+        await trio.sleep(1)
+        assert await gaps_in(6) == pytest.approx([REPORT_INTERVAL] * 11)
+
     await begin_download(b"second")
     assert await gaps_in(0.45) == pytest.approx([TICK_INTERVAL] * 3)
