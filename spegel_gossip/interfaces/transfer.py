@@ -10,6 +10,9 @@ from spegel_gossip.oci.digest import Digest
 MAX_BACKGROUND_PAUSE: Final = 5.0
 """Maximum seconds that a background transfer waits for image pulls to end. The limit prevents starvation."""
 
+Buffers = list[memoryview]
+"""Consecutive bytes of a blob. Joining them would cost a copy, so they are written with one writev(2)."""
+
 
 class SlotYieldedError(SpegelGossipError):
     """A blob request must end early, so that the client can download a more urgent blob first.
@@ -78,7 +81,7 @@ class BlobStream(Protocol):
     def head(self) -> bytes:
         """The first bytes, if they are in memory already."""
 
-    async def next_segment(self, offset: int) -> Segment | bytes:
+    async def next_segment(self, offset: int) -> Segment | Buffers:
         """Return the blob's next bytes from `offset`, or a peer's response that carries them.
 
         Call this again when the bytes have been sent, or the response has ended early.

@@ -206,7 +206,7 @@ class Window:
         self._on_run, self._distance = on_run, distance
         self._contention = contention or Contention()
         self.links: dict[str, Link] = {}
-        self.pieces: dict[int, bytes] = {}
+        self.pieces: dict[int, memoryview] = {}
         self.have = 0
         self._next = self._first = layout.pieces_within(offset)
         self._length = 1
@@ -255,7 +255,7 @@ class Window:
             frames.append((link, Want(link.taking, wanted, link.longest)))
         return frames
 
-    def add(self, link: Link, data: bytes, now: float) -> bool:
+    def add(self, link: Link, data: memoryview, now: float) -> bool:
         """Record the next piece of a link's run, and return whether it was missing."""
         piece, left = link.taking
         link.taking = Run(piece + 1, left - 1)
@@ -268,10 +268,10 @@ class Window:
         self.have |= 1 << piece
         return True
 
-    def bytes_from(self, first: int) -> bytes:
+    def pieces_from(self, first: int) -> list[memoryview]:
         """Return the consecutive pieces from `first` on, up to `MAX_PIECE` bytes."""
         count = min(_lowest(~(self.have >> first)), MAX_PIECE // self.layout.piece_size)
-        return b"".join([self.pieces[piece] for piece in range(first, first + count)])
+        return [self.pieces[piece] for piece in range(first, first + count)]
 
     def receive(self, link: Link, offer: Offer, now: float) -> None:
         """Record a source's frame, after its pieces."""

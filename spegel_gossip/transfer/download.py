@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import Buffers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.swarm.pieces import MIN_PIECE
@@ -41,7 +42,7 @@ class PeerDownload:
         self._sources = sources
         self._peers = peers
         self._stream: HolderStream | None = None
-        self._first: HolderStream | bytes | None = None
+        self._first: HolderStream | Buffers | None = None
         self._has_begun = self._is_closed = False
         self.source = SEVERAL_PEERS
 
@@ -59,7 +60,9 @@ class PeerDownload:
 
     @property
     def head(self) -> bytes:
-        return self._first.head if isinstance(self._first, HolderStream) else self._first or b""
+        if isinstance(self._first, HolderStream):
+            return self._first.head
+        return bytes(self._first[0]) if self._first else b""
 
     async def begin(self) -> None:
         """Wait for the first byte if time permits, so that the request can still be declined.
@@ -73,7 +76,7 @@ class PeerDownload:
         self._wanted, self._has_begun = replace(self._wanted, stop=stop, size=size), True
         metrics.IN_FLIGHT.labels("received").inc()
 
-    async def next_segment(self, offset: int) -> HolderStream | bytes:
+    async def next_segment(self, offset: int) -> HolderStream | Buffers:
         if self._first is not None:
             first, self._first = self._first, None
             return first

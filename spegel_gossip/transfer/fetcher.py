@@ -53,7 +53,7 @@ class PeerBlobFetcher:
         try:
             while start + len(data) < download.stop:
                 segment = await download.next_segment(start + len(data))
-                data += await segment.read() if isinstance(segment, HolderStream) else segment
+                data += await segment.read() if isinstance(segment, HolderStream) else b"".join(segment)
         finally:
             await download.aclose(delivered=len(data))
         return data, download.size

@@ -16,6 +16,7 @@ import trio
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import Buffers
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT
@@ -45,7 +46,7 @@ FRAMES_PER_WAKE: Final = 16
 
 class PieceReceiver(Protocol):
     def on_bytes(self, count: int) -> None: ...
-    def on_pieces(self, link: PeerLink, offer: Offer, pieces: list[bytes]) -> None: ...
+    def on_pieces(self, link: PeerLink, offer: Offer, pieces: Buffers) -> None: ...
     def send_wants(self) -> None: ...
 
 
@@ -167,14 +168,14 @@ class PeerLink:
     def _read_pieces(self, limit: int, offer: Offer, receiver: PieceReceiver) -> int:
         """Read the available bytes of a run that has `limit` bytes left, and return their number."""
         size, left, count = self.window.layout.piece_size, limit, sum(map(len, self.arrived))
-        pieces: list[bytes] = []
+        pieces: Buffers = []
         try:
             while left and (chunk := self._read_available(min(left, MAX_PIECE - count))):
                 self.arrived.append(chunk)
                 left, count = left - len(chunk), count + len(chunk)
                 if whole := count - count % size if left else count:
-                    data, count = b"".join(self.arrived), count - whole
-                    self.arrived = [data[whole:]] if count else []
+                    data, count = memoryview(b"".join(self.arrived)), count - whole
+                    self.arrived = [bytes(data[whole:])] if count else []
                     pieces += [data[at : at + size] for at in range(0, whole, size)]
         finally:  # a broken link's whole pieces are good
             if left < limit:

@@ -11,7 +11,7 @@ from typing import Protocol
 import trio
 
 from spegel_gossip.interfaces.routing import AllHoldersFailedError, FetchLeasedError, Peer
-from spegel_gossip.interfaces.transfer import SlotYieldedError
+from spegel_gossip.interfaces.transfer import Buffers, SlotYieldedError
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.pieces import Offer
 from spegel_gossip.swarm.state import Ending, Failure, Fetch
@@ -49,7 +49,7 @@ class Reader:
 
     # The request's task.
 
-    async def next_source(self, offset: int) -> Peer | bytes:
+    async def next_source(self, offset: int) -> Peer | Buffers:
         fetch = self._fetch
         self._engine.delivered(fetch, offset)
         while fetch.ending is None:
@@ -60,7 +60,7 @@ class Reader:
                 return holders[0]
             if self._owes_headers:
                 self._has_begun = True
-                return b""
+                return []
             await self._wakeup.park()
         if fetch.ending is Ending.STEP_ASIDE:
             raise SlotYieldedError(self._digest, self.size)
@@ -74,18 +74,19 @@ class Reader:
     def _owes_headers(self) -> bool:
         return self._fetch.has_early_headers and not self._has_begun
 
-    def _bytes_at(self, offset: int) -> bytes:
+    def _bytes_at(self, offset: int) -> Buffers:
         """Return what has arrived from `offset` on. On a slow link, a whole piece can take a minute."""
         if (window := self._fetch.window) is None:
-            return b""
+            return []
         piece, skipped = divmod(offset, window.layout.piece_size)
         if piece in window.pieces:
-            return window.bytes_from(piece)[skipped:]
+            first, *rest = window.pieces_from(piece)
+            return [first[skipped:], *rest]
         for link in self._links.values():
             if link.state.taking.first == piece and sum(map(len, link.arrived)) > skipped:
                 self._peers.suspects.record_sender(self._digest, link.peer.name)
-                return b"".join(link.arrived)[skipped:]
-        return b""
+                return [memoryview(b"".join(link.arrived))[skipped:]]
+        return []
 
     def streaming(self, peer: Peer, interrupt: Callable[[], None] | None) -> None:
         self._stream = None if interrupt is None else (peer.name, interrupt)
@@ -157,7 +158,7 @@ class Reader:
     def on_bytes(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=False)
 
-    def on_pieces(self, link: PeerLink, offer: Offer, pieces: list[bytes]) -> None:
+    def on_pieces(self, link: PeerLink, offer: Offer, pieces: Buffers) -> None:
         window, size, now = link.window, link.window.layout.piece_size, trio.current_time()
         if count := sum(len(piece) for piece in pieces if window.add(link.state, piece, now)):
             is_partial = offer.have.bit_count() < window.layout.count

@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import Buffers
 from spegel_gossip.transfer.requests import HolderFailedError
 
 T = TypeVar("T")
@@ -20,10 +21,10 @@ class Sources(Protocol):
     def size(self) -> int:
         """The blob's size according to containerd or the directory, or 0 if unknown."""
 
-    async def next_source(self, offset: int) -> Peer | bytes:
+    async def next_source(self, offset: int) -> Peer | Buffers:
         """Return the holder from which to stream the blob from `offset`, or the bytes at that offset.
 
-        Empty bytes mean that the response must begin before its content has arrived.
+        An empty list means that the response must begin before its content has arrived.
 
         Raises:
             RoutingError, SlotYieldedError: the request must end.

@@ -47,7 +47,7 @@ class SourceLink:
         self._supply, self._source, self._writer, self._pump = supply, source, writer, pump
         self._is_sending = False
         self._unsent = b""
-        self._unwritten: dict[int, bytes] = {}
+        self._unwritten: dict[int, memoryview] = {}
         """The pieces of the current run that containerd has not written. The window may drop them."""
 
         self._heard_at = trio.current_time()

@@ -222,24 +222,27 @@ class BodyWriter:
         with suppress(OSError):  # not TCP, or closed
             self._sock.setsockopt(socket.IPPROTO_TCP, TCP_CORK, value)
 
-    async def write(self, data: bytes | memoryview) -> None:
+    async def write(self, *buffers: bytes | memoryview) -> None:
         """Send bytes from memory.
 
         Raises:
             ClientGoneError: the client disconnected.
             ClientStalledError: the client read nothing within the progress timeout.
         """
-        rest = memoryview(data)
+        rest = [buffer for buffer in buffers if buffer]
         while rest:
             try:
-                sent = os.write(self.fileno(), rest)
+                sent = os.writev(self.fileno(), rest)
             except BlockingIOError:
                 await self.wait_writable()
                 continue
             except OSError as exc:
                 raise ClientGoneError(f"the client disconnected: {exc}") from exc
             self.record_sent(sent)
-            rest = rest[sent:]
+            while rest and sent >= len(rest[0]):
+                sent -= len(rest.pop(0))
+            if sent:
+                rest[0] = memoryview(rest[0])[sent:]
 
     async def write_paced(self, data: bytes | memoryview) -> None:
         """Like `write`, but within the rate limit."""

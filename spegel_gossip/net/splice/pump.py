@@ -260,8 +260,8 @@ class Pump:
                 segment = await stream.next_segment(offset + moved)
             except SpegelGossipError as exc:
                 raise SourceFailedError(str(exc)) from exc
-            if isinstance(segment, bytes):
-                await writer.write(memoryview(segment)[: count - moved])
+            if isinstance(segment, list):
+                await writer.write(*segment)
                 continue
             writer.record_sent(0)  # the search for a source has its own timeout
             wanted = min(segment.length, count - moved)

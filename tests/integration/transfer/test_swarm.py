@@ -148,7 +148,7 @@ async def test_a_request_ends_when_its_pull_is_cancelled(nodes, running, blob):
     ingest = second.store.begin_ingest(Digest.of(data), total=SIZE)
     download, offset = await second.fetcher.open(Digest.of(data)), 0
     while offset < MIB:
-        offset += len(await download.next_segment(offset))
+        offset += sum(map(len, await download.next_segment(offset)))
 
     ingest.abort()
 

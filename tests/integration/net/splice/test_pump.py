@@ -475,3 +475,18 @@ async def test_a_hundred_concurrent_transfers_complete(
 
     assert arrived == [True] * 100
     pump.close()
+
+
+async def test_a_write_of_several_buffers_resumes_wherever_the_socket_fills(
+    tcp_pair: Connect, blob: Blob
+) -> None:
+    data, pump = blob(9 * MIB), Pump()
+    buffers = [b"", *(memoryview(data)[at : at + 100_003] for at in range(0, len(data), 100_003)), b""]
+
+    async def send(sock: Sock) -> Delivery:
+        writer = pump.writer(sock, None)
+        return await pump.deliver(writer, partial(writer.write, *buffers))
+
+    delivery, received = await deliver(send, tcp_pair)
+
+    assert (delivery, received == data) == (Delivery(len(data), EndReason.COMPLETE), True)
