@@ -21,6 +21,8 @@ _DENIED = re.compile(r"(?i)\b(401|403|unauthorized|denied|authorization failed)\
 _CHECK_LOGIN: Final = "check the image name and the pod's imagePullSecrets"
 """The remedy for a refusal, which `doctor IMAGE` gives too."""
 
+_PULL_EARLIER: Final = f"pull it before pods need it, with `{PROGRAM} prefetch` or the chart's warmUpdates"
+
 _NO_CAUSE = re.compile(r" comes from the registry: |so it cannot test the registry")
 """Findings that explain neither a failure nor a delay: a bypass, and a CA that only the mirror lacks."""
 
@@ -96,10 +98,20 @@ def record_of(pull: KubeletPull, mirror: MirrorAccount) -> Json | None:
     record: Json | None = (mirror.explained or {}).get("pull")
     if record is None or pull.began_at is None:
         return None
-    ended_at = mirror.now - record["age"]
-    is_earlier = ended_at < pull.began_at - TIME_TOLERANCE
-    is_later = ended_at - record["seconds"] > (pull.ended_at or mirror.now) + TIME_TOLERANCE
-    return None if is_earlier or is_later else record
+    is_earlier = mirror.now - record["age"] < pull.began_at - TIME_TOLERANCE
+    return None if is_earlier or _is_later(record, pull, mirror.now) else record
+
+
+def _is_later(record: Json, pull: KubeletPull, now: float) -> bool:
+    return bool(now - record["age"] - record["seconds"] > (pull.ended_at or now) + TIME_TOLERANCE)
+
+
+def _is_forgotten(pull: KubeletPull, mirror: MirrorAccount) -> bool:
+    """Return whether the image has been removed since the pull, and with it any record of the download."""
+    explained = mirror.explained or {}
+    if record := explained.get("pull"):
+        return _is_later(record, pull, mirror.now)
+    return pull.state is not PullState.PULLING and not explained.get("stored", True)
 
 
 def _duration(record: Json | None) -> float:
@@ -116,7 +128,8 @@ def _head_start(pull: KubeletPull, mirror: MirrorAccount) -> float:
 def _bypass(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> Json | None:
     """Return the mirror's decision to leave the image to the registry, if the operator could change it."""
     has_begun = pull.state in {PullState.PULLING, PullState.PULLED}
-    if not has_begun or (record and record["peers"]) or _head_start(pull, mirror):
+    is_past = _head_start(pull, mirror) or _is_forgotten(pull, mirror)
+    if not has_begun or (record and record["peers"]) or is_past:
         return None
     explained = mirror.explained or {}
     parts = [explained.get("tag", {}), *explained.get("parts", [])]
@@ -145,6 +158,8 @@ def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> st
         )
     if mirror.is_forbidden:
         return ""
+    if _is_forgotten(pull, mirror):
+        return "unknown, because the mirror keeps only the last pull of each image that is on the node"
     if _bypass(pull, mirror, record):
         return "the registry, without the mirror"
     if pull.state is PullState.PULLING:
@@ -215,7 +230,7 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
     if _head_start(pull, mirror) and not record:
         return (
             "the node's mirror was not running yet, or has restarted since",
-            "hold pods back on new nodes with the chart's startupTaint.addToNewNodes",
+            "if the node was new, hold pods back with the chart's startupTaint.addToNewNodes",
         )
     if mirror.absence:
         return mirror.absence, f"see `{PROGRAM} doctor`"
@@ -225,6 +240,8 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
         if pull.state is PullState.PULLING:
             reason = "it is being downloaded or unpacked, or waits behind other pulls on the node"
         return reason, "ask an administrator to run this command, which shows where the time went"
+    if _is_forgotten(pull, mirror):
+        return f"downloading and unpacking took {'at most ' * pull.is_estimate}{took}", _PULL_EARLIER
     if longest != unpacking and (bypass := _bypass(pull, mirror, record)):
         return f"it had to come from the registry, because {bypass['why']}", bypass["remedy"]
     if found := _mirror_reasons(mirror):
@@ -238,7 +255,7 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
         )
         rate = format_bytes(size / download)
         reason = f"downloading {format_bytes(size)} from {source} took {took}, at {rate}/s"
-        return reason, f"pull it before pods need it, with `{PROGRAM} prefetch` or the chart's warmUpdates"
+        return reason, _PULL_EARLIER
     if record and longest == unpacking:
         return f"unpacking took {took}", "check the load on the node's disk and CPU"
     if pull.state is PullState.PULLING:

@@ -85,6 +85,19 @@ def test_the_source_of_a_pull_before_the_mirrors_last_start_is_unknown():
     assert found.reason.startswith("the node's mirror was not running yet")
 
 
+@pytest.mark.parametrize(
+    "explained", [{"stored": False}, record(90, 20, upstream=MB)], ids=["removed", "pulled again"]
+)
+def test_the_source_is_unknown_once_the_image_has_left_the_node(explained):
+    paused = {"resolution": {"source": "upstream", "why": "the mirror is paused", "remedy": "resume it"}}
+
+    for since in ({}, paused):
+        found = why([PULLING, pulled(30, "30s")], explained | since)
+
+        assert found.source.startswith("unknown, because the mirror keeps only the last pull")
+        assert found.reason == "downloading and unpacking took 30.0 s"
+
+
 def test_a_bypass_is_the_reason_only_if_peers_did_not_send_the_image():
     paused = {"resolution": {"source": "upstream", "why": "the mirror is paused", "remedy": "resume it"}}
 
