@@ -52,13 +52,15 @@ def doctor(
     if cluster and is_about_one_node:
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     flags = ["--pull"] * pull
-    if cluster or not (is_about_one_node or target.node):
-        return _check_cluster(target, flags, as_json=as_json)
+    if not is_about_one_node:
+        _require_release(target, as_json=as_json)
+        check = _check_node if target.node and not cluster else _check_cluster
+        return check(target, flags, as_json=as_json)
     arguments = [*flags, *["--json"] * as_json, *([] if image is None else ["--", image])]
     if bundle is not None:
         return _write_bundle(target, bundle, arguments)
-    if target.node and not any(mirror.node == target.node for mirror in target.release.running):
-        return _check_stopped_node(target, as_json=as_json)
+    if _is_stopped(target):
+        return _check_stopped_node(target, [], as_json=as_json)
     return session.run(target.kubectl, target.one_mirror(), ["doctor", *arguments]).code
 
 
@@ -174,9 +176,10 @@ def _taint_findings(problems: Sequence[TaintProblem]) -> list[Json]:
     return [{"check": TAINT_CHECK, **asdict(problem), "about": [], "link": LINK} for problem in problems]
 
 
-def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
+def _require_release(target: Target, *, as_json: bool) -> None:
+    """If nothing is installed, report what is left of the startup taint before the error."""
     try:
-        releases = target.releases
+        _ = target.releases
     except NotInstalledError:
         nodes = target.kubectl.items_if_allowed("nodes")
         left_over = _taint_findings(_check_taints(target.kubectl, nodes or [], []))
@@ -185,9 +188,12 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
         else:
             _print_findings(left_over)
         raise
+
+
+def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
     nodes = target.kubectl.items_if_allowed("nodes")
     pods = _check_pods(target, nodes)
-    taints = _taint_findings(_check_taints(target.kubectl, nodes or [], releases))
+    taints = _taint_findings(_check_taints(target.kubectl, nodes or [], target.releases))
     if as_json:
         health = _cluster_json(target, flags, pods, taints)
         print_json(health)
@@ -247,24 +253,47 @@ def _cluster_json(target: Target, flags: Sequence[str], pods: _PodReport, taints
     return health
 
 
-def _check_stopped_node(target: Target, *, as_json: bool) -> int:
+def _is_stopped(target: Target) -> bool:
+    return bool(target.node) and not any(mirror.node == target.node for mirror in target.release.running)
+
+
+def _check_node(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
+    kubectl = target.kubectl
+    nodes = kubectl.items_if_allowed("nodes", field_selector("metadata.name", target.node or "")) or []
+    taints = [problem for problem in _check_taints(kubectl, nodes, target.releases) if problem.nodes]
+    if _is_stopped(target):
+        return _check_stopped_node(target, taints, as_json=as_json)
+    if taints and as_json:
+        report, _ = session.query(kubectl, target.one_mirror(), "doctor", *flags)
+        print_json(report | {"findings": [*report["findings"], *map(_taint_of_node, taints)]})
+        return 1
+    code = session.run(kubectl, target.one_mirror(), ["doctor", *flags, *["--json"] * as_json]).code
+    _print_findings(_taint_findings(taints))
+    return 1 if taints else code
+
+
+def _node_finding(check: str, level: str, summary: str, remedy: str) -> Json:
+    """Return a finding in the format of one mirror's `doctor`."""
+    return {"check": check, "level": level, "summary": summary, "remedy": remedy, "age_s": None}
+
+
+def _taint_of_node(problem: TaintProblem) -> Json:
+    return _node_finding(TAINT_CHECK, problem.level, f"{problem.title}: {problem.summary}", problem.remedy)
+
+
+def _check_stopped_node(target: Target, taints: Sequence[TaintProblem], *, as_json: bool) -> int:
     pods = _check_pods(target, target.kubectl.items_if_allowed("nodes"))
     problems = [problem for problem in pods.problems if problem.node == target.node]
-    if not problems:
+    if not (problems or taints):
         _ = target.mirrors  # raises the error for an unknown node
     if as_json:
         findings = [
-            {
-                "check": CHECK,
-                "level": one.level,
-                "summary": f"the mirror's pod is {one.state}: {one.reason}",
-                "remedy": one.remedy,
-                "age_s": None,
-            }
+            _node_finding(CHECK, one.level, f"the mirror's pod is {one.state}: {one.reason}", one.remedy)
             for one in problems
         ]
-        print_json({"node": target.node, "findings": findings})
+        print_json({"node": target.node, "findings": [*findings, *map(_taint_of_node, taints)]})
     else:
+        _print_findings(_taint_findings(taints))
         _print_problems(problems)
     return 1
 

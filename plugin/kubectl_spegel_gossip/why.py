@@ -70,6 +70,9 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
         print_line(f"pod {namespace}/{name} on node {node}")
         if held:
             _print_taint_wait(held, node)
+        elif (unscheduled := _scheduling_wait(found)) >= SLOW_SECONDS:
+            # A taint that was removed by hand leaves no event, so its wait shows only here.
+            print_line(f"it waited {format_seconds(unscheduled)} to be scheduled, before any pull")
         for diagnosis in diagnoses:
             _print(diagnosis, has_events=events is not None)
         _print_missing(secrets, diagnoses)
@@ -88,9 +91,13 @@ def _tainted_nodes(target: Target) -> list[str]:
     return tainted_nodes(nodes, releases)
 
 
+def _scheduling_wait(pod: Json) -> float:
+    return (scheduled_at(pod) or 0.0) - unix_time(pod["metadata"]["creationTimestamp"])
+
+
 def _taint_wait(kubectl: Kubectl, pod: Json, node: str) -> float | None:
     """Return for how long the pod waited for the startup taint, or None if the user may not find out."""
-    if (scheduled_at(pod) or 0.0) - unix_time(pod["metadata"]["creationTimestamp"]) <= 1:
+    if _scheduling_wait(pod) <= 1:
         return 0.0
     nodes = kubectl.items_if_allowed("nodes", field_selector("metadata.name", node))
     events = kubectl.items_if_allowed(

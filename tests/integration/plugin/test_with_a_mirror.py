@@ -8,6 +8,8 @@ import socket
 import tarfile
 from urllib.request import ProxyHandler, build_opener
 
+import pytest
+
 from fakes.kube_objects import at, event, mirror_pod, node, workload
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.cli.untaint import DEFAULT_TAINT
@@ -94,7 +96,9 @@ def test_why_says_that_a_pod_waited_for_the_startup_taint(cluster, laptop):
     assert "\n              less, lower the chart's" in screen
     assert json.loads(laptop.run("why", "api", "-n", "shop", "--json").stdout)["startup_taint_s"] == 120
     cluster.set(rights=[["pods", "shop"], ["events", "shop"]])
-    assert "would add any wait for the startup taint" in laptop.run("why", "api", "-n", "shop").stdout
+    unexplained = laptop.run("why", "api", "-n", "shop").stdout
+    assert "it waited 2m1s to be scheduled" in unexplained
+    assert "would add any wait for the startup taint" in unexplained
 
 
 def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster, laptop):
@@ -110,6 +114,19 @@ def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster
         assert f"`kubectl taint nodes n2 {DEFAULT_TAINT}-`" in result.stdout
     assert installed.stdout.endswith("unhealthy: the startup taint needs attention\n")
     assert "the startup taint is on n2" in laptop.run("why", "api", "-n", "shop").sentence
+
+
+@pytest.mark.parametrize("mirrors", [["n1"], ["n2"], []], ids=["running", "no pod", "not installed"])
+def test_doctor_for_one_node_names_its_taint(cluster, laptop, mirrors):
+    nodes = [node("n1", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}]), node("n2")]
+    cluster.set(pods=[mirror_pod(name) for name in mirrors], nodes=nodes)
+    command = f"`kubectl taint nodes n1 {DEFAULT_TAINT}-`"
+
+    text, document = laptop.run("doctor", "--node=n1"), laptop.run("doctor", "--node=n1", "--json")
+
+    assert (text.code, document.code, command in text.stdout) == (1, 1, True)
+    findings = json.loads(document.stdout)["findings"]
+    assert [one["level"] for one in findings if command in one["remedy"]] == ["fail"]
 
 
 def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster, laptop):
