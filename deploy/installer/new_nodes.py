@@ -85,7 +85,8 @@ def print_new_nodes(cluster: Cluster, release: Sequence[Manifest]) -> None:
             print_line("New nodes get their first images from peers, because their pods wait for the mirror.")
         else:
             print_line("New nodes do not wait for the mirror yet, because the taint's remover does not work:")
-            print_line(f"  {shlex.join(cluster.kubectl_argv('logs', f'deployment/{policy}'))}")
+            for arguments in (("describe", "pods", policy), ("logs", f"deployment/{policy}")):
+                print_line(f"  {shlex.join(cluster.kubectl_argv(*arguments))}")
         print_line(
             "  To turn that off, first remove the taint from Karpenter's startupTaints, if it is there."
         )

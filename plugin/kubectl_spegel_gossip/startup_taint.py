@@ -118,7 +118,8 @@ def _check_policy(
             "warn",
             "new nodes get no startup taint, so their first images may come from the registry",
             "the pod that removes the taint is starting, does not work, or has an image before 0.10.0",
-            f"see `kubectl -n {release.namespace} logs deployment/{policy.name}`",
+            f"see `kubectl -n {release.namespace} describe pods {policy.name}`, and if that pod runs, "
+            f"`kubectl -n {release.namespace} logs deployment/{policy.name}`",
         )
     return None
 

@@ -52,6 +52,14 @@ def test_helm_keeps_nothing_and_the_remover_may_write_only_its_lease(render):
     assert writable == {f"{name}-lease"}
 
 
+def test_a_remover_that_is_not_pruned_may_still_only_remove_the_taint(render):
+    name = policy_of(render(ON, HAS_POLICIES))["metadata"]["name"]
+    objects = render("--set=startupTaint.enabled=true")
+
+    (guard,) = (one for one in objects if one["kind"] == "ValidatingAdmissionPolicy")
+    assert f':{name}"' in guard["spec"]["matchConditions"][0]["expression"]
+
+
 def test_the_chart_agrees_with_the_remover_and_the_plugin(render):
     objects = render(ON, HAS_POLICIES, "--set=startupTaint.key=mine")
     name = policy_of(objects)["metadata"]["name"]
@@ -125,7 +133,7 @@ def test_a_cluster_that_can_taint_is_accepted(render, api_server, gate):
     ("values", "slots", "expected"),
     [
         ("addToNewNodes=true", ["timeslots"], "from peers, because.*first .*Karpenter.*addToNewNodes=false"),
-        ("addToNewNodes=true", [], "do not wait.*logs deployment/"),
+        ("addToNewNodes=true", [], "do not wait.*describe pods .*logs deployment/"),
         ("enabled=true,startupTaint.key=mine", [], "only if they register.*mine=true:NoSchedule"),
         ("enabled=false", [], r"\A[^\n]{,60}from the registry[^\n]{,50}\n\Z"),
     ],

@@ -223,6 +223,8 @@ def test_a_remover_that_never_ran_adds_no_taint_and_leaves_nothing(site):
     site.upgrade(ON, MISSPELT)
     with site.joining_nodes() as tainted:
         output = site.doctor()
+        describe = next(one for one in output.split("`") if " describe pods " in one and "-taint-" in one)
+        site.wait(lambda: ":misspelt" in site.api.kubectl(*describe.split()[1:]), "doctor's remedy")
         site.helm("rollback", NAME, "1")
         site.helm("uninstall", NAME)
 
@@ -353,6 +355,19 @@ def test_doctor_frees_a_cluster_from_the_previous_releases_policy(site):
 
     assert "not installed" in output
     site.wait_free()
+
+
+@matrix
+def test_the_documented_command_deletes_what_outlasts_the_namespace(site):
+    site.upgrade(ON, NEVER)
+    site.join()
+    site.delete_namespace()
+    assert "is left over" in site.doctor()
+
+    command = code_block("docs/tasks/new-nodes.md", "kubectl delete").replace("\\\n", "")
+    site.kubectl(*command.split()[1:])
+
+    site.wait(lambda: site.objects() == [], "everything to be deleted")
 
 
 @matrix

@@ -3,10 +3,10 @@
 {{- if and $taint (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
 {{- $name := include "spegel-gossip.clusterScopedName" . }}
 {{- $prefix := printf "system:serviceaccount:%s:" (include "spegel-gossip.namespace" .) }}
-{{- $users := list (print $prefix (include "spegel-gossip.serviceAccountName" .)) }}
 {{- $lease := include "spegel-gossip.taintLeaseName" . }}
 {{- $removers := list (print $prefix (include "spegel-gossip.newNodesName" .)) (print $prefix $lease) }}
-{{- if .Values.startupTaint.addToNewNodes }}{{ $users = concat $users $removers }}{{ end }}
+{{- /* Without pruning, the remover's accounts stay after addToNewNodes is turned off. */}}
+{{- $users := prepend $removers (print $prefix (include "spegel-gossip.serviceAccountName" .)) }}
 # RBAC can only grant `patch` on whole Nodes. This policy narrows it to removing the startup taint.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
