@@ -68,11 +68,12 @@ class Pulls:
         assert taker.containerd.wrong_digests(image.digests) == []
 
 
+@pytest.mark.matrix  # tests/integration/membership/gossip/test_rolling_changes.py has the same paths
 @pytest.mark.parametrize(
     "path",
     [
         pytest.param((PLAIN, BOTH, SEALED), id="to-sealed"),
-        pytest.param((SEALED, BOTH, PLAIN), id="to-plaintext", marks=pytest.mark.matrix),
+        pytest.param((SEALED, BOTH, PLAIN), id="to-plaintext"),
     ],
 )
 def test_a_roll_out_between_plaintext_and_sealed_interrupts_nothing(

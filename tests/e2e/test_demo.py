@@ -60,6 +60,7 @@ def wait_for(words: str, demo: Process) -> None:
     )
 
 
+@pytest.mark.matrix  # the suite newest-python and the test of --keep also run the whole demo
 def test_the_demo_passes_its_checks_and_cleans_up(folder: Path) -> None:
     done = subprocess.run(
         [*DEMO, *SMALL, "--seed", "4"], capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from lab import images
 from lab.cluster import Lab
 from lab.process import wait_until
@@ -16,6 +18,7 @@ SETTLED_AFTER = 5.0
 """Seconds after the failures by which every pull must succeed."""
 
 
+@pytest.mark.matrix  # tests/integration/routing and tests/simulation kill owners and holders
 def test_with_three_of_four_holders_killed_every_pull_succeeds(lab: Lab) -> None:
     *holders, puller = lab.nodes
     lab.start_nodes()

@@ -312,6 +312,14 @@ FAULTS = [
     Fault("a port taken", f"{MIRROR_PORT} is taken by", "stop that program", port_taken, restart),
 ]
 
+REPEATED = {"config_path is not set", "layers are discarded", "TCP blocked at the start"}
+"""The faults that test_configurations_as_shipped and test_doctor_evidence have too."""
+
+CASES = [
+    pytest.param(fault, id=fault.name, marks=pytest.mark.matrix if fault.name in REPEATED else ())
+    for fault in FAULTS
+]
+
 
 def doctor(node: Node, *arguments: str) -> tuple[int, str]:
     try:
@@ -342,7 +350,7 @@ def knows(node: Node, words: str, flags: Sequence[str]) -> bool:
 
 
 @pytest.mark.parametrize("stage", ["report", pytest.param("remedy", marks=pytest.mark.matrix)])
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", CASES)
 def test_doctor_reports_the_fault_until_its_remedy_is_followed(lab: Lab, fault: Fault, stage: str) -> None:
     node = lab.nodes[fault.asked]
     flags = [*node.arguments(), f"--cluster-key-file={lab.key}"]

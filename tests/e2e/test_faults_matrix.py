@@ -12,7 +12,6 @@ from lab.cluster import Lab
 ON_EVERY_CHANGE = {
     "source black-holed",
     "only source pauses in an outage",
-    "only source trickles",
     "own mirror killed",
     "own mirror terminated",
     "disk full",
@@ -20,7 +19,7 @@ ON_EVERY_CHANGE = {
 """The faults that always run, because their outcome depends on the kernel and containerd.
 
 The other faults run here only before a release. They are also covered by test_killed_while_serving,
-test_faults_wrong_bytes and tests/integration/transfer.
+test_faults_wrong_bytes, test_swarm_slow_holder and tests/integration/transfer.
 """
 
 FRAME = images.MIB

@@ -34,6 +34,7 @@ def test_an_unresolvable_seed_name_blocks_nothing(lab: Lab) -> None:
     assert b.containerd.wrong_digests(image.digests) == []
 
 
+@pytest.mark.matrix  # tests/integration/membership has a seed that hangs
 def test_a_seed_that_drops_packets_blocks_nothing(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     a.start(seeds=[])

@@ -1,5 +1,7 @@
 """A single node is a complete cluster, and the first node has no special role."""
 
+import pytest
+
 from lab import images
 from lab.cluster import Lab
 from lab.node import Node
@@ -16,6 +18,7 @@ def pull_a_new_image(lab: Lab, seed: int, *, first: Node, then: Node) -> None:
     assert then.containerd.wrong_digests(image.digests) == []
 
 
+@pytest.mark.matrix  # tests/chaos replaces every node, and tests/engines lets the first one die
 def test_one_node_grows_to_three_and_the_first_may_die_and_return(lab: Lab) -> None:
     a, b, c = lab.nodes
     image = images.image(41, [0, 3 * images.MIB])
@@ -63,6 +66,7 @@ def test_a_node_that_leaves_is_removed_at_once_and_its_peers_keep_working(lab: L
     pull_a_new_image(lab, 44, first=b, then=c)
 
 
+@pytest.mark.matrix  # tests/integration has a seed that comes later, and the readiness without it
 def test_a_node_waits_for_its_seed_and_is_ready_meanwhile(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     b.start(seeds=[a.address])

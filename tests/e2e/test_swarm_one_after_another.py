@@ -28,6 +28,7 @@ def push(lab: Lab, image: Artifact, repository: str) -> str:
     return reference
 
 
+@pytest.mark.matrix  # test_swarm_who_fetches also starts its pulls one after another
 def test_pulls_a_moment_apart_read_what_is_still_arriving(lab: Lab) -> None:
     image = images.image(910, [48 * images.MIB])
     with Herd(lab, image, push(lab, image, "herd/staggered")) as herd:
@@ -72,7 +73,8 @@ def test_one_node_that_pulls_alone_fetches_everything_once(lab: Lab) -> None:
     assert sum(value for name, value in alone.metrics().items() if name.endswith("_yields_total")) == 0
 
 
-@pytest.mark.parametrize("status", [403, pytest.param(429, marks=pytest.mark.matrix)])
+@pytest.mark.matrix  # tests/simulation has the same case
+@pytest.mark.parametrize("status", [403, 429])
 def test_a_node_that_waited_for_a_refused_layer_reports_the_registrys_status(lab: Lab, status: int) -> None:
     """The second node's own lease has no byte for a while, which must not end its other request."""
     first, second = lab.nodes[:2]

@@ -17,6 +17,7 @@ def start_and_measure(lab):
     return lab.nodes
 
 
+@pytest.mark.matrix  # tests/simulation has slow lease holders, and test_swarm_slow_holder a real trial
 def test_the_peers_replace_a_lease_holder_whose_downlink_is_slow(lab):
     slow, *others = start_and_measure(lab)
     image = images.image(985, [SIZE])
