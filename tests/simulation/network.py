@@ -272,7 +272,9 @@ class MemoryEnd:
 
     def arrive(self, chunks):
         if self._is_closed:
-            if any(chunks):
+            if None in chunks:
+                self.out.discard()
+            elif any(chunks):
                 self.out.reset()
             return
         self._inbox.extend(chunks)

@@ -1,5 +1,7 @@
 """A long pull stays with its peers for as long as the bound allows, and no longer."""
 
+from dataclasses import replace
+
 import pytest
 
 from simulation import long_pulls
@@ -57,7 +59,6 @@ from spegel_gossip.swarm.estimate import PATIENCE
         ("crossed_leases_queue_again", 1),
         ("busy_reader_leaves_a_slow_holder", 1),
         ("idle_reader_leaves_a_busy_lease_holder", 2),
-        ("thin_uplink", 1.15),
         ("thin_uplink_to_a_private_image", 1.34),
         ("uplink_is_shared_with_another_pull", 1.07),
     ],
@@ -89,6 +90,15 @@ def test_a_trial_that_hangs_is_repeated_when_the_pull_is_twice_as_old():
     _, seconds = verdict.seconds(len(scenario.events) - 2)
 
     assert seconds < 4 * PATIENCE  # in virtual time; the holder would need over 100 s
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_thin_uplink_carries_one_copy(seed):
+    """The ring decides how many nodes probe. They cut their probes short, so count the bytes on the link."""
+    verdict = judge(replace(long_pulls.thin_uplink, seed=seed))
+
+    assert verdict.findings == []
+    assert verdict.copies <= 1.05
 
 
 def test_a_trial_that_containerd_repeats_after_a_challenge_is_still_the_trial():
