@@ -18,18 +18,8 @@ LOOP_LAG_SECONDS = Histogram(
 
 log = structlog.get_logger(__name__)
 
-SAMPLE_INTERVAL = 0.1
-"""Seconds between measurements of event loop lag while the loop is lagging."""
-
-IDLE_INTERVAL = 1.0
-"""Seconds between measurements of event loop lag while the node is idle.
-
-The interval is long because ten measurements per second would double an idle node's CPU use. As a result,
-most samples come from busy periods, and the lag metric may be too high.
-"""
-
-NORMAL_LAG = 0.004
-"""Seconds of event loop lag that count as normal scheduling delay."""
+SAMPLE_INTERVAL = 1.0
+"""Seconds between measurements. They share the wake-up of the other periodic checks, and so cost little."""
 
 FREEZE_THRESHOLD = 3.0
 """Seconds of lag that indicate a paused machine or container. Peers declare the node dead soon after."""
@@ -40,9 +30,8 @@ async def monitor_loop_lag(on_freeze: Callable[[float], None] = lambda _seconds:
 
     If the lag shows that the process was paused, `on_freeze` is called with the lag in seconds.
     """
-    interval = SAMPLE_INTERVAL
     while True:
-        due_at = next_beat(interval)
+        due_at = next_beat(SAMPLE_INTERVAL)
         await trio.sleep_until(due_at)
         late = max(0.0, trio.current_time() - due_at)
         LOOP_LAG_SECONDS.observe(late)
@@ -53,4 +42,3 @@ async def monitor_loop_lag(on_freeze: Callable[[float], None] = lambda _seconds:
                 seconds=round(late, 1),
             )
             on_freeze(late)
-        interval = min(IDLE_INTERVAL, 2 * interval) if late < NORMAL_LAG else SAMPLE_INTERVAL

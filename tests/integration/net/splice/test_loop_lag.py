@@ -3,7 +3,7 @@ import trio.testing
 from prometheus_client import REGISTRY
 
 from integration.held_loop import hold_the_loop
-from spegel_gossip.net.splice.loop_lag import IDLE_INTERVAL, SAMPLE_INTERVAL, monitor_loop_lag
+from spegel_gossip.net.splice.loop_lag import SAMPLE_INTERVAL, monitor_loop_lag
 
 STOPPED = 0.06
 LIMIT = 10.0
@@ -21,10 +21,10 @@ def late() -> float:
 async def test_lag_is_recorded_when_the_event_loop_is_blocked() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(monitor_loop_lag)
-        await trio.sleep(SAMPLE_INTERVAL / 2)
+        await trio.sleep(STOPPED)
         late_before = late()
-        # Block the event loop for longer than the longest sampling interval.
-        hold_the_loop(IDLE_INTERVAL + STOPPED)
+        # Block the event loop for longer than the sampling interval.
+        hold_the_loop(SAMPLE_INTERVAL + STOPPED)
         with trio.fail_after(LIMIT):
             while late() == late_before:
                 await trio.lowlevel.checkpoint()
@@ -34,22 +34,8 @@ async def test_lag_is_recorded_when_the_event_loop_is_blocked() -> None:
 async def test_an_idle_event_loop_has_no_lag(autojump_clock: trio.testing.MockClock) -> None:
     sum_before, count_before = samples("sum"), samples("count")
 
-    with trio.move_on_after(8 * IDLE_INTERVAL):
+    with trio.move_on_after(8.5 * SAMPLE_INTERVAL):
         await monitor_loop_lag()
 
-    # The sampling interval doubles four times, and then there is one sample for each idle interval.
-    assert 7 <= samples("count") - count_before <= 4 + 8
+    assert samples("count") - count_before == 8
     assert samples("sum") - sum_before < 1e-9
-
-
-async def test_lag_resets_the_sampling_interval(autojump_clock: trio.testing.MockClock) -> None:
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(monitor_loop_lag)
-        await trio.sleep(8 * IDLE_INTERVAL)
-        count_before = samples("count")
-        autojump_clock.jump(2 * IDLE_INTERVAL)
-        await trio.sleep(3.5 * SAMPLE_INTERVAL)
-        nursery.cancel_scope.cancel()
-
-    # The late sample, then one after a single interval and one after a doubled interval.
-    assert samples("count") - count_before == 3
