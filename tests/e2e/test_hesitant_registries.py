@@ -63,9 +63,9 @@ class Bench(Scene):
             text = "".join([f'server = "{urls[-1]}"\n{settings}\n', *mirror, *hosts])
             (node.hosts / HOST / "hosts.toml").write_text(text)
 
-    def start(self, *urls, settings=""):
+    def start(self, *urls, settings="", arguments=()):
         self.route(*urls, settings=settings)
-        self.restart_mirrors()
+        self.restart_mirrors(*arguments)
 
     def set_for_containerd_alone(self, **environment):
         with pytest.MonkeyPatch.context() as patch:
