@@ -77,6 +77,7 @@ class PeerBlobFetcher:
             sources.close(len(data))
         metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - started_at)
         peers.received(digest, holder, len(data))
+        peers.suspects.forget_senders(digest)  # It is verified, so a corrupt download has another cause.
         return data
 
     async def _sources(

@@ -1,7 +1,8 @@
 """Remembers who sent each recent blob, and who sent one that turned out to be corrupt.
 
 containerd verifies only the whole blob. The sole sender of a corrupt blob is *banned* for that digest.
-Several senders are *suspects*, each until it has checked its copy.
+Several senders are *suspects*, each until it has checked its copy. The mirror verifies a manifest itself, so
+its sender is never accused.
 """
 
 from __future__ import annotations

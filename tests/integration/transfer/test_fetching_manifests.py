@@ -30,6 +30,21 @@ async def test_a_manifest_arrives(fetcher: PeerBlobFetcher, router: TableRouter,
     assert await fetcher.fetch_manifest(DIGEST) == MANIFEST
 
 
+@pytest.mark.parametrize("is_sniffed", [False, True])
+async def test_the_sender_of_a_verified_manifest_is_not_blamed_for_a_corrupt_download(
+    fetcher: PeerBlobFetcher, router: TableRouter, holder: Peer, is_sniffed: bool
+) -> None:
+    router.name_holders([holder])
+    if is_sniffed:
+        await fetcher.read(DIGEST, start=0, stop=8)
+    await fetcher.fetch_manifest(DIGEST)
+
+    fetcher.reject(DIGEST)  # containerd has taken the size or the content from a registry's web page
+
+    assert [finding.level for finding in fetcher.findings()] == ["ok"]
+    assert await fetcher.fetch_manifest(DIGEST) == MANIFEST
+
+
 @pytest.mark.parametrize("size", [300_000, MAX_MANIFEST_BYTES])
 async def test_a_large_manifest_arrives(
     size: int, fetcher: PeerBlobFetcher, router: TableRouter, serve_store: ServeStore, blob: Blob
