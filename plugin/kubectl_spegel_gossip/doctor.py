@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, dataclass
 from typing import Final
 
@@ -48,20 +49,16 @@ def doctor(
     target: Target, *, image: str | None, cluster: bool, pull: bool, as_json: bool, bundle: str | None
 ) -> int:
     """Return the exit code."""
-    is_about_one_node = image is not None or bundle is not None
-    if cluster and is_about_one_node:
+    if cluster and (image is not None or bundle is not None):
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     flags = ["--pull"] * pull
-    if not is_about_one_node:
-        _require_release(target, as_json=as_json)
-        check = _check_node if target.node and not cluster else _check_cluster
-        return check(target, flags, as_json=as_json)
-    arguments = [*flags, *["--json"] * as_json, *([] if image is None else ["--", image])]
+    arguments = [*flags, *([] if image is None else ["--", image])]
     if bundle is not None:
-        return _write_bundle(target, bundle, arguments)
-    if _is_stopped(target):
-        return _check_stopped_node(target, [], as_json=as_json)
-    return session.run(target.kubectl, target.one_mirror(), ["doctor", *arguments]).code
+        return _write_bundle(target, bundle, arguments, as_json=as_json)
+    _require_release(target, as_json=as_json)
+    if image is not None or (target.node and not cluster):
+        return _check_node(target, arguments, as_json=as_json)
+    return _check_cluster(target, flags, as_json=as_json)
 
 
 @dataclass(frozen=True)
@@ -257,19 +254,26 @@ def _is_stopped(target: Target) -> bool:
     return bool(target.node) and not any(mirror.node == target.node for mirror in target.release.running)
 
 
-def _check_node(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
-    kubectl = target.kubectl
-    nodes = kubectl.items_if_allowed("nodes", field_selector("metadata.name", target.node or "")) or []
-    taints = [problem for problem in _check_taints(kubectl, nodes, target.releases) if problem.nodes]
+def _check_node(target: Target, arguments: Sequence[str], *, as_json: bool) -> int:
     if _is_stopped(target):
-        return _check_stopped_node(target, taints, as_json=as_json)
+        return _check_stopped_node(target, as_json=as_json)
+    kubectl, mirrors = target.kubectl, target.one_mirror()
+    taints = _check_node_taints(target, mirrors[0].node)
     if taints and as_json:
-        report, _ = session.query(kubectl, target.one_mirror(), "doctor", *flags)
-        print_json(report | {"findings": [*report["findings"], *map(_taint_of_node, taints)]})
+        _print_json_with_taints(session.query(kubectl, mirrors, "doctor", *arguments)[0], taints)
         return 1
-    code = session.run(kubectl, target.one_mirror(), ["doctor", *flags, *["--json"] * as_json]).code
+    code = session.run(kubectl, mirrors, ["doctor", *["--json"] * as_json, *arguments]).code
     _print_findings(_taint_findings(taints))
     return 1 if taints else code
+
+
+def _check_node_taints(target: Target, node: str) -> list[TaintProblem]:
+    nodes = target.kubectl.items_if_allowed("nodes", field_selector("metadata.name", node)) or []
+    return [problem for problem in _check_taints(target.kubectl, nodes, target.releases) if problem.nodes]
+
+
+def _print_json_with_taints(report: Json, taints: Sequence[TaintProblem]) -> None:
+    print_json(report | {"findings": [*report["findings"], *map(_taint_of_node, taints)]})
 
 
 def _node_finding(check: str, level: str, summary: str, remedy: str) -> Json:
@@ -281,7 +285,8 @@ def _taint_of_node(problem: TaintProblem) -> Json:
     return _node_finding(TAINT_CHECK, problem.level, f"{problem.title}: {problem.summary}", problem.remedy)
 
 
-def _check_stopped_node(target: Target, taints: Sequence[TaintProblem], *, as_json: bool) -> int:
+def _check_stopped_node(target: Target, *, as_json: bool) -> int:
+    taints = _check_node_taints(target, target.node or "")
     pods = _check_pods(target, target.kubectl.items_if_allowed("nodes"))
     problems = [problem for problem in pods.problems if problem.node == target.node]
     if not (problems or taints):
@@ -291,24 +296,29 @@ def _check_stopped_node(target: Target, taints: Sequence[TaintProblem], *, as_js
             _node_finding(CHECK, one.level, f"the mirror's pod is {one.state}: {one.reason}", one.remedy)
             for one in problems
         ]
-        print_json({"node": target.node, "findings": [*findings, *map(_taint_of_node, taints)]})
+        _print_json_with_taints({"node": target.node, "findings": findings}, taints)
     else:
         _print_findings(_taint_findings(taints))
         _print_problems(problems)
     return 1
 
 
-def _write_bundle(target: Target, name: str, arguments: Sequence[str]) -> int:
+def _write_bundle(target: Target, name: str, arguments: Sequence[str], *, as_json: bool) -> int:
     is_piped = name == "-"
     if is_piped and sys.stdout.isatty():
         raise click.UsageError("--bundle - writes an archive: redirect it to a file")
     if not is_piped:
         check_new_file(name)
     report_stream = sys.stderr if is_piped else sys.stdout
+    with redirect_stdout(report_stream):
+        _require_release(target, as_json=as_json)
+        if _is_stopped(target):
+            _check_stopped_node(target, as_json=as_json)
+            raise click.ClickException(f"wrote no bundle, because no mirror is running on node {target.node}")
     outcome = session.run(
         target.kubectl,
         target.mirrors,
-        ["doctor", "--bundle=-", *arguments],
+        ["doctor", "--bundle=-", *["--json"] * as_json, *arguments],
         capture=[STDOUT, STDERR],
         terminals=[STDERR] if report_stream.isatty() else [],
     )
@@ -319,9 +329,19 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str]) -> int:
         session.write(sys.stdout.buffer, outcome.stdout)
     else:
         write_new_file(name, outcome.stdout)
-    # The pod's last line says that it wrote the bundle, but not where.
-    report = outcome.stderr.rstrip().rpartition(b"\n")[0] + b"\n"
-    session.write(report_stream.buffer, report if "--json" in arguments else session.local_hints(report))
+    taints = _check_node_taints(target, outcome.node)
+    with redirect_stdout(report_stream):
+        # The pod's last line says that it wrote the bundle, but not where.
+        _print_bundle_report(outcome.stderr.rstrip().rpartition(b"\n")[0] + b"\n", taints, as_json=as_json)
     written = "the bundle" if is_piped else name
     print_line(f"wrote {written} for node {outcome.node}; review its contents before you share it", err=True)
-    return outcome.code
+    return 1 if taints else outcome.code
+
+
+def _print_bundle_report(report: bytes, taints: Sequence[TaintProblem], *, as_json: bool) -> None:
+    if taints and as_json:
+        with suppress(ValueError):  # The pod's standard error may have a warning too.
+            _print_json_with_taints(json.loads(report), taints)
+            return
+    session.write(sys.stdout.buffer, report if as_json else session.local_hints(report))
+    _print_findings(_taint_findings(taints))

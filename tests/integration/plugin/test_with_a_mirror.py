@@ -117,16 +117,33 @@ def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster
 
 
 @pytest.mark.parametrize("mirrors", [["n1"], ["n2"], []], ids=["running", "no pod", "not installed"])
-def test_doctor_for_one_node_names_its_taint(cluster, laptop, mirrors):
+@pytest.mark.parametrize("form", ["plain", "image", "bundle"])
+def test_doctor_for_one_node_names_its_taint(cluster, laptop, tmp_path, mirrors, form):
     nodes = [node("n1", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}]), node("n2")]
     cluster.set(pods=[mirror_pod(name) for name in mirrors], nodes=nodes)
     command = f"`kubectl taint nodes n1 {DEFAULT_TAINT}-`"
 
-    text, document = laptop.run("doctor", "--node=n1"), laptop.run("doctor", "--node=n1", "--json")
+    def doctor(*flags):
+        path = tmp_path / f"{len(flags)}.tar.gz"
+        more = {"plain": [], "image": ["localhost:1/app:v1"], "bundle": [f"--bundle={path}"]}[form]
+        result = laptop.run("doctor", "--node=n1", *more, *flags)
+        assert path.exists() == (form == "bundle" and mirrors == ["n1"])
+        return result
+
+    text, document = doctor(), doctor("--json")
 
     assert (text.code, document.code, command in text.stdout) == (1, 1, True)
     findings = json.loads(document.stdout)["findings"]
     assert [one["level"] for one in findings if command in one["remedy"]] == ["fail"]
+
+
+def test_a_piped_bundle_leaves_its_nodes_taint_to_standard_error(cluster, laptop):
+    cluster.set(nodes=[node("n1", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}])])
+
+    result = laptop.run("doctor", "--bundle=-")
+
+    command = f"`kubectl taint nodes n1 {DEFAULT_TAINT}-`"
+    assert (result.code, command in result.stderr, command in result.stdout) == (1, True, False)
 
 
 def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster, laptop):
