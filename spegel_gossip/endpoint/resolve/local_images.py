@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
 import trio
@@ -30,6 +31,7 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.ledger.resolutions import Resolutions
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import Reference, pinned, repository_of
@@ -57,8 +59,7 @@ class LocalImages:
         self._images: dict[Reference, ImageChanged] = {}
         self._tag_counts: Counter[Reference] = Counter()
         self._published: dict[Reference, dict[FactKey, Fact]] = {}
-        self._child_topics: dict[Reference, list[str]] = {}
-        """The topics of the grants for the manifests below an index, which a pod may name by digest."""
+        self._held_topics: dict[Reference, list[str]] = {}
         self._backlog: dict[Reference, ImageChanged] = {}
         self._has_backlog = trio.Event()
         self.is_publishing = False
@@ -89,8 +90,8 @@ class LocalImages:
                 self._catalog.scope.blob_removed(digest)
             case ImageChanged(name) if self._filters.allows_image(name):
                 self._pulls.stored(name, event.digest)
-                for topic in self._topics(event):
-                    self._catalog.facts.hold(topic)
+                # The earlier topics stay until `_publish` has read the manifests, which may still need them.
+                self._replace_topics(name, [*self._held_topics.get(name, ()), *self._topics(event)])
                 self._forget(name)
                 self._images[name] = event
                 if name.tag is not None:
@@ -99,7 +100,7 @@ class LocalImages:
             case ImageRemoved(name):
                 self._forget(name)
                 self._replace_facts(name, {})
-                self._replace_child_topics(name, [])
+                self._replace_topics(name, [])
             case TagChanged(tag) | TagRemoved(tag):
                 # The image became complete or incomplete.
                 await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
@@ -111,8 +112,6 @@ class LocalImages:
     def _forget(self, name: Reference) -> None:
         if (image := self._images.pop(name, None)) is None:
             return
-        for topic in self._topics(image):
-            self._catalog.facts.release(topic)
         if name.tag is not None:
             key = pinned(name, image.digest)
             self._tag_counts[key] -= 1
@@ -144,10 +143,11 @@ class LocalImages:
             if self._may_survey(image):
                 self._upstreams.note_pulled_image(image.name, is_local=True)
         facts = await self._catalog.describe(image, origin)
-        child_topics = await self._find_child_topics(image)
+        visits = await walk_local(self._catalog.store, image.digest) if self._checks_login(image) else []
         if self._images.get(image.name) == image:
             self._replace_facts(image.name, facts)
-            self._replace_child_topics(image.name, child_topics)
+            manifests = [visit.digest for visit in visits if visit.manifest]
+            self._replace_topics(image.name, self._topics(image, manifests))
 
     def _may_survey(self, image: ImageChanged) -> bool:
         """Return whether the image came from a registry that the mirror may probe."""
@@ -179,24 +179,25 @@ class LocalImages:
         if facts:
             self._published[name] = facts
 
-    async def _find_child_topics(self, image: ImageChanged) -> list[str]:
-        visits = await walk_local(self._catalog.store, image.digest) if self._checks_login(image) else []
-        children = (one.digest for one in visits if one.manifest and one.digest != image.digest)
-        return [topic_of(pinned(image.name, digest)) for digest in children]
-
-    def _replace_child_topics(self, name: Reference, topics: list[str]) -> None:
-        for topic in topics:
+    def _replace_topics(self, name: Reference, topics: Sequence[str]) -> None:
+        held = list(dict.fromkeys(topics))
+        for topic in held:
             self._catalog.facts.hold(topic)
-        for topic in self._child_topics.pop(name, ()):
+        for topic in self._held_topics.pop(name, ()):
             self._catalog.facts.release(topic)
-        if topics:
-            self._child_topics[name] = topics
+        if held:
+            self._held_topics[name] = held
 
     def _checks_login(self, image: ImageChanged) -> bool:
         return effective_policy(image.name, self._config) is ResolvePolicy.LOGIN
 
-    def _topics(self, image: ImageChanged) -> list[str]:
-        """Return the topics of the facts that decide whether a pull may get this image."""
-        name, by_digest = image.name, pinned(image.name, image.digest)
-        topics = [str(name), str(by_digest), repository_of(name), name.registry]
-        return [*topics, topic_of(by_digest)] if self._checks_login(image) else topics
+    def _topics(self, image: ImageChanged, manifests: Sequence[Digest] = ()) -> list[str]:
+        """Return the topics of the facts that decide whether a pull may get this image.
+
+        Each of its `manifests` has its own grants, because a pod may name it by digest.
+        """
+        name = image.name
+        topics = [str(name), str(pinned(name, image.digest)), repository_of(name), name.registry]
+        if self._checks_login(image):
+            topics += (topic_of(pinned(name, digest)) for digest in (image.digest, *manifests))
+        return topics
