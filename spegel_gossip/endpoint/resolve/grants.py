@@ -30,7 +30,7 @@ NO_LOGIN: Final = "none"
 """The pull has no pull secret. The image is public, or containerd has a login of its own."""
 
 MAX_DOWNLOADS: Final = 1_024
-"""Manifests that are requested but not yet stored. At the limit, the oldest earns no grant."""
+"""Downloads that wait for the store, or for a hash. At the limit, the oldest earns no grant."""
 
 MAX_LOGINS: Final = 1_024
 """Logins whose slow hash is remembered. At the limit, the least recently used is hashed again."""
@@ -54,18 +54,22 @@ class _SlowHashes:
         self._budget_full_at = 0.0
         self._is_flooded = False
 
-    async def of(self, login: str) -> str | None:
-        """Return None if there are too many new logins."""
-        if login == NO_LOGIN:
-            return login
+    def known(self, login: str) -> str | None:
         if login not in self._hashes:
-            async with self._turn:
-                if login not in self._hashes:
-                    if not self._may_hash():
-                        return None
-                    self._hashes[login] = (await run_in_thread(_scrypt, login.encode())).hex()
+            return login if login == NO_LOGIN else None
         self._hashes.move_to_end(login)
         return self._hashes[login]
+
+    async def of(self, login: str) -> str | None:
+        """Return None if there are too many new logins, or too little memory."""
+        if self.known(login) is None:
+            async with self._turn:
+                if self.known(login) is None and self._may_hash():
+                    try:
+                        self._hashes[login] = (await run_in_thread(_scrypt, login.encode())).hex()
+                    except (ValueError, MemoryError) as exc:  # hashlib reports OpenSSL's errors as ValueError
+                        log.warning("cannot hash a login, so its pull gets no outage cover", reason=str(exc))
+        return self.known(login)
 
     def _may_hash(self) -> bool:
         now, was_flooded = trio.current_time(), self._is_flooded
@@ -91,27 +95,50 @@ class Grants:
         self._cluster_ms = cluster_ms
         self._hashes = _SlowHashes()
         self._downloads: BoundedTable[tuple[Reference, str], int] = BoundedTable(MAX_DOWNLOADS)
+        self._unhashed: BoundedTable[tuple[Reference, str], int] = BoundedTable(MAX_DOWNLOADS)
+        """Grants that are earned, but cannot be published before their login is hashed."""
+        self._has_unhashed = trio.lowlevel.ParkingLot()
 
-    async def requested(self, image: Reference, login: str) -> None:
+    async def run(self) -> None:
+        """Hash new logins in the background, so that no download waits for a hash."""
+        while True:
+            while self._unhashed:
+                (image, login), requested_at_ms = next(iter(self._unhashed.items()))
+                if hashed := await self._hashes.of(login):
+                    self._publish(image, hashed, requested_at_ms)
+                self._unhashed.pop((image, login), None)
+            await self._has_unhashed.park()
+
+    def requested(self, image: Reference, login: str) -> None:
         """Record a download. It earns a grant once the manifest is in this node's store.
 
         Programs such as nerdctl and BuildKit withhold their login from a mirror, so their pulls look
         anonymous. They normally store their images in another namespace of containerd.
         """
-        if hashed := await self._hashes.of(login):
-            self._downloads[image, hashed] = self._cluster_ms()
+        self._downloads[image, login] = self._cluster_ms()
 
     def on_content(self, event: ContentEvent) -> None:
         if not isinstance(event, BlobAdded):
             return
-        for image, hashed in [one for one in self._downloads if one[0].digest == event.digest]:
-            requested_at_ms, key = self._downloads.pop((image, hashed)), _key(image, hashed)
-            if self._cluster_ms() - requested_at_ms < MAX_COMMIT_MS and not self._facts.known(key):
-                self._facts.publish(key, Fact(requested_at_ms))
-                self._facts.publish(_any_key(image), Fact(1))
+        for image, login in [one for one in self._downloads if one[0].digest == event.digest]:
+            requested_at_ms = self._downloads.pop((image, login))
+            if self._cluster_ms() - requested_at_ms >= MAX_COMMIT_MS:
+                continue
+            if hashed := self._hashes.known(login):
+                self._publish(image, hashed, requested_at_ms)
+            else:
+                self._unhashed[image, login] = requested_at_ms
+                self._has_unhashed.unpark()
+
+    def _publish(self, image: Reference, hashed: str, requested_at_ms: int) -> None:
+        if not self._facts.known(key := _key(image, hashed)):
+            self._facts.publish(key, Fact(requested_at_ms))
+            self._facts.publish(_any_key(image), Fact(1))
 
     async def allows(self, image: Reference, login: str | None) -> bool:
         """`login` is None if the mirror could not learn it. An image with no login is open to all."""
+        if (image, login) in self._unhashed:
+            return True
         hashed = login and await self._hashes.of(login)
         keys = [_key(image, one) for one in dict.fromkeys((hashed or NO_LOGIN, NO_LOGIN))]
         return any(map(self._facts.known, keys)) or any([await self._facts.lookup(key) for key in keys])

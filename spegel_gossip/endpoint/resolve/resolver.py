@@ -235,7 +235,13 @@ class Resolver:
         manifest: VerifiedManifest | None = None
 
         async def has_grant() -> bool:
-            return candidate is not None and await self.grants.allows(pinned(name, candidate.digest), login)
+            if candidate is None:
+                return False
+            image = pinned(name, candidate.digest)
+            # An import is considered while the registry is up too, so it must not cost a needless hash.
+            if candidate.origin is Origin.IMPORTED and not await self.grants.has_any(image):
+                return False
+            return await self.grants.allows(image, login)
 
         async def has_manifest() -> bool:
             nonlocal manifest
@@ -411,7 +417,7 @@ class Resolver:
         self._pulls.manifest_requested(name, digest, self._unix_ms())
         self._requested_as[digest] = name
         if login is not None and not self.lacks_registry(digest):
-            await self.grants.requested(name, login)
+            self.grants.requested(name, login)
         manifest = await manifests.get(digest, may_lease=True)
         for pull in self._cluster_pulls(digest):
             pull.digests.update(manifest.children)
@@ -502,6 +508,7 @@ class Resolver:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._probes.run)
+            nursery.start_soon(self.grants.run)
             await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:

@@ -34,7 +34,7 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
 from spegel_gossip.swim.address import Address
@@ -811,15 +811,91 @@ async def test_only_a_download_that_is_stored_earns_a_grant(guarded):
     assert await guarded.resolve() == 503  # Docker gives a mirror no login.
 
 
-async def test_an_import_has_no_grant(guarded):
+@pytest.fixture
+def may_hash(monkeypatch):
+    """Slow hashes do not finish until this event is set."""
+    event = trio.Event()
+
+    async def run_later(function, *args):
+        await event.wait()
+        return function(*args)
+
+    monkeypatch.setattr(grants, "run_in_thread", run_later)
+    return event
+
+
+async def test_a_download_does_not_wait_for_its_hash_and_still_earns_its_grant(start, guarded, may_hash):
+    other = await start("b", resolve_policies=ResolvePolicies.parse(["team/=login"]))
+    with trio.fail_after(10):
+        for password in ("first", "second"):
+            await Pod(guarded, password).download(OLD)
+        await Pod(guarded, "elsewhere").download(NEW)
+        await guarded.add(OLD, SOURCE)
+        assert await Pod(guarded, "second").is_served()
+    assert not await Pod(guarded).is_served()
+
+    may_hash.set()
+
+    other.is_declared = True
+    with trio.fail_after(20):
+        while not await Pod(other, "second").is_served():  # noqa: ASYNC110
+            await trio.sleep(0.01)
+    assert not await Pod(other, "elsewhere").is_served()
+
+
+@pytest.mark.usefixtures("may_hash")
+async def test_a_pull_without_a_login_earns_its_grant_while_others_are_hashed(guarded):
+    with trio.fail_after(10):
+        await Pod(guarded, "first").download(OLD)
+        await Pod(guarded).download(OLD)
+        await guarded.add(OLD, SOURCE)
+
+    assert guarded.resolver.grants.knows_any(pinned(NAME, Digest.parse(OLD.root.digest)))
+
+
+async def test_a_hash_that_fails_costs_only_its_grant(guarded, monkeypatch):
+    def fail(_login):
+        raise ValueError("malloc failure")
+
+    monkeypatch.setattr(grants, "_scrypt", fail)
+    await Pod(guarded, "right").download(OLD)
+    await guarded.add(OLD, SOURCE)
+
+    assert not await Pod(guarded, "wrong").is_served()
+
+
+@pytest.mark.usefixtures("may_hash")
+@pytest.mark.parametrize("password", [None, "new"])
+async def test_an_import_has_no_grant_so_its_pull_waits_for_no_hash(guarded, password):
+    guarded.is_declared = False
     await guarded.add(OLD)
 
-    assert not await Pod(guarded).is_served()
+    with trio.fail_after(10):
+        assert not await Pod(guarded, password).is_served()
+
+
+async def test_the_topics_of_an_index_and_its_manifests_are_held_as_long_as_the_image(guarded, monkeypatch):
+    facts, index, released = guarded.node.lookup.facts, images.index(4), []
+    topics = {grants.topic_of(pinned(NAME, Digest.parse(one.digest))) for one in index.manifests}
+    await guarded.add(index, SOURCE)
+    assert len(topics) == 3
+    assert topics <= set(facts.topics())
+
+    monkeypatch.setattr(facts, "_on_topic_changed", released.append)
+    await guarded.add(index, SOURCE)
+    assert not topics & set(released)
+
+    await guarded.add(NEW, SOURCE)
+    assert not any(map(facts.is_followed, topics))
+    await guarded.resolver.on_content(ImageRemoved(NAME))
+    assert not facts._holds
 
 
 async def test_a_login_beyond_the_budget_is_not_taken_for_a_pull_without_one(guarded, monkeypatch):
-    await Pod(guarded, "known").download(OLD)
+    await guarded.add(NEW, SOURCE)
+    assert not await Pod(guarded, "known").is_served()
     monkeypatch.setattr(grants, "HASH_BURST", 0)
+    await Pod(guarded, "known").download(OLD)
     await Pod(guarded, "new").download(OLD)
     await guarded.add(OLD, SOURCE)
 
