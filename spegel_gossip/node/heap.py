@@ -1,4 +1,4 @@
-"""Makes glibc's allocator return freed memory to the kernel. With another C library, this does nothing.
+"""Sets when glibc's allocator returns freed memory to the kernel. With another C library, this does nothing.
 
 glibc shrinks a heap only from its end, so one live object keeps everything below it. Without trimming, a node
 would stay as large as it was during its largest transfer or listing of containerd's content.
@@ -9,18 +9,25 @@ from __future__ import annotations
 import ctypes
 from typing import Final
 
+from spegel_gossip.swarm.pieces import MAX_PIECE, MEMORY_BUDGET
 from spegel_gossip.util.wakeups import sleep_until_beat
 
 TRIM_INTERVAL: Final = 10.0
 """Seconds between trims. Trimming after every `free` would cost a page fault for each page of a transfer."""
 
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 
 
-def use_one_heap() -> None:
-    """Give new threads no heaps of their own, whose ends no trim releases. The GIL serialises them anyway."""
+def configure_heap() -> None:
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        # No trim releases the end of a thread's own heap, and the GIL serialises the threads anyway.
         mallopt(_M_ARENA_MAX, 1)
+        # By default, glibc releases the heap's end whenever two pieces are free there.
+        mallopt(_M_TRIM_THRESHOLD, MEMORY_BUDGET)
+        # That call also fixes this threshold, whose default would give each piece a mapping of its own.
+        mallopt(_M_MMAP_THRESHOLD, 2 * MAX_PIECE)
 
 
 async def trim_heap() -> None:

@@ -35,7 +35,7 @@ from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import add_registry_checks, make_ledger_feed, make_pull_log
 from spegel_gossip.node.first_join import FirstJoin
-from spegel_gossip.node.heap import trim_heap, use_one_heap
+from spegel_gossip.node.heap import configure_heap, trim_heap
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.mounts import MountWatch
@@ -63,7 +63,7 @@ async def run_node(config: NodeConfig) -> None:
         ConfigError: an address, socket or file is unusable.
     """
     raise_open_file_limit()
-    use_one_heap()
+    configure_heap()
     if config.write_hosts:
         _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
