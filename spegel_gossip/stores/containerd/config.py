@@ -43,10 +43,11 @@ class ContainerdConfig:
     list_timeout: float = 30.0
     """Timeout in seconds for listings, garbage collection and reads over gRPC."""
 
-    ping_interval: float = 10.0
+    ping_interval: float = 30.0
     """Seconds between health checks of containerd.
 
-    The checks are needed because a hung containerd does not close its connections.
+    The checks are needed because a hung containerd does not close its connections. No pull waits for them,
+    and each one makes grpc's threads poll for several seconds.
     """
 
     reconcile_interval: float = 300.0
