@@ -241,7 +241,7 @@ class Window:
         is_urgent = now >= self._awaited[1] + URGENT_AFTER
         for link in idle:
             if link.asked_at == -math.inf and (known := self._run_bytes.get(link.source)):
-                link.longest = self._limited(min(known, MAX_PIECE) // self.layout.piece_size)
+                link.longest = self._limited(min(known, STEP_BYTES) // self.layout.piece_size)
             available = link.have & wanted
             if not available and now < link.asked_at + keepalive:
                 continue
@@ -297,9 +297,9 @@ class Window:
     def _longest_run(self) -> int:
         """More links mean a deeper herd, whose runs under way must all fit in the window.
 
-        A blob that fits as a whole may move in the same units as a large one.
+        A blob that fits as a whole may move in the steps in which its lease holder gets it.
         """
-        unit = MAX_PIECE // self.layout.piece_size if self.layout.count <= self._length else 1
+        unit = STEP_BYTES // self.layout.piece_size if self.layout.count <= self._length else 1
         return max(unit, self._length // (max(1, len(self.links)) + 1) ** 2)
 
     def _wanted(self, now: float) -> int:

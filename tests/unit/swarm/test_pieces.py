@@ -166,7 +166,7 @@ def test_every_node_of_a_mesh_is_a_few_hops_from_any_origin(count):
     assert len(reached) == count
 
 
-@pytest.mark.parametrize(("piece_seconds", "expected"), [(0.001, 8), (0.2, 1)])
+@pytest.mark.parametrize(("piece_seconds", "expected"), [(0.001, 16), (0.2, 1)])
 def test_a_link_starts_with_the_runs_that_its_source_managed_for_the_last_blob(piece_seconds, expected):
     layout, run_bytes, now, lengths = Layout(3 * MIB), {}, 0.0, []
     for runs in (4, 1):
