@@ -5,7 +5,7 @@ All servers in the process share one `Pump`, so that their transfers share its t
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -15,7 +15,7 @@ import trio
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreError, PartialBlob, is_committed
-from spegel_gossip.interfaces.transfer import BlobStream
+from spegel_gossip.interfaces.transfer import BlobStream, Buffers
 from spegel_gossip.net.buffers import SendQueues
 from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
@@ -261,13 +261,20 @@ class Pump:
             except SpegelGossipError as exc:
                 raise SourceFailedError(str(exc)) from exc
             if isinstance(segment, list):
-                await writer.write(*segment)
+                await writer.write(*_cut(segment, count - moved))
                 continue
             writer.record_sent(0)  # the search for a source has its own timeout
             wanted = min(segment.length, count - moved)
             head = memoryview(segment.head)[:wanted]
             await writer.write(head)
             await self._socket_copier.move(segment, writer, wanted - len(head))
+
+
+def _cut(buffers: Buffers, limit: int) -> Iterator[memoryview]:
+    """Yield the first `limit` bytes of some buffers."""
+    for buffer in buffers:
+        yield buffer[:limit]
+        limit = max(0, limit - len(buffer))
 
 
 def _first_bytes(source: BlobReader | BlobStream, part: ByteRange) -> bytes:

@@ -269,6 +269,22 @@ async def test_a_range_of_a_stream_switches_sources_at_the_right_offset(
     assert stream.asked == [MIB, MIB + 123_457]
 
 
+async def test_a_range_ends_within_the_pieces_that_a_stream_has_in_memory(
+    tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
+) -> None:
+    class Pieces(ScriptedStream):
+        async def next_segment(self, offset):
+            return [memoryview(self.data)[at : at + 1000] for at in range(offset, self.size, 1000)]
+
+    data = blob(5000)
+
+    _, received = await deliver(
+        lambda sock: Pump().send(sock, Pieces(data, [], nursery), 100, 1500), tcp_pair
+    )
+
+    assert received == data[100:1600]
+
+
 async def test_the_body_is_truncated_if_all_sources_fail(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
