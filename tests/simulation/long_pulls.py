@@ -286,3 +286,15 @@ uplink_is_shared_with_another_pull = replace(
     measured([Node()] * 4, SIXTEEN, *herd(OTHER, [3]), *herd(SIXTEEN, range(3), at=6), rate=20),
     images=(*SAMPLES, OTHER, SIXTEEN),
 )
+SERIES = [Image(f"registry.test/s{at}:v1", layers(f"s{at}", 12 * MB), held_by=(0,)) for at in range(2)]
+slow_reader_has_lost_a_trial = Scenario(
+    (Node(down=200), Node(down=200), Node(down=20)),
+    (*SAMPLES, *SERIES),
+    (*measuring_pulls(), Pull(5, 2, SERIES[0].name), Pull(25, 2, SERIES[1].name)),
+)
+THIRDS = Image("registry.test/thirds:v1", layers("thirds", *[10 * MB] * 3))
+only_concurrent_downloads_were_measured = Scenario(
+    (replace(FAST, route=14), FAST),
+    (THIRDS, THIRTY),
+    (Pull(0, 1, THIRDS.name), Pull(10, 0, THIRTY.name), Pull(10.5, 1, THIRTY.name)),
+)

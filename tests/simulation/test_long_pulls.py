@@ -61,6 +61,8 @@ from spegel_gossip.swarm.estimate import PATIENCE
         ("idle_reader_leaves_a_busy_lease_holder", 2),
         ("thin_uplink_to_a_private_image", 1.34),
         ("uplink_is_shared_with_another_pull", 1.07),
+        ("slow_reader_has_lost_a_trial", 0),
+        ("only_concurrent_downloads_were_measured", 2),
     ],
 )
 def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):
