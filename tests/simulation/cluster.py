@@ -12,17 +12,19 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import structlog
 import trio
 
 from simulation import scenario as plan
-from simulation.clock import PROCESS, Clock, Process
+from simulation.clock import PROCESS, Clock, Process, block_on
 from simulation.containerd_api import Channel
 from simulation.content import Containerd
 from simulation.footprint import observe
 from simulation.messages import serve
 from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, SiteLink, Udp
+from simulation.old_release import imitate_old_release
 from simulation.pulls import Log, Puller, PullError
 from simulation.registry import RegistryModel
 from spegel_gossip.cli.settings import load_settings
@@ -32,6 +34,7 @@ from spegel_gossip.node import lifecycle
 from spegel_gossip.node.assembly import build
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.stores.containerd import space
 
 EPOCH = 1_800_000_000
 MIRROR = (LOOPBACK, 29500)
@@ -42,6 +45,7 @@ PATIENCE = 130
 """Seconds after which a pull, with its retries, is given up."""
 
 BUSY_SLICES = 10
+DISK_BLOCKS, BLOCK_BYTES = 1 << 28, 4096
 
 
 @dataclass
@@ -77,6 +81,16 @@ class Run:
     """The probes' share of `fetched`."""
     manifest_downloads: Counter = field(default_factory=Counter)
     """How often the registries sent an `index` and a `manifest`."""
+    received: list = field(default_factory=list)
+    """For each node: the bytes that it received over TCP."""
+    unpacked: list = field(default_factory=list)
+    """For each node: the compressed bytes of each `Layer` that it unpacked, for a pull or for its mirror."""
+    namings: list = field(default_factory=list)
+    """Pairs of a node and a `Naming`."""
+    unsafe_commits: list = field(default_factory=list)
+    """Pairs of a node and a chain ID, for the snapshots that a mirror committed without a flush."""
+    contents: dict = field(default_factory=dict)
+    """By the time of each `Inspect`: the `Containerd.contents` of each node."""
 
 
 def run(scenario, catalog, *, has_mirrors, patience=None):
@@ -119,7 +133,7 @@ class Cluster:
             self.result.timeline.append((self.now(), node, text, is_detail))
 
     def log(self, _logger, level, event):
-        node = next(node.number for node in self.nodes if node.host is HOST.get())
+        node = self._current_node().number
         # A task that lacks a resource is restarted without a traceback in the log.
         if event.pop("exc_info", None) or {"task", "resource"} <= event.keys():
             self.result.crashes.append((node, f"{event['event']}\n{traceback.format_exc()}"))
@@ -128,19 +142,33 @@ class Cluster:
         self.trace(node, f"mirror: {text}", is_detail=level in {"debug", "info"})
         raise structlog.DropEvent
 
+    def _current_node(self):
+        return next(node for node in self.nodes if node.host is HOST.get())
+
+    def _statvfs(self, _path):
+        free = 0 if self._current_node().containerd.is_full else DISK_BLOCKS // 2
+        return os.statvfs_result((BLOCK_BYTES, BLOCK_BYTES, DISK_BLOCKS, free, free, 0, 0, 0, 0, 255))
+
+    def _flush(self, _directory):
+        block_on(self._current_node().puller.flush)
+
     async def main(self):
         trio.socket.set_custom_socket_factory(self.network)
         trio.socket.set_custom_hostname_resolver(self.network)
         with ExitStack() as stack:
+            stack.enter_context(mock.patch.object(os, "statvfs", self._statvfs))
+            stack.enter_context(mock.patch.object(space, "flush", self._flush))
             async with trio.open_nursery() as self.nursery:
                 self._set_up(stack)
                 await trio.sleep_until(self.began_at)
                 async with trio.open_nursery() as events:
                     for position, event in enumerate(self.scenario.events):
                         # Faults do not keep the run going once the last pull has ended.
-                        owner = events if isinstance(event, plan.Pull) else self.nursery
+                        owner = events if isinstance(event, plan.Pull | plan.Inspect) else self.nursery
                         owner.start_soon(self._happen, position, event)
                 self._count_bytes()
+                for node in self.nodes:
+                    node.report(self.result)
                 self._is_over = True
                 for node in self.nodes:
                     node.process.lift_limits()
@@ -231,6 +259,12 @@ class Cluster:
                 await node.command(
                     "/outages/start", {"registry": event.registry, "for": f"{event.duration}s"}
                 )
+            case plan.Pause():
+                await node.command("/pause", {})
+                await trio.sleep(event.duration)
+                await node.command("/resume", {})
+            case plan.Inspect():
+                self.result.contents[event.at] = [one.containerd.contents() for one in self.nodes]
             case plan.ChangeRate():
                 self._change_rate(event)
             case plan.RemoveCache():
@@ -312,6 +346,15 @@ class SimulatedNode:
     def _wall_clock(self):
         return self._cluster.wall_clock() + self.clock_offset
 
+    def report(self, result):
+        layers, began_at = self._cluster.catalog.layers, self._cluster.began_at
+        result.received.append(self.host.received)
+        result.unpacked.append(Counter({one: self.puller.unpacked[layers[one]["digest"]] for one in layers}))
+        result.namings += [
+            (self.number, one._replace(at=one.at - began_at)) for one in self.containerd.namings
+        ]
+        result.unsafe_commits += [(self.number, key) for key in self.containerd.unsafe_commits]
+
     def _listen_as_containerd(self, listener):
         """The mirror connects to containerd's socket to diagnose it, besides using the channel."""
 
@@ -374,6 +417,8 @@ class SimulatedNode:
             try:
                 with self._mirror, ExitStack() as stack:
                     parts = await build(self._config(), self._machine(), stack)
+                    if self._settings.is_old:
+                        imitate_old_release(parts)
                     async with trio.open_nursery() as self._tasks:
                         status = await lifecycle.start(parts, self._stopping, self._tasks)
                         self.parts = parts
@@ -399,7 +444,7 @@ class SimulatedNode:
             "containerd-address": own / "containerd.sock",
             "containerd-root": own,
             "min-free-space": "0%",
-        } | dict(self._cluster.scenario.settings)
+        } | self._cluster.scenario.settings_of(self.number)
         environment = {
             f"SPEGEL_GOSSIP_{key.upper().replace('-', '_')}": str(text) for key, text in settings.items()
         }
@@ -414,9 +459,7 @@ class SimulatedNode:
             ),
             listen=lambda _flag, address: Listener(network, address.port),
             listen_for_status=lambda config: [Listener(network, config.status_listen.port)],
-            open_containerd_channel=lambda _path: Channel(
-                self.containerd, f"{self._cluster.directory}/certs.d"
-            ),
+            open_containerd_channel=lambda _path: Channel(self.puller, f"{self._cluster.directory}/certs.d"),
             wall_clock=self._wall_clock,
             cpu_delay=self.process.delay,
             thread_time=self._cluster.clock,
@@ -452,6 +495,9 @@ class SimulatedNode:
                 stack.callback(self.process.thaw)
             if kind in {"containerd hangs", "disk hangs"}:
                 stack.enter_context(self.containerd.hanging(kind.split()[0]))
+            if kind == "disk full":
+                self.containerd.is_full = True
+                stack.callback(setattr, self.containerd, "is_full", False)
             if kind.endswith(" blocked"):
                 stack.enter_context(
                     failing(

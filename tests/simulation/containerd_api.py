@@ -12,10 +12,9 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from simulation.clock import block_on
-from simulation.content import NAMESPACE, DigestMismatchError, Record
-from simulation.network import MBIT
+from simulation.content import NAMESPACE, DigestMismatchError, Naming, Record
+from simulation.pulls import DISK_SECONDS
 from simulation.registry import diff_id_of
-from simulation.scenario import Node
 from spegel_gossip.stores.containerd.api import (
     containers_pb2,
     content_pb2,
@@ -30,10 +29,12 @@ from spegel_gossip.stores.containerd.api import (
     types_pb2,
     version_pb2,
 )
+from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL
 
 Code = grpc.StatusCode
-_SNAPSHOTS = "/dev/null/io.containerd.snapshotter.v1.overlayfs"
-"""A directory that cannot exist, so that no mirror measures or syncs a real disk."""
+
+WITH_SYNC_FS = (1, 7)
+"""Earlier releases of containerd ignore a request to flush a layer."""
 
 
 @grpc.Call.register
@@ -82,6 +83,24 @@ class _Call:
                 return
             block_on(self._park, min(self._deadline, until if until > now else math.inf))
 
+    def work(self, function):
+        """Block while containerd runs an async function. It runs apart from the mirror's CPU limit."""
+        scope, done = trio.CancelScope(), trio.Event()
+
+        async def run():
+            with scope:
+                await function()
+            done.set()
+            self._containerd.changed.unpark_all()
+
+        if self._containerd.is_full:
+            raise CallError(Code.UNKNOWN)
+        trio.lowlevel.spawn_system_task(run)
+        try:
+            self.wait(done.is_set)
+        finally:
+            scope.cancel()
+
     async def _park(self, deadline):
         with trio.move_on_at(deadline):
             await self._containerd.changed.park()
@@ -90,8 +109,9 @@ class _Call:
 class Channel:
     """Each gRPC method `/package.Service/Method` is the method `service_method` here."""
 
-    def __init__(self, containerd, hosts_dir):
-        self.containerd, self._hosts_dir = containerd, hosts_dir
+    def __init__(self, puller, hosts_dir):
+        """The mirror's calls use the CPUs and the disk of the `puller`."""
+        self.containerd, self._puller, self._hosts_dir = puller.containerd, puller, hosts_dir
         self.is_closed = False
 
     def close(self):
@@ -134,7 +154,7 @@ class Channel:
     def introspection_plugins(self, request, _call):
         plugins = {
             "content": {"root": self.containerd.directory},
-            "snapshotter": {"root": _SNAPSHOTS},
+            "snapshotter": {"root": self.containerd.snapshot_directory},
         }
         found = [exports for kind, exports in plugins.items() if f".{kind}.v1" in request.filters[0]]
         return introspection_pb2.PluginsResponse(
@@ -158,7 +178,8 @@ class Channel:
         return cri_pb2.ListImagesResponse()  # The mirror only looks for pinned images.
 
     def imageservice_imagefsinfo(self, _request, _call):
-        return cri_pb2.ImageFsInfoResponse(image_filesystems=[{"fs_id": {"mountpoint": _SNAPSHOTS}}])
+        disk = {"fs_id": {"mountpoint": self.containerd.snapshot_directory}}
+        return cri_pb2.ImageFsInfoResponse(image_filesystems=[disk])
 
     def events_subscribe(self, _request, call):
         self.containerd.subscribers.append(queue := deque())
@@ -199,16 +220,26 @@ class Channel:
 
     def content_write(self, requests, call):
         containerd, first = self.containerd, next(requests)
-        _find(containerd.leases, call.lease).add(first.expected)
         if first.expected in containerd.blobs:
+            _find(containerd.leases, call.lease).add(first.expected)
             raise CallError(Code.ALREADY_EXISTS)
+        call.work(partial(self._puller.use_disk, seconds=DISK_SECONDS))
+        _find(containerd.leases, call.lease)
         ingest = containerd.open_ingest(first.ref, first.expected, first.total, call.lease)
         try:
-            yield content_pb2.WriteContentResponse()
+            yield content_pb2.WriteContentResponse(offset=ingest.offset)
             for request in requests:
-                ingest.write([request.data])
+                if data := request.data:
+                    call.work(partial(self._puller.store, len(data)))
+                    ingest.write([data])
                 if request.action == content_pb2.COMMIT:
+                    call.work(partial(self._puller.use_disk, seconds=DISK_SECONDS))
+                    _find(containerd.ingests, first.ref)
+                    _find(containerd.leases, call.lease)
+                    exists = first.expected in containerd.blobs
                     ingest.commit(call.lease)
+                    if exists:
+                        raise CallError(Code.ALREADY_EXISTS)
                 yield content_pb2.WriteContentResponse(offset=ingest.offset)
         except DigestMismatchError as error:
             raise CallError(Code.FAILED_PRECONDITION) from error
@@ -231,6 +262,9 @@ class Channel:
             raise CallError(Code.ALREADY_EXISTS)
         descriptor = {"mediaType": target.media_type, "digest": target.digest, "size": target.size}
         self.containerd.put_image(image.name, descriptor, dict(image.labels))
+        label = image.labels.get(SPARE_LABEL)
+        name, digest, *_ = json.loads(label) if label else (image.name, target.digest)
+        self.containerd.namings.append(Naming(trio.current_time(), image.name, name, digest, True))
         return images_pb2.CreateImageResponse()
 
     def images_delete(self, request, _call):
@@ -259,15 +293,25 @@ class Channel:
         )
 
     def snapshots_prepare(self, request, call):
-        _find(self.containerd.leases, call.lease).add(request.key)
-        self.containerd.snapshots[request.key] = Record(self.containerd.wall_clock(), parent=request.parent)
+        snapshots, lease = self.containerd.snapshots, _find(self.containerd.leases, call.lease)
+        if (target := request.labels.get("containerd.io/snapshot.ref")) in snapshots:
+            lease.add(target)
+            raise CallError(Code.ALREADY_EXISTS)
+        if request.parent:
+            _find(snapshots, request.parent)
+        lease.add(request.key)
+        snapshots[request.key] = Record(self.containerd.wall_clock(), parent=request.parent)
         return snapshots_pb2.PrepareResponse(mounts=[request.key.encode()])
 
     def diff_apply(self, request, call):
-        size = _find(self.containerd.blobs, request.diff.digest).size
-        call.wait(lambda: False, until=trio.current_time() + size / (Node.unpack * MBIT))
-        _find(self.containerd.snapshots, request.mounts[0].decode()).size = size
-        return diff_pb2.ApplyResponse(applied={"digest": diff_id_of(request.diff.digest)})
+        containerd, digest, key = self.containerd, request.diff.digest, request.mounts[0].decode()
+        size = _find(containerd.blobs, digest).size
+        call.work(partial(self._puller.unpack, digest, size, "mirror"))
+        _find(containerd.snapshots, key).size = size
+        containerd.unflushed.add(key)
+        if request.sync_fs and containerd.release >= WITH_SYNC_FS:
+            call.work(self._puller.flush)
+        return diff_pb2.ApplyResponse(applied={"digest": diff_id_of(digest)})
 
     def snapshots_commit(self, request, call):
         snapshots = self.containerd.snapshots
@@ -275,6 +319,8 @@ class Channel:
         if request.name in snapshots:
             raise CallError(Code.ALREADY_EXISTS)
         snapshots[request.name] = _find(snapshots, request.key)
+        if request.key in self.containerd.unflushed:
+            self.containerd.unsafe_commits.append(request.name)
         return self.snapshots_remove(request, call)
 
     def snapshots_remove(self, request, _call):

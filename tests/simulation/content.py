@@ -7,6 +7,7 @@ import os
 from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import trio
 
@@ -29,6 +30,16 @@ class Record:
     parent: str = ""
 
 
+class Naming(NamedTuple):
+    """An image record that was stored. For a mirror's copy, `name` and `digest` are those in its label."""
+
+    at: float
+    record: str
+    name: str
+    digest: str
+    is_by_mirror: bool = False
+
+
 class DigestMismatchError(Exception):
     pass
 
@@ -41,9 +52,16 @@ class Containerd:
         self.release = release_of(version)
         self.discards_layers = discards_layers
         self.directory = root and f"{root}/{CONTENT_PLUGIN}"
+        self.snapshot_directory = root and f"{root}/io.containerd.snapshotter.v1.overlayfs"
         self.blobs, self.images, self.snapshots, self.ingests = {}, {}, {}, {}
         self.leases = {}
         """For each lease, the digests, snapshots and ingests that it protects."""
+        self.namings = []
+        self.unflushed = set()
+        """The snapshots that a mirror has unpacked, and that a power cut would damage."""
+        self.unsafe_commits = []
+        """The layers that got their chain ID in that state."""
+        self.is_full = False
         self.subscribers = []
         self.is_running = True
         self.hangs = Counter()
@@ -54,6 +72,7 @@ class Containerd:
         if root:
             os.makedirs(f"{self.directory}/ingest")
             os.makedirs(f"{self.directory}/blobs/sha256")
+            os.makedirs(f"{self.snapshot_directory}/snapshots")
 
     @property
     def is_frozen(self):
@@ -138,6 +157,7 @@ class Containerd:
         self.blobs[built.config["digest"]].labels[GC_SNAPSHOT] = chain_of(built.layers)[-1]
         for alias in (name, built.config["digest"], f"{name.rpartition(':')[0]}@{built.root['digest']}"):
             self.put_image(alias, built.root)
+            self.namings.append(Naming(trio.current_time(), alias, alias, built.root["digest"]))
 
     def load(self, name, built, *, is_import):
         """Store a whole image at once, as an import or as an earlier pull."""
@@ -165,6 +185,17 @@ class Containerd:
             if all(layer["digest"] in self.blobs for layer in layers):
                 return image.target["digest"]
         return None
+
+    def contents(self):
+        """Return the digests and chain IDs that each kind of object holds. Pulls' leases are left out."""
+        leases = {name: keys for name, keys in self.leases.items() if not name.startswith("pull-")}
+        return {
+            "blob": set(self.blobs),
+            "ingest": {one.digest for one in self.ingests.values()},
+            "snapshot": {key.rpartition(" ")[2] for key in self.snapshots},
+            "lease": {key.rpartition(" ")[2] for keys in leases.values() for key in keys},
+            "record": {one.digest for one in self.namings if one.record in self.images},
+        }
 
     def corrupt(self, digest):
         if self.directory and digest in self.blobs:

@@ -8,10 +8,10 @@ nodes.
 import math
 from dataclasses import replace
 
-from simulation.faults import faults_between, name_of, slow_nodes, trials
+from simulation.faults import faults_between, name_of, overlap, slow_nodes, trials
 from simulation.network import MBIT, ZONE_LATENCY
 from simulation.rollouts import SAMPLES, measuring_pulls
-from simulation.scenario import MB, ChangeRate, Corrupt, Push, Remove
+from simulation.scenario import MB, ChangeRate, Corrupt, Pause, Push, Remove
 from simulation.timing import TRIAL_BYTES
 from simulation.verdict import COSTLY, EXCEPTED_COST, Finding
 
@@ -21,6 +21,9 @@ MIN_SIZE = MB
 MEASURING_SECONDS = 5
 RECOVERY_SECONDS = 10
 """For how long nodes avoid a peer that has failed."""
+
+RESUME_SECONDS = 2
+"""The time that the nodes have to offer their blobs again after `spegel-gossip resume`."""
 
 DETOUR = 0.05
 """A peer is in another region if a round trip to it takes this much longer than one to the registry."""
@@ -56,6 +59,7 @@ class _Rollout:
         image, causes = self._image, self._lasting_faults()
         copies = self._verdict.copies_of(image)
         limit = sum(map(self._missing_share, self._regions())) + COPIES_PER_FAULT * len(causes) + TOLERANCE
+        limit += len(self._nodes_that_meet_a_pause())
         text = f"{image.name} costs {copies:.2f} copies, against a limit of {limit:.2f}"
         if copies <= limit:
             return
@@ -77,6 +81,15 @@ class _Rollout:
         else:
             pauses = [f"{name_of(one, None)} briefly" for one in self._faults]
             yield Finding(COSTLY, [*causes, *pauses, "no fault"][0], text)
+
+    def _nodes_that_meet_a_pause(self):
+        """`spegel-gossip pause` sends every pull to the registry."""
+        return {
+            pull.node
+            for position, pull in self._pulls.items()
+            for pause in self._scenario.all(Pause)
+            if overlap(pause, pull.at - RESUME_SECONDS, self._verdict.mirrored.pulls[position][-1].ended_at)
+        }
 
     def _regions(self):
         """Return the sets of nodes that must share a copy, if one of them pulls."""

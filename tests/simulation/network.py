@@ -64,6 +64,8 @@ class Host:
     sent: int = 0
     """Bytes sent over TCP."""
     sent_to_other_sites: int = 0
+    received: int = 0
+    """Bytes received over TCP from other hosts."""
 
     def is_apart_from(self, other):
         return bool(self.site and other.site) and self.site is not other.site
@@ -218,6 +220,7 @@ class Flow:
         self.queued -= size
         self._unread += size
         self._source.sent += size
+        self._target.received += size * (self._source is not self._target)
         self._source.sent_to_other_sites += size * self._source.is_apart_from(self._target)
         now = sent_at = self._clock.now
         for link in self._links:

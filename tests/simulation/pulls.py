@@ -28,6 +28,9 @@ DISK_SECONDS = 0.003
 INFLATION = 2
 """The size of an unpacked layer, relative to its download."""
 
+FLUSH_SECONDS, DIRTY_SHARE, MAX_DIRTY_BYTES = 0.02, 0.25, 8 << 20
+"""A flush occupies the disk for this time, and writes this share of the bytes since the last one again."""
+
 
 class PullError(Exception):
     def __init__(self, text, rank=1):
@@ -74,7 +77,11 @@ class Puller:
         """For each registry with another host in hosts.toml: its name, and its path below `/v2`."""
         self.measured = set()
         """The registries that have sent `SAMPLE_BYTES` in one response."""
+        self.unpacked = Counter()
+        """The compressed bytes of each blob that were unpacked, for pulls or for the mirror."""
         self.running = 0
+        self._unpacking = Counter()
+        self._dirty = 0
         self._synced_at = 0
         self._numbers = itertools.count()
         self._node, self._shared_slots = node, trio.Semaphore(node.slots)
@@ -86,14 +93,28 @@ class Puller:
                 await self.containerd.use_cpu(seconds)
         await self.use_disk(size=size)
 
-    async def unpack(self, size):
-        for offset in range(0, size, WRITE_BYTES):
-            count = min(WRITE_BYTES, size - offset)
-            await self.containerd.use_cpu(count / (self._node.unpack * MBIT))
-            await self.use_disk(size=INFLATION * count)
+    async def unpack(self, digest, size, client="pull"):
+        """Each pull has a CPU of its own, which it shares with the layers that the "mirror" unpacks."""
+        self._unpacking[client] += 1
+        try:
+            for offset in range(0, size, WRITE_BYTES):
+                count = min(WRITE_BYTES, size - offset)
+                sharers = self._unpacking["mirror"] + (self._unpacking["pull"] > 0)
+                await self.containerd.use_cpu(sharers * count / (self._node.unpack * MBIT))
+                await self.use_disk(size=INFLATION * count)
+                self.unpacked[digest] += count
+        finally:
+            self._unpacking[client] -= 1
+
+    async def flush(self):
+        """Write the whole file system to disk, as `syncfs` does."""
+        snapshots, dirty, self._dirty = set(self.containerd.unflushed), self._dirty, 0
+        await self.use_disk(seconds=FLUSH_SECONDS + dirty / (self._node.disk * MBIT))
+        self.containerd.unflushed -= snapshots
 
     async def use_disk(self, *, seconds=0, size=0):
         await self.containerd.wait_until_thawed("disk")
+        self._dirty = min(MAX_DIRTY_BYTES, self._dirty + DIRTY_SHARE * size)
         if seconds := seconds + size / (self._node.disk * MBIT):
             self._synced_at = max(self._synced_at, trio.current_time()) + seconds
             await trio.sleep_until(self._synced_at)
@@ -157,26 +178,30 @@ class _Pull:
         await self._fetch(built.manifest, "manifest")
         containerd.label_manifest(built)
         await self._fetch(built.config, "config")
-        chain = chain_of(built.layers)
-        containerd.leases[self._lease].update(chain)
-        first = next((at for at, key in enumerate(chain) if key not in containerd.snapshots), len(chain))
-        arrived = {layer["digest"]: trio.Event() for layer in built.layers[first:]}
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._fetch_layers, built.layers[first:], arrived)
-            for at, layer in list(enumerate(built.layers))[first:]:
-                self._extraction = f"extract-{self._lease} {chain[at]}"
-                containerd.leases[self._lease].add(self._extraction)
-                containerd.snapshots[self._extraction] = Record(containerd.wall_clock())
-                await arrived[layer["digest"]].wait()
-                await self._puller.unpack(layer["size"])
-                del containerd.snapshots[self._extraction]
-                parent = chain[at - 1] if at else ""
-                containerd.snapshots[chain[at]] = Record(
-                    containerd.wall_clock(), layer["size"], parent=parent
-                )
+        await self._unpack(built.layers)
         await containerd.wait_until_thawed()
         containerd.name_image(self._name, built)
         return built.root["digest"]
+
+    async def _unpack(self, layers):
+        """Skip each layer that has a snapshot by its turn. The first without one starts the downloads."""
+        containerd, chain, arrived = self._containerd, chain_of(layers), {}
+        async with trio.open_nursery() as nursery:
+            for at, (layer, parent, key) in enumerate(zip(layers, ["", *chain], chain, strict=False)):
+                if key not in containerd.snapshots:
+                    if not arrived:
+                        arrived = {one["digest"]: trio.Event() for one in layers[at:]}
+                        nursery.start_soon(self._fetch_layers, layers[at:], arrived)
+                    self._extraction = f"extract-{self._lease} {key}"
+                    containerd.leases[self._lease].add(self._extraction)
+                    containerd.snapshots[self._extraction] = Record(containerd.wall_clock(), parent=parent)
+                    await arrived[layer["digest"]].wait()
+                    await self._puller.unpack(layer["digest"], layer["size"])
+                    del containerd.snapshots[self._extraction]
+                    record = Record(containerd.wall_clock(), layer["size"], parent=parent)
+                    containerd.snapshots.setdefault(key, record)
+                containerd.leases[self._lease].add(key)
+            nursery.cancel_scope.cancel()
 
     async def _resolve(self, on_resolved):
         errors = []

@@ -67,6 +67,10 @@ class Node(_Value):
     """The rate at which its CPU time hashes and stores a download."""
     slots: int = 3
     """containerd's `max_concurrent_downloads`."""
+    settings: tuple[tuple[str, str], ...] = ()
+    """Flags of this node's mirror, which override the scenario's."""
+    is_old: bool = False
+    """Whether the mirror treats followers and begun pulls as 0.10.0 does. See `old_release`."""
 
 
 @value
@@ -210,6 +214,15 @@ class DeclareOutage(_Value):
 
 
 @value
+class Pause(_Value):
+    """`spegel-gossip pause` runs on a node, which pauses every mirror, and `resume` after `duration`."""
+
+    at: float
+    node: int
+    duration: float = inf
+
+
+@value
 class ChangeRate(_Value):
     """A registry's total rate and its rate per connection become `factor` times those in its `Registry`."""
 
@@ -231,6 +244,7 @@ class NodeFault(_Value):
     """What dies or stops is started again after `duration`. Only a mirror that stops says goodbye.
 
     On a busy CPU, the mirror and containerd run for a `time_slice`, and then wait for up to ten more.
+    A full disk has no free space, and fails the mirror's writes. Those of pulls still succeed.
     """
 
     at: float
@@ -243,6 +257,7 @@ class NodeFault(_Value):
         "containerd dies",
         "containerd hangs",
         "disk hangs",
+        "disk full",
         "cpu busy",
         "tcp blocked",
         "udp blocked",
@@ -290,6 +305,13 @@ class Observe(_Value):
 
 
 @value
+class Inspect(_Value):
+    """List what each node's containerd stores. The run lasts at least until then."""
+
+    at: float
+
+
+@value
 class Scenario(_Value):
     nodes: tuple[Node, ...]
     images: tuple[Image, ...]
@@ -306,6 +328,9 @@ class Scenario(_Value):
 
     def all(self, *kinds):
         return [event for event in self.events if isinstance(event, kinds)]
+
+    def settings_of(self, number):
+        return dict((*self.settings, *self.nodes[number].settings))
 
     def registry(self, host):
         return next(one for one in self.registries if one.host == host)
