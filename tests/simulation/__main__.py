@@ -23,6 +23,8 @@ from simulation.mutations import MUTATIONS
 from simulation.oracle import judge
 from simulation.shrink import shrink
 from simulation.verdict import EXCEPTIONS, RULES
+from simulation.warm_oracle import judge_warming
+from simulation.warm_rollouts import draw_warming
 
 
 def main():
@@ -33,7 +35,9 @@ def main():
     parser.add_argument("--shrink", action="store_true", help="reduce a failing scenario first")
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and log line")
     parser.add_argument("--mutate", choices=MUTATIONS, help="put a deliberate bug into the product")
-    parser.add_argument("--aged", action="store_true", help="draw the story of a cluster that grows old")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--aged", action="store_true", help="draw the story of a cluster that grows old")
+    kinds.add_argument("--warming", action="store_true", help="draw a rollout among nodes that warm images")
     parser.add_argument(
         "--sites",
         type=float,
@@ -44,6 +48,8 @@ def main():
     options = parser.parse_args()
     with_sites = partial(draw, sites_chance=options.sites)
     options.draw, options.judge = (draw_aged, judge_aged) if options.aged else (with_sites, judge)
+    if options.warming:
+        options.draw, options.judge = draw_warming, judge_warming
     if options.mutate:
         MUTATIONS[options.mutate]().start()
     if len(options.cases) == 1 and options.cases[0].isdigit():

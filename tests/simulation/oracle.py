@@ -142,6 +142,8 @@ class _Judge:
             if is_pushed and self._is_allowed and not (is_in_doubt or self._may_resolve(attempt)):
                 return "it gets an import, although the registry has the name"
             return self._older_import(attempt)
+        if attempt.digest not in {digest for _, digest in self._versions}:
+            return "it gets an image that never had this name"
         if not self._may_resolve(attempt):
             return "it gets an old image" if self._is_allowed else "it succeeds without a login"
         return self._rollback(attempt)
