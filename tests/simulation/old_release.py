@@ -28,7 +28,7 @@ def imitate_old_release(parts):
 
     async def call_known_paths(peer, method, path, **options):
         if path == BEGUN_PATH:
-            raise WireError
+            raise WireError(peer.name, "0.10.0 announces no begun pulls")
         return await call(peer, method, path, **options)
 
     parts.lookup.carry_swarm(receive)
