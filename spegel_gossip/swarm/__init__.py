@@ -9,6 +9,7 @@ Terms used in this package:
     lease        an owner's permission for one node to download a blob from the registry
     entry point  a node through which a blob enters a zone, such as a holder or the lease holder
     deal         an owner's response to a reader: a lease, or the sources that it "deals"
+    follower     a reader for which no pull is waiting, such as a node that warms the image
     link         a reader's connection to one source; it carries *runs* of consecutive pieces
     slot         one of containerd's few concurrent downloads
     step aside   to end a response early, so that containerd uses its slot for another blob
@@ -23,6 +24,8 @@ On every node:
 On a node that downloads a blob:
 
     state     requests and leases, and `owner_choice`, the owner that each asks
+    reading   what every reader does: it asks the owner, and moves pieces
+    follower  the downloads that no pull is waiting for
     regions   which owners and holders are near enough to use
     pieces    which piece moves on which link
     slots     this node's leases, and containerd's download queue

@@ -98,6 +98,13 @@ class Report(WireStruct, frozen=True, tag=40):
     """A lease holder's multiplier. See `contention`."""
 
 
+class FollowerReport(Report, frozen=True, tag=45):
+    """A `follower`'s report. It has its own tag, because an owner that took it for a pull's would harm pulls.
+
+    Releases up to 0.10.0 ignore it, so the follower moves on to the next owner.
+    """
+
+
 class Verdict(IntEnum):
     READ = 0
     """Read from the dealt sources. If there are none, wait."""
@@ -233,7 +240,7 @@ Message = Report | Deal | PullReport | Turn
 """Any swarm message. Earlier releases used the tags 32 to 34 and 42, so do not reuse them."""
 
 _TYPES: Final[dict[object, type[Message]]] = {
-    kind.__struct_config__.tag: kind for kind in (Report, Deal, PullReport, Turn)
+    kind.__struct_config__.tag: kind for kind in (Report, FollowerReport, Deal, PullReport, Turn)
 }
 
 

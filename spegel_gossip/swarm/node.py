@@ -10,10 +10,10 @@ from itertools import count
 from typing import Final
 
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
-from spegel_gossip.interfaces.routing import SITE_RADIUS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.swarm.contention import Contention
+from spegel_gossip.swarm.follower import SwarmFollower
 from spegel_gossip.swarm.messages import (
     MAX_NAMES,
     REPORT_INTERVAL,
@@ -28,9 +28,10 @@ from spegel_gossip.swarm.messages import (
 from spegel_gossip.swarm.owner import Owner
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pacing import Pacer
-from spegel_gossip.swarm.pieces import MEMORY_BUDGET, Layout, Link, PieceUpload, Supply, Want, Window
+from spegel_gossip.swarm.pieces import MEMORY_BUDGET
 from spegel_gossip.swarm.pulls import Pulls
-from spegel_gossip.swarm.regions import DETOUR, LOOKUP_TTL, Region
+from spegel_gossip.swarm.reading import Reading, Surroundings
+from spegel_gossip.swarm.regions import DETOUR, Region
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import QUEUE_TIMEOUT, Slots
 from spegel_gossip.swarm.state import MAX_BLOBS, Ending, Failure, Fallback, Fetch, Lease, Upstream
@@ -41,17 +42,15 @@ from spegel_gossip.util.bounded import BoundedTable
 FORGET_TIMEOUT: Final = 60.0
 """Seconds without progress after which a node stops reporting a download that containerd has not ended."""
 
-SILENT_PAUSE: Final = 10.0
-"""Seconds for which an owner that did not respond is tried last, both as an owner and as a holder."""
-
 _DONE: Final = (NodeRole.COMMITTING, NodeRole.HOLDING)
 
 
-class SwarmNode:
+class SwarmNode(Reading):
     """Coordinates this node's downloads, and those of the blobs that it owns on the ring.
 
     After each call, the driver sends `outbox`, acts on the requests in `changed`, and starts the work in
-    `region.searches` and `pulls.checks`. Before each tick, it updates `contention`.
+    `region.searches` and `pulls.checks`. Before each tick, it updates `contention`. The same goes for calls
+    to `follower`, which has its own `changed`.
     """
 
     def __init__(
@@ -82,14 +81,20 @@ class SwarmNode:
             on_decision: called with each transition of a pull
             on_history_changed: called when the known rates of a registry change
         """
-        self._directory, self._can_reach, self._reports = directory, can_reach, reports
-        self._distance, self._registry_distance = distance, registry_distance
-        self._ids = count(rng.getrandbits(62))
-        self._silent_until: BoundedTable[str, float] = BoundedTable(MAX_BLOBS)
-        self._run_bytes: BoundedTable[str, int] = BoundedTable(MAX_BLOBS)
+        around = Surroundings(
+            directory=directory,
+            region=Region(directory, distance),
+            contention=contention or Contention(),
+            distance=distance,
+            ids=count(rng.getrandbits(62)),
+            reports=reports,
+        )
+        super().__init__(around)
+        self._can_reach, self._registry_distance = can_reach, registry_distance
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
         self._progress_at = self._reported_at = self._opened_at = -math.inf
-        pacer, self.contention = Pacer(), contention or Contention()
+        pacer = Pacer()
+        self.follower = SwarmFollower(around, self._send)
         self.owner = Owner(directory, pacer, distance)
         self.slots = Slots(can_yield=can_yield)
         self.pulls = Pulls(
@@ -104,21 +109,24 @@ class SwarmNode:
             on_decision=on_decision,
             on_history_changed=on_history_changed,
         )
-        self.fetches: dict[Digest, Fetch] = {}
-        self.supplies: dict[Digest, Supply] = {}
         self.outbox: list[tuple[str, Message]] = []
-        self.changed: dict[Fetch, None] = {}
-        self.region = Region(directory, distance)
         self.verdicts: Counter[str] = Counter()
         """How many requests were told to `read` a complete copy, `attach` to partial ones, and so on."""
 
     @property
     def is_idle(self) -> bool:
-        return not (self.pulls.active or self.owner.rollouts or self._committing or self.leases())
+        return not (self.pulls.active or self.owner.rollouts or self._is_downloading)
 
     def can_rest(self, now: float) -> bool:
         """Return whether a tick would only forget old state and repeat reports, as during unpacking."""
-        return not (self.fetches or self._committing or self.leases()) and self.pulls.are_quiet(now)
+        return not self._is_downloading and self.pulls.are_quiet(now)
+
+    @property
+    def _is_downloading(self) -> bool:
+        return bool(self.fetches or self._committing or self.follower.fetches or self.leases())
+
+    def is_pulling(self, digest: Digest) -> bool:
+        return self._arriving(digest) is not None or any(one.fetch.digest == digest for one in self.leases())
 
     def leases(self) -> list[Lease]:
         return [lease for lease in self.slots.leases.values() if lease.is_active]
@@ -160,7 +168,7 @@ class SwarmNode:
             stored=offset,
             started_at=now,
             pull_id=pull.id,
-            owner=self._choose_owner(key, reach, now) if self._reports else OwnerChoice(()),
+            owner=self._choose_owner(key, reach, now),
             reach=reach,
             slot=next(slot for slot in count() if slot not in taken),
             can_serve=can_serve,
@@ -187,7 +195,6 @@ class SwarmNode:
         return fetch
 
     def end(self, fetch: Fetch, now: float) -> None:
-        """Record that the response has ended, complete or not."""
         fetch.ended_at = now
         if fetch.ending is Ending.REGISTRY and (lease := self.slots.leases.get(fetch.digest)):
             lease.offset = fetch.offset  # the last bytes from peers may have come after the lease
@@ -210,7 +217,6 @@ class SwarmNode:
             self._tell(fetch, NodeRole.GONE, now)
 
     def source_failed(self, fetch: Fetch, source: str, failure: Failure, now: float) -> None:
-        """Stop using a source for this request, and ask for another."""
         if source not in fetch.failed and fetch.ending is None and fetch.is_open:
             fetch.failed[source] = failure
             self.pulls.of(fetch).source_failed(source, failure)
@@ -220,63 +226,22 @@ class SwarmNode:
             self._ask(fetch, now)
 
     def found(self, digest: Digest, holders: Iterable[str], now: float) -> None:
-        """Record the result of a directory lookup, which lists the nearest holders first."""
-        self.region.found(digest, holders := tuple(holders))
-        fetch = self.fetches.get(digest)
-        if fetch is not None and fetch.is_searching and fetch.ending is None:
-            self._use_holders(fetch, holders, now)
+        super().found(digest, holders := tuple(holders), now)
+        self.follower.found(digest, holders, now)
 
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
-        """Record bytes from a peer as they arrive. Those of a stream go straight on to containerd."""
         if fetch.is_open:
             self.pulls.of(fetch).received(count)
         fetch.offset += count * is_streamed
 
-    def blocked(self, fetch: Fetch, *, is_blocked: bool) -> None:
-        """Record whether the response is waiting for containerd to read it."""
-        fetch.is_blocked = is_blocked
-
-    def delivered(self, fetch: Fetch, offset: int) -> None:
-        """Record that containerd has been sent the blob up to `offset`."""
-        fetch.offset = offset
-        self._move_window(fetch)
-
-    # Pieces.
-
-    def wants(self, fetch: Fetch, now: float) -> list[tuple[Link, Want]]:
-        """Return the frames to send on a request's links."""
-        if fetch.window is None or fetch.ending:
-            return []
-        return fetch.window.wants(now, keepalive=2 * REPORT_INTERVAL)
-
-    def supply(self, digest: Digest, *, size: int, stored: int) -> Supply:
-        """Return a blob's supply for a new upload. The caller adds the upload, and must `release` it."""
-        supply = self.supplies.get(digest)
-        if supply is None:
-            supply = self.supplies[digest] = Supply(Layout(size))
-            fetch = self.fetches.get(digest) or self._committing.get(digest)
-            supply.window = fetch.window if fetch is not None and fetch.size == size else None
-        supply.stored = max(supply.stored, stored)
-        return supply
-
-    def upload_to(self, reader: str) -> PieceUpload:
-        return PieceUpload(
-            reader, (self._directory.members.get(reader, ""), self._distance(reader) // SITE_RADIUS)
-        )
-
-    def release(self, digest: Digest, upload: PieceUpload) -> None:
-        supply = self.supplies[digest]
-        supply.close(upload)
-        if not supply.uploads:
-            del self.supplies[digest]
-
     # The store.
 
     def ingest_changed(self, digest: Digest, offset: int, now: float) -> None:
-        """Record how many bytes of a blob containerd has written."""
+        """Record how many bytes of a blob containerd has written for a pull."""
+        self.follower.pull_progressed(now)
         if (supply := self.supplies.get(digest)) is not None:
             supply.stored = max(supply.stored, offset)
-        if (fetch := self.fetches.get(digest) or self._committing.get(digest)) is not None:
+        if (fetch := self._arriving(digest)) is not None:
             if offset > fetch.stored:
                 fetch.owner.progressed(now)
             fetch.stored = offset
@@ -323,18 +288,15 @@ class SwarmNode:
             return None
         response: Message | None = None
         self._silent_until.pop(sender, None)
+        if isinstance(message, Deal) and self.follower.receive_deal(message, sender, now):
+            return None
         if isinstance(message, Deal | Turn) and message.pause_ms:  # even a late one shows a busy owner
             self.pulls.herd_seen()
         match message:
             case Report():
                 response = self.owner.receive(sender, message, now)
             case Deal():
-                for fetch in self.fetches.values():
-                    if message.sources and not fetch.ending and fetch.owner.take_back(sender, message.id):
-                        fetch.report_id = message.id
-                    if (fetch.report_id, fetch.owner.name, fetch.ending) == (message.id, sender, None):
-                        self._dealt(fetch, message, now)
-                        break
+                self.receive_deal(message, sender, now)
             case PullReport():
                 response = self.pulls.receive(message, sender, now)
             case Turn():
@@ -350,6 +312,7 @@ class SwarmNode:
         self.pulls.tick(now, [lease for lease in self.slots.leases.values() if lease.is_unfinished])
         for fetch in list(self.fetches.values()):
             self._review(fetch, now)
+        self.follower.tick(now)
         if now >= self._reported_at + REPORT_INTERVAL:
             self._reported_at = now
             self.owner.expire(now, self.contention.multiplier)
@@ -363,49 +326,9 @@ class SwarmNode:
 
     # A reader's conversation with the owner.
 
-    def _owners_of(self, key: PackedKey, now: float, reach: float = math.inf) -> list[str]:
-        owners = list(self._directory.live_owners(key))
-        former = self._directory.former_owner(key, now)
-        if former is not None and former not in owners:
-            owners.append(former)
-        owners = self.region.owners(owners, key, reach)
-        return [name for name in owners if not self._was_silent(name, now)] or owners
-
-    def _choose_owner(self, key: PackedKey, reach: float, now: float) -> OwnerChoice:
-        owners = self._owners_of(key, now, reach)
-        return OwnerChoice(owners, is_neighbour=lambda name: self._distance(name) <= SITE_RADIUS)
-
-    def _ask(self, fetch: Fetch, now: float) -> None:
-        owner = fetch.owner
-        while owner.name and (owner.is_silent or owner.name not in self._directory.members):
-            self._silent_until[owner.name] = now + SILENT_PAUSE
-            owner.leave_silent(fetch.report_id)
-        if owner.name and owner.must_decide and fetch.found is None:
-            self._search(fetch, now, ttl=LOOKUP_TTL)
-        elif owner.name:
-            owner.sent(now, self.contention.multiplier)
-            fetch.report_id = fetch.report_id or next(self._ids)
-            self._tell(fetch, NodeRole.WAITING if fetch.is_small else NodeRole.READING, now)
-        elif fetch.sources and self._reports:
-            fetch.owner = self._choose_owner(fetch.key, fetch.reach, now)
-        elif not (fetch.sources or fetch.is_searching):
-            self.verdicts["silent"] += self._reports
-            self._search(fetch, now, ttl=0.0)
-
-    def _search(self, fetch: Fetch, now: float, *, ttl: float) -> None:
-        holders = self.region.look_up(fetch.digest, now, ttl=ttl)
-        fetch.is_searching = True
-        if holders is not None:
-            self._use_holders(fetch, holders, now)
-
-    def _use_holders(self, fetch: Fetch, holders: Iterable[str], now: float) -> None:
-        """Name the holders to the owner. If no owner has responded, read from the first."""
-        fetch.is_searching, fetch.found = False, self.region.usable(fetch, holders)
-        if fetch.owner.name:
-            self._ask(fetch, now)
-        else:
-            first = tuple(map(name_hash, fetch.found[:1]))
-            self._dealt(fetch, Deal(0, Verdict.READ if first else Verdict.LEASE, first, holders=first), now)
+    def _do_without_owner(self, fetch: Fetch, now: float) -> None:
+        self.verdicts["silent"] += self._reports
+        super()._do_without_owner(fetch, now)
 
     def _tell(self, fetch: Fetch, role: NodeRole, now: float, lease: Lease | None = None) -> None:
         if lease is None and role in _DONE and now < fetch.owner.paused_until:
@@ -440,12 +363,6 @@ class SwarmNode:
             self._send(*self.owner.outbox.pop(), now)
 
     def _dealt(self, fetch: Fetch, deal: Deal, now: float) -> None:
-        if deal.verdict is Verdict.DECLINED:
-            fetch.owner.advance(has_declined=True)
-            fetch.report_id = 0
-            self._ask(fetch, now)
-            return
-        fetch.owner.answered(now, pause_ms=deal.pause_ms)
         if deal.verdict is Verdict.LEASE:
             self._offered_lease(fetch, now)
             return
@@ -490,11 +407,6 @@ class SwarmNode:
     def _forgive(self, fetch: Fetch, now: float) -> bool:
         return fetch.forgive(lambda name: self.pulls.of(fetch).waits_for(name, now))
 
-    def _ask_afresh(self, fetch: Fetch, now: float) -> None:
-        """Ask again, and ignore the deals under way: they leave out the forgiven sources."""
-        fetch.report_id = 0
-        self._ask(fetch, now)
-
     def _set_sources(self, fetch: Fetch, sources: Iterable[str], holders: Iterable[str]) -> None:
         """Stream from a sole source that has a complete copy, and otherwise read pieces."""
         fetch.holders = tuple(name for name in holders if name not in fetch.failed)
@@ -502,15 +414,7 @@ class SwarmNode:
         if fetch.is_small or (fetch.window is None and fetch.sources == fetch.holders[:1]):
             fetch.sources = fetch.holders
         else:
-            fetch.wants_pieces = True
-            if fetch.window is None:
-                on_run = self.pulls.bandwidth.run_timed
-                fetch.window = Window(
-                    Layout(fetch.size), fetch.offset, self._run_bytes, on_run, self._distance, self.contention
-                )
-                self._move_window(fetch)
-                if (supply := self.supplies.get(fetch.digest)) and supply.layout.size == fetch.size:
-                    supply.window = fetch.window
+            self._open_window(fetch, self.pulls.bandwidth.run_timed)
         self.changed[fetch] = None
 
     def _review(self, fetch: Fetch, now: float) -> None:
@@ -571,7 +475,6 @@ class SwarmNode:
         self._tell(lease.fetch, NodeRole.FETCHING, now, lease)
 
     def announced(self, fetch: Fetch) -> None:
-        """Record that containerd learns of this request's lease, because the mirror declines the request."""
         if (lease := self.slots.leases.get(fetch.digest)) is not None:
             lease.is_announced = True
 
@@ -592,19 +495,8 @@ class SwarmNode:
 
     # Helpers.
 
-    def _move_window(self, fetch: Fetch) -> None:
-        if fetch.window is not None:
-            share = MEMORY_BUDGET // max(1, len(self.fetches) + len(self._committing))
-            fetch.window.move(offset=fetch.offset, stored=fetch.stored, share=share)
+    def _arriving(self, digest: Digest) -> Fetch | None:
+        return self.fetches.get(digest) or self._committing.get(digest)
 
-    def _drop_window(self, fetch: Fetch) -> None:
-        supply = self.supplies.get(fetch.digest)
-        if supply is not None and supply.window is fetch.window:
-            supply.window = None
-        fetch.window = None
-
-    def _was_silent(self, name: str, now: float) -> bool:
-        return now < self._silent_until.get(name, 0.0)
-
-    def _names(self, hashes: Iterable[int]) -> list[str]:
-        return [name for hashed in hashes if (name := self._directory.name_of(hashed)) is not None]
+    def _window_share(self) -> int:
+        return MEMORY_BUDGET // max(1, len(self.fetches) + len(self._committing))

@@ -21,7 +21,7 @@ from spegel_gossip.interfaces.routing import SITE_RADIUS
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import MAX_DOWNLOADS_LISTED, DownloadProgress, SwarmState
 from spegel_gossip.swarm.mesh import SOURCES, Mesh
-from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, NodeRole, Report, Verdict
+from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Deal, FollowerReport, NodeRole, Report, Verdict
 from spegel_gossip.swarm.pacing import Pacer
 from spegel_gossip.swarm.pieces import WINDOW, piece_size
 from spegel_gossip.swim.names import name_hash
@@ -85,6 +85,10 @@ class Participant:
         return self.is_gateway or self.role not in _ASKING
 
     @property
+    def is_follower(self) -> bool:
+        return isinstance(self.report, FollowerReport)
+
+    @property
     def can_serve(self) -> bool:
         return self.role is NodeRole.HOLDING or self.report.can_serve
 
@@ -134,7 +138,7 @@ class Rollout:
     """The readers that were dealt no source. They get a new deal as soon as an entry point appears."""
 
     readers: defaultdict[Zone, dict[str, Participant]] = field(default_factory=lambda: defaultdict(dict))
-    """The nodes that are asking for sources, by zone."""
+    """The nodes that are asking for sources for a pull, by zone."""
 
     holders: defaultdict[Zone, dict[int, Participant]] = field(default_factory=lambda: defaultdict(dict))
     """The holders by zone and hashed name. Those that were last dealt for a stream come last."""
@@ -161,7 +165,7 @@ class Rollout:
         self._unlist(node)
         if node.role is NodeRole.HOLDING:
             self.holders[node.zone][name_hash(node.name)] = node
-        if node.role is NodeRole.READING:
+        if node.role is NodeRole.READING and not node.is_follower:
             self.readers[node.zone][node.name] = node
         if node.is_entry_point:
             self.entry_points[node.zone][node.name] = node
@@ -184,7 +188,7 @@ class Rollout:
         reader.sources = sources
         if not sources:
             self.unserved[reader.name] = reader
-        elif len(sources) == 1:
+        elif len(sources) == 1 and not reader.is_follower:
             self.streams[sources[0]] = reader.name
             if (holder := self.holders[zone].pop(sources[0], None)) is not None:
                 self.holders[zone][sources[0]] = holder
@@ -208,6 +212,7 @@ class Owner:
 
     def __init__(self, directory: Directory, pacer: Pacer, distance: Callable[[str], float]) -> None:
         self._directory, self._pacer, self._distance = directory, pacer, distance
+        self._follower_pacer = Pacer()
         self.rollouts: BoundedTable[PackedKey, Rollout] = BoundedTable(MAX_ROLLOUTS)
         self.counts: Counter[str] = Counter()
         """Events by name. `stood_in` counts the leases granted in place of the blob's first owner."""
@@ -281,6 +286,10 @@ class Owner:
             return Deal(report.id, Verdict.DECLINED)
         # Without an entry point, the reader that is furthest ahead resumes from the registry.
         upstream = entry_point or next(self._ahead_of(rollout, reader), None)
+        if upstream is None and reader.is_follower:
+            rollout.put(reader)
+            rollout.dealt(reader, (), reader.zone)
+            return Deal(report.id, Verdict.READ)
         if upstream is None:
             return self._grant_lease(rollout, reader, now, had_lease=had_lease)
         reader.is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
@@ -295,7 +304,7 @@ class Owner:
         if deal.verdict is not Verdict.READ or reader.is_entry_point:
             reader.paused_until = -math.inf
             return deal
-        pause_ms = self._pacer.book(now)
+        pause_ms = (self._follower_pacer if reader.is_follower else self._pacer).book(now)
         reader.paused_until = now + pause_ms / 1000
         return replace(deal, pause_ms=pause_ms)
 
@@ -394,6 +403,7 @@ class Owner:
         return (
             node.name != reader.name
             and node.name in self._directory.members
+            and (reader.is_follower or not node.is_follower)
             and name_hash(node.name) not in reader.report.failed
             and not node.is_behind(reader)
         )
@@ -467,8 +477,10 @@ class Owner:
         ]
 
     def waiting(self) -> int:
-        """Return the number of readers that have no source."""
-        return sum(len(rollout.unserved) for rollout in self.rollouts.values())
+        """Return the number of pulls' readers that have no source."""
+        return sum(
+            not one.is_follower for rollout in self.rollouts.values() for one in rollout.unserved.values()
+        )
 
     def describe(self, key: PackedKey, requester: str, now: float) -> SwarmState:
         """Return a blob's downloads, and where `requester` would get the blob."""

@@ -56,6 +56,9 @@ TIMED_RUNS: Final = 5
 URGENT_AFTER: Final = 5.0
 """Seconds of waiting after which containerd's next piece goes first. containerd times out after 30."""
 
+MAX_GIVING_WAY_INTERVAL: Final = 5.0
+"""Seconds after which a follower gets a run although it is giving way, so that it does not starve."""
+
 
 class Run(NamedTuple):
     """Consecutive pieces."""
@@ -231,11 +234,17 @@ class Window:
             del self.pieces[_lowest(outside)]
             outside &= outside - 1
 
-    def wants(self, now: float, *, keepalive: float) -> list[tuple[Link, Want]]:
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a source has a piece that the window lacks and has room for."""
+        missing = self._span(self._next) & ~self.have
+        return any(link.have & missing for link in self.links.values())
+
+    def wants(self, now: float, *, keepalive: float, may_take: bool = True) -> list[tuple[Link, Want]]:
         """Return the frames to send now. An idle link asks for an offer every `keepalive` seconds."""
         frames: list[tuple[Link, Want]] = []
         idle = [link for link in self.links.values() if not link.is_asking]
-        wanted = self._wanted(now) if idle else 0
+        wanted = self._wanted(now) if idle and may_take else 0
         if self._awaited[0] != self._next:
             self._awaited = self._next, now
         is_urgent = now >= self._awaited[1] + URGENT_AFTER
@@ -328,6 +337,10 @@ class PieceUpload:
     zone: Hashable = ""
     """Equal for readers that pass pieces on to each other."""
 
+    is_follower: bool = False
+    is_giving_way: bool = False
+    """Whether the reader is offered nothing, because it is a follower and this node is sending to a pull."""
+
     want: Want = Want(NONE, 0)  # noqa: RUF009 - immutable
     suggested: Run = NONE
     run_began_at: float | None = None
@@ -336,6 +349,9 @@ class PieceUpload:
 
     told: int | None = None
     """The pieces listed in the last offer. None until the reader has sent its first frame."""
+
+    def relays_to(self, other: PieceUpload) -> bool:
+        return other is not self and other.zone == self.zone and (other.is_follower or not self.is_follower)
 
 
 class Supply:
@@ -388,13 +404,15 @@ class Supply:
         A lease holder hides the pieces that it has just sent to another reader in the same zone, which will
         pass them on. Sending them twice would fill its uplink, and so delay the ACKs of its own download.
         """
+        if upload.is_giving_way:
+            return 0
         if self.window is not None or self.stored >= self.layout.size:
             return self.have
         held_back, since = 0, now - OVERDUE_FACTOR * upload.run_seconds
         for piece, (reader, at) in reversed(self._first_copies.items()):
             if at <= since:
                 break
-            held_back |= (reader is not upload and reader.zone == upload.zone) << piece
+            held_back |= reader.relays_to(upload) << piece
         return self.have & ~(held_back & upload.want.wanted)
 
     def _offer(self, upload: PieceUpload, sent: Run, have: int, now: float) -> Offer:
