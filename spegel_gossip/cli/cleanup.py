@@ -166,9 +166,9 @@ def _parse_daemonset(text: str) -> tuple[str, str]:
 
 def _release_content(values: Mapping[str, Any]) -> None:
     # Imported here because grpc is slow to import.
+    from spegel_gossip.stores.containerd.copy_kind import remove_all
     from spegel_gossip.stores.containerd.retention import release_all
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
-    from spegel_gossip.stores.containerd.spares import remove_all
 
     config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
     if (problem := diagnose_socket(config.address)) is not None:

@@ -25,6 +25,12 @@ class PullPreparation:
     find_peers: Callable[[], Awaitable[None]] = _nothing
     """Awaited before a pull's first request, the `HEAD` for its manifest, is answered."""
 
+    take_over_copy: Callable[[Digest], Awaitable[None]] = _nothing
+    """Awaited before a manifest is sent, so that the pull does not repeat the unpacking of a warm image.
+
+    The pull is resolved by then, and the wait does not make it look like a failed one.
+    """
+
     protect_blob: Callable[[Digest], Awaitable[None]] = _nothing
     """Awaited before any response for a blob, even a decline, so that garbage collection spares it."""
 

@@ -277,6 +277,8 @@ class RegistryServer:
             login=login,
         )
         self._gate.served(parsed, client, is_head=is_head)
+        if containerd and not is_head and isinstance(parsed, ManifestRequest) and parsed.name.digest:
+            await self._preparation.take_over_copy(parsed.name.digest)
         return response
 
     def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:

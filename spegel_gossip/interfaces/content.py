@@ -231,6 +231,8 @@ class PartialBlob(Protocol):
     def fileno(self) -> int:
         """Return the file descriptor of the download's data. It stays valid after the download completes."""
 
+    def close(self) -> None: ...
+
     async def aclose(self) -> None:
         """Close the reader. Calling this twice is safe."""
 

@@ -12,7 +12,8 @@ Each message is declared beside its component:
     routing/lookup/renewal_schedule.py claims of a manifest's renewal
     membership/declarations/table.py   pauses, outages and purges
     replication/prefetch/messages.py   `prefetch`
-    replication/spares/                spares and warm images, in `offer`, `latest` and `grants`
+    replication/spares/offer.py        spares
+    replication/warming/latest.py      the images that nodes have pulled
     diagnostics/cluster/reports.py     the reports behind the status page and `doctor --cluster`
 
 SWIM has its own codec, in `swim/codec.py`.

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from urllib.parse import quote_plus
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.interfaces.spares import Image, ReadChunk
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 
@@ -108,6 +108,12 @@ DescribeImage = Callable[[Reference, Digest], Awaitable[Image]]
 """Lists the blobs that this node needs of the image with a name and a root."""
 
 
+@dataclass(slots=True)
+class CopyProgress:
+    expected: int = 0
+    received: int = 0
+
+
 class LoginPuller(Protocol):
     async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
         """Like `ImagePuller.pull`. A login replaces the node's own credentials."""
@@ -117,7 +123,7 @@ class PrefetchStore(Protocol):
     """Keeps images so that a pod's pull downloads nothing, but no pod starts without that pull.
 
     Implemented by `PrefetchedImages`. Each `name` has a tag or a digest, not both. The methods raise
-    `ContentStoreError`.
+    `ContentStoreError`, or `RoutingError` if they need a peer.
     """
 
     async def has_pulled(self, name: Reference, root: Digest) -> bool:
@@ -131,8 +137,11 @@ class PrefetchStore(Protocol):
         After a failure or a crash, the image loses its name as soon as the store responds again.
         """
 
-    async def add(self, image: Image, read: ReadChunk) -> str:
-        """Store and unpack a copy. Return why it had to stay packed, or an empty string."""
+    async def read_manifest(self, digest: Digest) -> bytes:
+        """Return a verified manifest from this node or from a peer."""
+
+    async def add(self, image: Image, progress: CopyProgress) -> str:
+        """Copy an image from peers, and unpack it. Return why it had to stay packed, or an empty string."""
 
 
 class ImagePuller(Protocol):

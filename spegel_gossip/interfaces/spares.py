@@ -8,11 +8,9 @@ from typing import Protocol
 
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import Finding
-
-ReadChunk = Callable[[Descriptor, int], Awaitable[bytes]]
-"""An async function that takes a blob and an offset, and returns one or more bytes from that offset."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,14 +75,23 @@ class ImageDates:
     """The Unix time at which this node stored the manifest. Pulling the image again does not change it."""
 
 
-class UnpackingSpaceError(ContentStoreError):
-    """An image turned out not to fit while it was unpacked."""
+Confirm = Callable[[], Awaitable[Image]]
+"""Waits until a copy's name is certain, and returns the image to record. It raises an error to discard it."""
+
+
+class CopySpaceError(ContentStoreError):
+    """An image turned out not to fit while it was copied or unpacked."""
+
+
+class CopyStalledError(ContentStoreError):
+    """No peer sends a blob that a copy needs."""
 
 
 class SpareStore(Protocol):
     """Storage for spares, which are extra copies of images made for `--min-copies`.
 
-    Implemented by `ContainerdSpares`. The async methods raise `ContentStoreError`.
+    Implemented by `ContainerdSpares`. The async methods raise `ContentStoreError`, or `RoutingError` if
+    they need a peer.
     """
 
     @property
@@ -115,8 +122,14 @@ class SpareStore(Protocol):
     async def dates(self, image: Image) -> ImageDates | None:
         """Return a stored image's dates, or None unless it is built for this node's platform."""
 
-    async def add(self, image: Image, read: ReadChunk) -> None:
-        """Store an extra copy of an image atomically, calling `read` only for the missing blobs.
+    async def describe(self, name: Reference, root: Digest) -> list[Image]:
+        """Return an image for each platform whose manifest is stored, even before its pull has ended."""
+
+    async def with_layers(self, image: Image) -> Image:
+        """Complete an image that lists only its config. This may ask a peer for the manifest."""
+
+    async def add(self, image: Image, confirm: Confirm | None = None) -> Image:
+        """Copy an image from peers atomically, and return it as it is recorded.
 
         A warm image is also unpacked. One warm and one packed image may be added at the same time.
         """

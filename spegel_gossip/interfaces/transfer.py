@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Protocol
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import PartialBlob
+from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-
-MAX_BACKGROUND_PAUSE: Final = 5.0
-"""Maximum seconds that a background transfer waits for image pulls to end. The limit prevents starvation."""
 
 Buffers = list[memoryview]
 """Consecutive bytes of a blob. Joining them would cost a copy, so they are written with one writev(2)."""
@@ -101,15 +100,46 @@ class BlobStream(Protocol):
         """
 
 
-class RangeFetcher(Protocol):
-    """Fetches parts of blobs, which is all that replication needs."""
+class BlobSink(Protocol):
+    """A blob that a copy writes to the store. The async methods raise `ContentStoreError`."""
+
+    @property
+    def offset(self) -> int:
+        """The number of bytes written."""
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether the store's files can be opened."""
+
+    def open(self) -> PartialBlob | None:
+        """Open the blob's file, or return None if that fails."""
+
+    async def write(self, data: bytes) -> None: ...
+    async def commit(self) -> None: ...
+
+
+class CopySource(Protocol):
+    """What a copy of an image needs from the peers. It never involves the registry."""
+
+    async def copy_blob(self, blob: Descriptor, sink: BlobSink, *, position: int) -> bool:
+        """Write and commit a blob, even one that is still arriving at another node. This has no timeout.
+
+        Blobs with a lower `position` go first. Return False as soon as a pull or another copy has the blob's
+        download.
+        """
+
+    async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
+        """See `BlobFetcher`."""
+
+    def reject(self, digest: Digest) -> None:
+        """Record that the latest download of a blob did not match its digest."""
+
+
+class BlobFetcher(Protocol):
+    """Fetches blobs from peers. Implemented by `PeerBlobFetcher`, and by `NoPeers` without a cluster."""
 
     async def read(self, digest: Digest, *, start: int, stop: int) -> tuple[bytes, int]:
-        """Return a range of a complete copy, and the blob's size. See `BlobFetcher.open` for the errors."""
-
-
-class BlobFetcher(RangeFetcher, Protocol):
-    """Fetches blobs from peers. Implemented by `PeerBlobFetcher`, and by `NoPeers` without a cluster."""
+        """Return a range of a complete copy, and the blob's size. See `open` for the errors."""
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> BlobStream:
         """Start downloading bytes `[start, stop)` of a blob, and return once the first byte has arrived.

@@ -62,6 +62,7 @@ from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.renewal_schedule import RenewalSchedule
 from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.stores.containerd.copier import ImageCopier
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
@@ -86,6 +87,7 @@ class Parts(InspectedParts):
 
     configuration: ConfigurationFollower | None
     retention: LayerRetention | None
+    copier: ImageCopier | None
     pull_proof: PullProof | None
     pull_path: PullPath
     renewals: Renewals
@@ -192,11 +194,23 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     )
     wrong_blobs.connect(fetcher.reject)
 
-    preparation, proof = PullPreparation(find_peers=gossip.joiner.before_pull), None
+    preparation, proof, copier = PullPreparation(find_peers=gossip.joiner.before_pull), None, None
     if containerd is not None and retention is not None:
-        settle = partial(settle_downloads, containerd, resolver)
-        preparation = replace(preparation, settle_downloads=settle, protect_blob=retention.protect)
         platform = resolver.catalog.platform
+        copier = ImageCopier(
+            retention=retention,
+            source=fetcher.for_copies(),
+            platform=platform,
+            wall_clock=machine.wall_clock,
+            is_paused=declarations.is_paused,
+            prepare=lambda image: resolver.catalog.expect_spare(image.name, image.root.digest),
+        )
+        preparation = replace(
+            preparation,
+            settle_downloads=partial(settle_downloads, containerd, resolver),
+            take_over_copy=copier.hand_over,
+            protect_blob=retention.protect,
+        )
         proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused, platform)
 
     schedule = RenewalSchedule(lookup, client=wire.client, server=wire.server, cluster_clock=clock.now)
@@ -235,6 +249,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         containerd=containerd,
         configuration=configuration,
         retention=retention,
+        copier=copier,
         pull_proof=proof,
         pull_path=pull_path,
         renewals=renewals,

@@ -105,7 +105,7 @@ async def start(
         if configuration is None
         else MirrorUse(config, configuration, parts.pull_path, parts.ledger, parts.declarations.is_paused)
     )
-    spares = None if parts.retention is None else Spares(parts, parts.retention)
+    spares = None if parts.copier is None else Spares(parts, parts.copier)
     reporter = Reporter(parts, tuple if spares is None else spares.images)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
     explainer = Explainer(parts, use, None if spares is None else spares.warming.state)

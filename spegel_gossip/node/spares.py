@@ -1,4 +1,4 @@
-"""Sets up spares: the copies for `--min-copies`, and the store and downloads that warm images share."""
+"""Sets up spares: the copies for `--min-copies`, and the store that warm images share."""
 
 from __future__ import annotations
 
@@ -14,22 +14,19 @@ from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.storage import holds_spares
 from spegel_gossip.node.tasks import Supervisor
-from spegel_gossip.node.warming import Warming, make_grantee
+from spegel_gossip.node.warming import Warming
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
-from spegel_gossip.replication.spares.grants import Grantee
 from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
 from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.ring.ring import MAX_MEMBERS
-from spegel_gossip.stores.containerd.retention import LayerRetention
+from spegel_gossip.stores.containerd.copier import ImageCopier
+from spegel_gossip.stores.containerd.copy_kind import CopyKind, remove_all
 from spegel_gossip.stores.containerd.space import SpaceLimits
-from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
+from spegel_gossip.stores.containerd.spares import ContainerdSpares
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.transfer.config import BACKGROUND_CONFIG
-from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
@@ -39,17 +36,26 @@ MAX_PASSIVE_MEMBERS = MAX_MEMBERS
 
 
 class Spares:
-    def __init__(self, parts: Parts, retention: LayerRetention) -> None:
-        self._parts = parts
-        self._retention = retention
+    def __init__(self, parts: Parts, copier: ImageCopier) -> None:
+        self._parts, self._retention, config = parts, copier.retention, parts.config
         self._cluster = _Cluster(parts)
-        grantee = make_grantee(parts)
-        self._receiver = _make_receiver(parts, retention, self._cluster, grantee)
-        self.warming = Warming(parts, self._receiver, grantee)
+        limits = SpaceLimits(config.min_free_space, config.spare_budget)
+        self._store = ContainerdSpares(
+            copier, limits, warms_images=config.warms_images, on_evicted=self._on_evicted
+        )
+        self._room = Room(self._store)
+        self.warming = Warming(parts, self._store, self._room)
+
+    def _on_evicted(self, image: Image) -> None:
+        # Kept layers make the kubelet collect, so that is no reason for a warning or a growing back-off.
+        if self._retention.may_be_collecting():
+            self._room.refuse(image)
+        else:
+            self._room.on_evicted(image)
 
     def images(self) -> list[Image]:
         """Return the local images, including spares and warm images, if this node holds such copies."""
-        held = self._receiver.store.images.values() if holds_spares(self._parts.config) else ()
+        held = self._store.images.values() if holds_spares(self._parts.config) else ()
         return [local.image for local in held]
 
     def start(self, tasks: Supervisor) -> None:
@@ -58,18 +64,24 @@ class Spares:
         if config.min_copies == 1 or not config.warms_images:
             tasks.start_soon("spare-cleanup", _remove_leftovers, self._retention.store, config)
         if holds_spares(config):
-            self._parts.space_needed.connect(self._receiver.give_way)
-            tasks.subscribe("spare-receiver", self._receiver.on_content)
+            self._parts.space_needed.connect(self._room.give_way)
         if config.min_copies > 1:
             self._start_replication(tasks)
 
     def _start_replication(self, tasks: Supervisor) -> None:
-        parts, config, cluster, receiver = self._parts, self._parts.config, self._cluster, self._receiver
+        parts, config, cluster = self._parts, self._parts.config, self._cluster
+        receiver = SpareReceiver(
+            room=self._room,
+            is_used=cluster.is_used,
+            copies_wanted=config.copies_wanted,
+            retry_interval=config.spare_delay,
+            is_paused=parts.declarations.is_paused,
+        )
         replicator = Replicator(
             node=config.node_name,
-            store=receiver.store,
+            store=self._store,
             census=cluster.census,
-            room=receiver.room,
+            room=self._room,
             receiver=receiver,
             copies_wanted=config.copies_wanted,
             delay=config.spare_delay,
@@ -86,53 +98,6 @@ class Spares:
         tasks.start_soon("spare-receiver", receiver.run)
         tasks.start_soon("spare-replicator", replicator.run)
         tasks.subscribe("spare-replicator", replicator.on_content)
-
-
-def _make_receiver(
-    parts: Parts, retention: LayerRetention, cluster: _Cluster, grantee: Grantee
-) -> SpareReceiver:
-    config, unpacker = parts.config, None
-    if config.warms_images:
-        # Imported on demand, so that other nodes do not load its gRPC stubs.
-        from spegel_gossip.stores.containerd.unpack import Unpacker
-
-        unpacker = Unpacker(retention.store.link, wall_clock=parts.machine.wall_clock)
-
-    def on_evicted(image: Image) -> None:
-        # Kept layers make the kubelet collect, so that is no reason for a warning or a growing back-off.
-        if retention.may_be_collecting():
-            room.refuse(image)
-        else:
-            room.on_evicted(image)
-
-    spares = ContainerdSpares(
-        retention,
-        SpaceLimits(config.min_free_space, config.spare_budget),
-        platform=parts.resolver.catalog.platform,
-        unpacker=unpacker,
-        on_evicted=on_evicted,
-    )
-    room: Room = Room(spares)
-    fetcher = make_background_fetcher(parts, grantee)
-    return SpareReceiver(
-        store=spares,
-        room=room,
-        is_used=cluster.is_used,
-        fetcher=fetcher,
-        copies_wanted=config.copies_wanted,
-        retry_interval=config.spare_delay,
-        prepare=lambda image: parts.resolver.catalog.expect_spare(image.name, image.root.digest),
-        on_wrong_blob=fetcher.reject,
-        is_paused=parts.declarations.is_paused,
-    )
-
-
-def make_background_fetcher(parts: Parts, grantee: Grantee) -> PeerBlobFetcher:
-    """Return a fetcher outside the swarm. It takes no fetch lease, and its transfers are not pulls."""
-    zone, downloads = parts.config.zone, parts.ledger.background
-    return PeerBlobFetcher(
-        Peers(grantee, parts.peer_client, BACKGROUND_CONFIG, zone=zone, downloads=downloads)
-    )
 
 
 class _Cluster:
@@ -174,9 +139,8 @@ class _Cluster:
 
 async def _remove_leftovers(store: ContainerdStore, config: NodeConfig) -> None:
     """Delete the kinds of spares that only an earlier run was set to keep, once containerd is reachable."""
-    remove = partial(
-        remove_all, packed=config.min_copies == 1, warm=not config.warms_images, prefetched=False
-    )
+    is_kept = {CopyKind.PACKED: config.min_copies > 1, CopyKind.WARM: config.warms_images}
+    remove = partial(remove_all, kinds=frozenset(kind for kind in is_kept if not is_kept[kind]))
     while True:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):

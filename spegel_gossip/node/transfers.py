@@ -72,6 +72,7 @@ def make_transfers(
         engine,
         store=store,
         peers=peers,
+        copied=ledger.background,
         send=lookup.send_swarm_message,
         upstream_of=partial(_upstream_of, resolver, config),
         layers_after=ledger.layers_after,

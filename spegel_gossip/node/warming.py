@@ -4,35 +4,26 @@ from __future__ import annotations
 
 from functools import partial
 
-from spegel_gossip.interfaces.routing import Peer, RoutingError
+from spegel_gossip.interfaces.routing import RoutingError
+from spegel_gossip.interfaces.spares import SpareStore
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.labels import NodeLabels
 from spegel_gossip.node.signals import Signal
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.replication.spares.grants import GRANT_PATH, Grantee, Grantor
-from spegel_gossip.replication.spares.latest import LATEST_PATH, ImageReport, LatestImages
-from spegel_gossip.replication.spares.receiver import SpareReceiver
-from spegel_gossip.replication.spares.warmer import Warmer
-
-
-def make_grantee(parts: Parts) -> Grantee:
-    async def ask(holder: Peer, body: bytes) -> int | None:
-        try:
-            return (await parts.peer_client.call(holder, "POST", GRANT_PATH, body=body)).status
-        except WireError:
-            return None
-
-    return Grantee(router=parts.lookup, ask=ask)
+from spegel_gossip.replication.spares.room import Room
+from spegel_gossip.replication.warming.begun import BegunPulls
+from spegel_gossip.replication.warming.latest import BEGUN_PATH, LATEST_PATH, ImageReport, LatestImages
+from spegel_gossip.replication.warming.warmer import Warmer
 
 
 class Warming:
-    def __init__(self, parts: Parts, receiver: SpareReceiver, grantee: Grantee) -> None:
+    def __init__(self, parts: Parts, store: SpareStore, room: Room) -> None:
         config, heard = parts.config, Signal[[ImageReport]]()
         self._parts = parts
         self._latest = LatestImages(
-            store=receiver.store,
+            store=store,
             facts=parts.lookup.facts,
             platform=str(parts.resolver.catalog.platform),
             is_shared=config.content_filter.allows_image,
@@ -43,14 +34,15 @@ class Warming:
             call=partial(_call, parts),
             on_heard=heard,
         )
+        self._begun = BegunPulls(ledger=parts.ledger, store=store, latest=self._latest)
         self._warmer: Warmer | None = None
         if config.warms_images:
             self._warmer = Warmer(
-                store=receiver.store,
-                room=receiver.room,
-                receiver=receiver,
+                store=store,
+                room=room,
                 latest=self._latest,
-                grantee=grantee,
+                is_paused=parts.declarations.is_paused,
+                is_pulling=self._begun.is_running,
                 is_wanted=config.warms,
                 unmatched=config.unmatched_warm_patterns,
                 labels=None if config.warm_on else {},
@@ -64,7 +56,9 @@ class Warming:
     def start(self, tasks: Supervisor) -> None:
         parts, latest = self._parts, self._latest
         parts.peer_server.route(LATEST_PATH, latest.serve)
-        parts.peer_server.route(GRANT_PATH, Grantor(parts.store.blobs()).serve, method="POST")
+        parts.peer_server.route(BEGUN_PATH, latest.serve_begun, method="POST")
+        tasks.subscribe("warm-announcer", self._begun.on_content)
+        tasks.start_soon("warm-announcer", self._begun.run)
         tasks.subscribe("warm-announcer", latest.on_content)
         tasks.start_soon("warm-announcer", latest.run_announcer)
         if (warmer := self._warmer) is not None:
@@ -84,13 +78,11 @@ async def _holders(parts: Parts, digest: Digest) -> list[str]:
         return []
 
 
-async def _call(parts: Parts, name: str, body: bytes | None) -> bytes | None:
+async def _call(parts: Parts, name: str, path: str, body: bytes | None) -> bytes | None:
     if (peer := parts.lookup.peer(name)) is None:
         return None
     try:
-        response = await parts.peer_client.call(
-            peer, "GET" if body is None else "POST", LATEST_PATH, body=body
-        )
+        response = await parts.peer_client.call(peer, "GET" if body is None else "POST", path, body=body)
     except WireError:
         return None
     return response.body if response.status == 200 else None

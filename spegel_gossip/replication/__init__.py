@@ -1,5 +1,6 @@
-"""Copies images to nodes before a pod needs them.
+"""Decides which images to copy to a node before a pod needs them. `stores/containerd/copier.py` copies them.
 
 prefetch  pulls an image onto selected nodes, on an operator's command
-spares    keeps further copies for `--min-copies`, and warm images
+spares    keeps further copies for `--min-copies`
+warming   unpacks the next version of an image
 """

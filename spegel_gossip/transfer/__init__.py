@@ -7,6 +7,7 @@ Downloading, in the order in which a request passes through:
     reader      the sources of containerd's requests, which the swarm deals
     links       one link to a source of pieces
     search      the sources of all other requests: complete copies, one after another
+    following   the downloads that no pull is waiting for, and their handover to one
     requests    one HTTP request to a peer
     peers       what all downloads share, and `suspects`, the senders of corrupt blobs
 
@@ -15,7 +16,6 @@ Uploading:
     server      the routes, and their limits
     uploads     the active uploads, and the source's end of a link
     integrity   checks a copy that a reader suspects
-    priority    delays background uploads while pulls are served
 
 `swarm` drives the engine of `spegel_gossip.swarm`. `saved_history` keeps its measurements across restarts.
 """

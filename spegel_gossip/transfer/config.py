@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,9 +45,6 @@ class TransferConfig:
     otherwise mistake a throttled upload for a stall.
     """
 
-    is_background: bool = False
-    """Whether downloads have low priority, so that peers may delay them while serving image pulls."""
-
     @property
     def upload_concurrency(self) -> int:
         """The maximum number of concurrent uploads, reduced so that each can get `min_upload_rate`."""
@@ -62,12 +58,3 @@ class TransferConfig:
                 f"an upload limit of {self.upload_rate} bytes per second is so low that peers would "
                 f"time out: set at least {self.min_upload_rate >> 10}KiB"
             )
-
-
-BACKGROUND_CONFIG = TransferConfig(
-    is_background=True, first_byte_timeout=3 * MAX_BACKGROUND_PAUSE, search_timeout=6 * MAX_BACKGROUND_PAUSE
-)
-"""Settings for low-priority transfers.
-
-A peer may delay such transfers while it serves image pulls. The timeouts allow for two such delays in a row.
-"""

@@ -1,4 +1,4 @@
-"""Gets blobs and manifests from other nodes (`BlobFetcher`)."""
+"""Gets blobs and manifests from other nodes (`BlobFetcher` and `CopySource`)."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import structlog
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import BlobSink
+from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.transfer import metrics
@@ -31,13 +33,14 @@ class PeerBlobFetcher:
         self._peers = peers
         self._swarm = swarm
 
+    def for_copies(self) -> PeerBlobFetcher:
+        """Return a fetcher whose bytes count for no pull."""
+        return self if self._swarm is None else PeerBlobFetcher(self._swarm.following.peers, self._swarm)
+
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerDownload:
         started_at = trio.current_time()
         sources = await self._sources(digest, start=start, may_lease=stop is None)
-        is_background = self._peers.config.is_background
-        download = PeerDownload(
-            BlobRange(digest, start, stop, sources.size or None, is_background), sources, self._peers
-        )
+        download = PeerDownload(BlobRange(digest, start, stop, sources.size or None), sources, self._peers)
         try:
             with metrics.HELD.track_inprogress():
                 await download.begin()
@@ -57,6 +60,9 @@ class PeerBlobFetcher:
         finally:
             await download.aclose(delivered=len(data))
         return data, download.size
+
+    async def copy_blob(self, blob: Descriptor, sink: BlobSink, *, position: int) -> bool:
+        return self._swarm is not None and await self._swarm.following.copy(blob, sink, position=position)
 
     async def size(self, digest: Digest) -> int:
         ask = partial(size_from, digest, self._peers.client, time_limit=self._peers.config.first_byte_timeout)
@@ -83,7 +89,7 @@ class PeerBlobFetcher:
     async def _sources(
         self, digest: Digest, *, start: int, may_lease: bool, is_manifest: bool = False
     ) -> Sources:
-        """Return a swarm `Reader` if the request can join the swarm, or else a `HolderSearch`."""
+        """Return the swarm's sources if the request can join it, or else a `HolderSearch`."""
         # Without a swarm, this is the first chance to tell a banned sender too.
         is_banned = self._peers.suspects.of(digest).values()
         if is_banned and not (self._swarm and all(is_banned)):

@@ -32,7 +32,13 @@ from spegel_gossip.swarm.pieces import (
     unpack_offer_untrusted,
 )
 from spegel_gossip.transfer.peers import Peers
-from spegel_gossip.transfer.requests import PIECES_PATH, HolderFailedError, StopReason, send_request
+from spegel_gossip.transfer.requests import (
+    BACKGROUND_HEADER,
+    PIECES_PATH,
+    HolderFailedError,
+    StopReason,
+    send_request,
+)
 
 BATCH_TIMEOUT: Final = 0.2
 """Maximum seconds for which the task sleeps while a run's bytes accumulate in the socket.
@@ -51,13 +57,16 @@ class PieceReceiver(Protocol):
 
 
 class PeerLink:
-    def __init__(self, peer: Peer, digest: Digest, window: Window, peers: Peers) -> None:
+    def __init__(
+        self, peer: Peer, digest: Digest, window: Window, peers: Peers, *, is_follower: bool
+    ) -> None:
         self.peer, self.window = peer, window
         self.state = Link(peer.name)
         self.arrived: list[bytes] = []
         """The chunks received so far of the piece in transit."""
 
         self._digest, self._peers = digest, peers
+        self._headers = {BACKGROUND_HEADER: "1"} if is_follower else {}
         self._sock: trio.socket.SocketType | None = None
         self._scope = trio.CancelScope()
         self._heard_at = trio.current_time()
@@ -124,7 +133,9 @@ class PeerLink:
 
     async def _open(self) -> PeerResponse:
         path = f"{PIECES_PATH}{self._digest}?size={self.window.layout.size}"
-        return await send_request(self._peers.client, self.peer, "GET", path, headers={}, time_limit=math.inf)
+        return await send_request(
+            self._peers.client, self.peer, "GET", path, headers=self._headers, time_limit=math.inf
+        )
 
     def _heard(self) -> None:
         self._heard_at = self._peers.heard_at[self.peer.name] = trio.current_time()

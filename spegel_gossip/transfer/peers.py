@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from typing import Final
 
@@ -55,6 +56,12 @@ class Peers:
         self._contention = contention or Contention()
         self._zone = zone
         self._zones: set[str] = set()
+
+    def for_copies(self, downloads: Downloads) -> Peers:
+        """Return a view that counts its bytes in `downloads`, because no pull has requested them."""
+        view = copy.copy(self)
+        view._downloads = downloads
+        return view
 
     def stretched(self, timeout: float) -> float:
         """Return how long to wait for a peer, which is longer while this node's own CPUs are busy."""

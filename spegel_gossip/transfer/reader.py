@@ -1,6 +1,6 @@
-"""Reads one of containerd's requests from the sources that the swarm engine has put into its `Fetch`.
+"""Reads one request from the sources that the swarm engine has put into its `Fetch`.
 
-A source that fails goes to `SwarmNode.source_failed`, which asks the blob's owner for new sources.
+A source that fails goes to `Reading.source_failed`, which asks the blob's owner for new sources.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from spegel_gossip.interfaces.routing import AllHoldersFailedError, FetchLeasedE
 from spegel_gossip.interfaces.transfer import Buffers, SlotYieldedError
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.pieces import Offer
+from spegel_gossip.swarm.reading import Reading
 from spegel_gossip.swarm.state import Ending, Failure, Fetch
 from spegel_gossip.transfer.links import PeerLink
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL, Peers
@@ -22,24 +23,24 @@ from spegel_gossip.transfer.uploads import Uploads
 
 
 class Driver(Protocol):
-    """What a reader needs of `Swarm`."""
+    """What readers and `Following` need of `Swarm`."""
 
     engine: SwarmNode
-    peers: Peers
     uploads: Uploads
 
     def start_soon(self, work: Callable[[PeerLink], Awaitable[None]], argument: PeerLink) -> None: ...
+    def read(self, fetch: Fetch, engine: Reading, peers: Peers) -> Reader: ...
     def flush(self) -> None: ...
-    def end(self, fetch: Fetch) -> None: ...
+    def end(self, fetch: Fetch, engine: Reading) -> None: ...
 
 
 class Reader:
     """Implements `Sources` and `PieceReceiver`: reads pieces, or names the holder to stream from."""
 
-    def __init__(self, fetch: Fetch, driver: Driver) -> None:
+    def __init__(self, fetch: Fetch, driver: Driver, engine: Reading, peers: Peers) -> None:
         self.size = fetch.size
         self._fetch, self._digest, self._driver = fetch, fetch.digest, driver
-        self._engine, self._peers = driver.engine, driver.peers
+        self._engine, self._peers = engine, peers
         self._links: dict[str, PeerLink] = {}
         self._stream: tuple[str, Callable[[], None]] | None = None
         self._attempts: dict[str, str] = {}
@@ -115,7 +116,7 @@ class Reader:
             for link in self._links.values():
                 link.close()
             self._engine.delivered(self._fetch, offset)
-            self._driver.end(self._fetch)
+            self._driver.end(self._fetch, self._engine)
 
     # The swarm's task, and those of the links.
 
@@ -133,7 +134,9 @@ class Reader:
                 link.check(now)
         for name, peer in ready.items():
             if fetch.window is not None and name not in self._links:
-                link = self._links[name] = PeerLink(peer, self._digest, fetch.window, self._peers)
+                is_follower = self._engine is self._driver.engine.follower
+                link = PeerLink(peer, self._digest, fetch.window, self._peers, is_follower=is_follower)
+                self._links[name] = link
                 self._driver.start_soon(self._read_link, link)
         self.send_wants()
         has_bytes = any(link.arrived for link in self._links.values())

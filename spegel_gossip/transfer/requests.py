@@ -28,7 +28,7 @@ BUSY_HEADER = "Spegel-Gossip-Busy"
 """Marks a 503 response from a peer that has reached its limit of concurrent uploads."""
 
 BACKGROUND_HEADER = "Spegel-Gossip-Background"
-"""Marks a request as low priority: no image pull is waiting for the blob, so the peer may respond later."""
+"""Marks a request as low priority: no pull is waiting for the blob. A follower sends it for its links."""
 
 BLOBS_PATH = "/blobs/"
 
@@ -109,8 +109,6 @@ class BlobRange:
     size: int | None = None
     """The blob's size in bytes as reported by the first peer. Later peers must report the same size."""
 
-    is_background: bool = False
-
     @property
     def range_header(self) -> str | None:
         """The Range header, None for the whole blob."""
@@ -139,8 +137,6 @@ async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_l
     """
     range_header = wanted.range_header
     headers = {} if range_header is None else {"Range": range_header}
-    if wanted.is_background:
-        headers[BACKGROUND_HEADER] = "1"
     give_up_at = trio.current_time() + time_limit
     response = await send_request(
         client,

@@ -1,12 +1,14 @@
 """Serves this node's content to peers: whole at `/blobs/` and `/manifests/`, and in pieces at `/pieces/`.
 
-Manifests are exempt from the limit on concurrent uploads, because every pull starts with one.
+Manifests are exempt from the limit on concurrent uploads, because every pull starts with one. Followers'
+links count against the limits only for other followers, so that they never keep a pull out.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 
 import structlog
@@ -28,10 +30,10 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
+from spegel_gossip.swarm.reading import Reading
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.integrity import CopyChecker
-from spegel_gossip.transfer.priority import UploadPriority
 from spegel_gossip.transfer.requests import (
     BACKGROUND_HEADER,
     BLOBS_PATH,
@@ -54,6 +56,17 @@ class _RefusedError(SpegelGossipError):
         self.outcome = outcome
         self.headers = headers
         super().__init__(outcome)
+
+
+class _UploadCount:
+    def __init__(self) -> None:
+        self._counts: Counter[bool] = Counter()
+
+    def ahead_of(self, request: PeerRequest) -> int:
+        return self._counts.total() if _is_background(request) else self._counts[False]
+
+    def add(self, request: PeerRequest, count: int) -> None:
+        self._counts[_is_background(request)] += count
 
 
 class TransferServer:
@@ -81,28 +94,25 @@ class TransferServer:
         self._throttle = throttle
         self._swarm = swarm
         self._is_shared = is_shared
-        self._active = self._partial = 0
-        self._priority = UploadPriority()
+        self._active, self._partial = _UploadCount(), _UploadCount()
         self._checker = CopyChecker(withdraw)
         self.uploads = Uploads() if swarm is None else swarm.uploads
         for path in (BLOBS_PATH, MANIFESTS_PATH, PIECES_PATH):
             server.route(path, partial(self._serve, path))
 
     async def _serve(self, path: str, request: PeerRequest, exchange: PeerExchange) -> None:
-        if is_background := BACKGROUND_HEADER.lower() in request.headers:
-            await self._priority.wait_until_idle()
         try:
-            with nullcontext() if is_background else self._priority.foreground():
-                await self._upload(path, self._check(path, request), request, exchange)
+            await self._upload(path, self._check(path, request), request, exchange)
         except _RefusedError as exc:
             metrics.UPLOADS.labels(exc.outcome).inc()
             await exchange.respond(exc.status, headers=exc.headers)
 
     async def _upload(self, path: str, digest: Digest, request: PeerRequest, exchange: PeerExchange) -> None:
-        self._active += 1
+        self._active.add(request, 1)
         metrics.IN_FLIGHT.labels("sent").inc()
         try:
-            source = await self._open(digest, may_be_partial=path == PIECES_PATH)
+            copy = self._open_copy(digest) if path == PIECES_PATH and _is_background(request) else None
+            source = copy or await self._open(digest, may_be_partial=path == PIECES_PATH)
             try:
                 is_suspected = VERIFY_HEADER.lower() in request.headers
                 if is_committed(source) and not await self._checker.may_send(
@@ -110,7 +120,8 @@ class TransferServer:
                 ):
                     raise _RefusedError(404, "miss")
                 if self._swarm is not None and path == PIECES_PATH:
-                    await self._serve_link(self._swarm, request, exchange, digest, source)
+                    engine = self._swarm.engine if copy is None else self._swarm.engine.follower
+                    await self._serve_link(engine, request, exchange, digest, source)
                 elif is_committed(source) and path != PIECES_PATH:
                     await self._respond(request, exchange, digest, source)
                 else:
@@ -118,7 +129,7 @@ class TransferServer:
             finally:
                 await source.aclose()
         finally:
-            self._active -= 1
+            self._active.add(request, -1)
             metrics.IN_FLIGHT.labels("sent").dec()
 
     def _check(self, path: str, request: PeerRequest) -> Digest:
@@ -128,16 +139,19 @@ class TransferServer:
         if (
             path != MANIFESTS_PATH
             and request.method == "GET"
-            and self._active >= self._config.upload_concurrency
+            and self._active.ahead_of(request) >= self._config.upload_concurrency
         ):
-            raise self._busy()
+            raise self._busy(request)
         try:
             return Digest.parse(request.path.removeprefix(path))
         except InvalidDigestError:
             raise _RefusedError(400, "refused") from None
 
-    def _busy(self) -> _RefusedError:
-        return _RefusedError(503, "busy", {BUSY_HEADER: str(self._active)})
+    def _busy(self, request: PeerRequest) -> _RefusedError:
+        return _RefusedError(503, "busy", {BUSY_HEADER: str(self._active.ahead_of(request))})
+
+    def _open_copy(self, digest: Digest) -> PartialBlob | None:
+        return self._swarm.following.open(digest) if self._swarm and self._is_shared(digest) else None
 
     async def _open(self, digest: Digest, *, may_be_partial: bool) -> BlobReader | PartialBlob:
         if not self._is_shared(digest):
@@ -159,7 +173,7 @@ class TransferServer:
 
     async def _serve_link(
         self,
-        swarm: Swarm,
+        engine: Reading,
         request: PeerRequest,
         exchange: PeerExchange,
         digest: Digest,
@@ -169,10 +183,10 @@ class TransferServer:
         # A blob's first link is always allowed, because this node may be its only entry point.
         if (
             is_partial
-            and self._partial >= self._config.max_partial_uploads
+            and self._partial.ahead_of(request) >= self._config.max_partial_uploads
             and digest in self.uploads.by_blob
         ):
-            raise self._busy()
+            raise self._busy(request)
         if is_committed(source):
             size = stored = source.size
         else:
@@ -181,15 +195,16 @@ class TransferServer:
             raise _RefusedError(409, "refused")
         sock = await exchange.start(200, NO_HEADERS, content_length=0)
         writer = self._pump.writer(sock, self._throttle)
-        supply = swarm.engine.supply(digest, size=size, stored=stored)
-        link = SourceLink(swarm.engine.upload_to(request.sender), supply, source, writer, self._pump)
-        self._partial += is_partial
+        supply = engine.supply(digest, size=size, stored=stored)
+        upload = engine.upload_to(request.sender, is_follower=_is_background(request))
+        link = SourceLink(upload, supply, source, writer, self._pump, self.uploads.is_sending_to_pull)
+        self._partial.add(request, is_partial)
         try:
             with self.uploads.active(digest, request.sender, writer, link):
                 delivery = await self._pump.deliver(writer, link.run)
         finally:
-            self._partial -= is_partial
-            swarm.engine.release(digest, link.upload)
+            self._partial.add(request, -is_partial)
+            engine.release(digest, link.upload)
             metrics.BYTES.labels("sent", "partial" if is_partial else "file").inc(link.sent)
         if digest not in self.uploads.by_blob and is_committed(source):
             self._pump.evict(source)
@@ -224,6 +239,10 @@ class TransferServer:
         )
         metrics.BYTES.labels("sent", kind).inc(delivery.moved)
         _record(delivery, digest, request.sender)
+
+
+def _is_background(request: PeerRequest) -> bool:
+    return BACKGROUND_HEADER.lower() in request.headers
 
 
 def _record(delivery: Delivery, digest: Digest, peer: str) -> None:

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Sources(Protocol):
-    """Implemented by `Reader` and `HolderSearch`."""
+    """Implemented by `Reader`, `HolderSearch` and `CopiedBytes`."""
 
     @property
     def size(self) -> int:

@@ -24,15 +24,19 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.interfaces.routing import Peer, RoutingError
+from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm import messages
 from spegel_gossip.swarm.contention import CpuDelay
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.pulls import BlobProbe
+from spegel_gossip.swarm.reading import Reading
 from spegel_gossip.swarm.state import Fetch, Upstream
 from spegel_gossip.transfer import metrics
+from spegel_gossip.transfer.following import Following
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Reader
+from spegel_gossip.transfer.sources import Sources
 from spegel_gossip.transfer.uploads import Uploads
 from spegel_gossip.util.concurrency import Supervise, unsupervised
 
@@ -58,6 +62,7 @@ class Swarm:
         *,
         store: ContentStore,
         peers: Peers,
+        copied: Downloads | None = None,
         send: Callable[[str, bytes], None],
         upstream_of: Callable[[Digest], Upstream] = lambda _digest: Upstream(),
         layers_after: Callable[[Digest], dict[Digest, int]] = lambda _digest: {},
@@ -71,6 +76,7 @@ class Swarm:
             engine: makes the decisions
             store: shows containerd's downloads
             peers: shared with the node's other downloads
+            copied: counts the bytes that the follower reads
             send: sends a routing message to a member
             upstream_of: returns where containerd would get a blob that it has requested
             layers_after: returns the sizes of the layers that containerd needs after that blob
@@ -89,6 +95,7 @@ class Swarm:
         self._exported: Counter[tuple[object, str]] = Counter()
         self._exported_at = -math.inf
         self.uploads = Uploads(on_started=self._wakeup.unpark_all)
+        self.following = Following(self, peers.for_copies(copied or Downloads()))
 
     async def run(
         self,
@@ -127,11 +134,13 @@ class Swarm:
 
     # Requests.
 
-    async def begin(self, digest: Digest, *, start: int, is_manifest: bool = False) -> Reader | None:
+    async def begin(self, digest: Digest, *, start: int, is_manifest: bool = False) -> Sources | None:
         """Join the swarm for a blob. Return None unless this is containerd's one request for it."""
         status, can_serve = await self._ingest_of(digest)
         if status is None or start >= status.total or digest in self.engine.fetches:
             return None
+        if not is_manifest and (copied := self.following.hand_over(digest, start=start)) is not None:
+            return copied
         fetch = self.engine.begin(
             digest,
             trio.current_time(),
@@ -143,13 +152,16 @@ class Swarm:
             upcoming=self._layers_after(digest),
             avoid=self.peers.suspects.of(digest),
         )
-        reader = self._readers[fetch] = Reader(fetch, self)
+        return self.read(fetch, self.engine, self.peers)
+
+    def read(self, fetch: Fetch, engine: Reading, peers: Peers) -> Reader:
+        reader = self._readers[fetch] = Reader(fetch, self, engine, peers)
         self.flush()
         return reader
 
-    def end(self, fetch: Fetch) -> None:
+    def end(self, fetch: Fetch, engine: Reading) -> None:
         del self._readers[fetch]
-        self.engine.end(fetch, trio.current_time())
+        engine.end(fetch, trio.current_time())
         if fetch.digest in self._store.blobs():  # the commit was reported before the response ended
             self.engine.ingest_ended(fetch.digest, trio.current_time(), is_done=True)
         self.flush()
@@ -204,8 +216,8 @@ class Swarm:
     def flush(self) -> None:
         """Carry out what the engine has decided."""
         engine = self.engine
-        while engine.changed:
-            if (reader := self._readers.get(engine.changed.popitem()[0])) is not None:
+        while changed := engine.changed or engine.follower.changed:
+            if (reader := self._readers.get(changed.popitem()[0])) is not None:
                 reader.follow()
         outbox, engine.outbox = engine.outbox, []
         for name, message in outbox:

@@ -17,6 +17,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
+    MAX_GIVING_WAY_INTERVAL,
     NONE,
     Offer,
     PieceUpload,
@@ -40,17 +41,19 @@ class SourceLink:
         source: BlobReader | PartialBlob,
         writer: BodyWriter,
         pump: Pump,
+        is_sending_to_pull: Callable[[], bool],
     ) -> None:
         self.upload = upload
         self.scope = trio.CancelScope()
         self.sent = 0
         self._supply, self._source, self._writer, self._pump = supply, source, writer, pump
+        self._is_sending_to_pull = is_sending_to_pull
         self._is_sending = False
         self._unsent = b""
         self._unwritten: dict[int, memoryview] = {}
         """The pieces of the current run that containerd has not written. The window may drop them."""
 
-        self._heard_at = trio.current_time()
+        self._heard_at = self._taken_at = trio.current_time()
         supply.uploads.add(self.upload)
 
     async def run(self) -> None:
@@ -68,6 +71,9 @@ class SourceLink:
                 if want.take == END:
                     await writer.write(self._unsent + pack_frame(Offer(END, NONE, 0)))
                     return
+                if want.take.length:
+                    self._taken_at = trio.current_time()
+                self._review_priority()
                 offer = supply.answer(self.upload, want, trio.current_time())
                 frame, self._unsent = self._unsent + pack_frame(offer), b""
                 await (self._send_run(frame, offer.sent) if offer.sent.length else writer.write(frame))
@@ -83,6 +89,7 @@ class SourceLink:
         """Tell the reader of new pieces, without waiting."""
         if self._is_sending:
             return
+        self._review_priority()
         if not self._unsent and (offer := self._supply.news(self.upload, trio.current_time())) is not None:
             self._unsent = pack_frame(offer)
         if self._unsent:
@@ -96,6 +103,14 @@ class SourceLink:
         self._unwritten = {piece: data for piece, data in self._unwritten.items() if piece >= written}
         if not self._is_sending and now >= self._heard_at + IDLE_TIMEOUT:
             self.scope.cancel()
+
+    def _review_priority(self) -> None:
+        self.upload.is_giving_way = (
+            self.upload.is_follower
+            and self._supply.layout.count > 1
+            and trio.current_time() < self._taken_at + MAX_GIVING_WAY_INTERVAL
+            and self._is_sending_to_pull()
+        )
 
     async def _send_run(self, frame: bytes, run: Run) -> None:
         """Send a run: the pieces that containerd has written with zero-copy, and the others from memory."""
@@ -138,6 +153,13 @@ class ActiveUpload:
     link: SourceLink | None
     """The upload's state in the engine. None if the peer reads one plain stream instead of pieces."""
 
+    @property
+    def is_sending_to_pull(self) -> bool:
+        """A link counts from a run's start until the reader's next frame shows that the run has arrived."""
+        return self.link is None or (
+            not self.link.upload.is_follower and self.link.upload.run_began_at is not None
+        )
+
 
 class Uploads:
     def __init__(self, on_started: Callable[[], object] = lambda: None) -> None:
@@ -162,6 +184,9 @@ class Uploads:
 
     def links(self, digest: Digest) -> list[SourceLink]:
         return [upload.link for upload in self.by_blob.get(digest, ()) if upload.link is not None]
+
+    def is_sending_to_pull(self) -> bool:
+        return any(one.is_sending_to_pull for uploads in self.by_blob.values() for one in uploads)
 
     @property
     def has_partial(self) -> bool:

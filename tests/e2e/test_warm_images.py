@@ -10,7 +10,7 @@ from lab.images import MIB
 from lab.process import wait_until
 from lab.tokens import LOGIN
 from lab.warming import ROOMY, boot, placeholder_id, snapshots, wait_idle, wait_warm, warm
-from spegel_gossip.stores.containerd.spares import WARM_LEASE
+from spegel_gossip.stores.containerd.copy_kind import CopyKind
 
 CONTAINERD_VERSIONS = BOTH
 
@@ -83,7 +83,7 @@ def test_a_joining_node_warms_the_latest_matching_image_and_leaves_nothing_behin
         b.cli("cleanup", "content", f"--containerd-address={b.containerd.socket}")
     else:
         b.stop()
-        b.containerd.ctr("leases", "create", f"--id={WARM_LEASE}")  # as a crash during a copy leaves it
+        b.containerd.ctr("leases", "create", f"--id={CopyKind.WARM.lease}")  # as after a crash
         b.start(*([] if ending == "no --warm" else ["--warm=/team/", ending]), seeds=[a.address])
     wait_until(lambda: not b.containerd.digests() and not snapshots(b), what="the space", logs=[b.log])
     assert not b.containerd.images()

@@ -14,7 +14,14 @@ from prometheus_client import Counter
 
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.interfaces.messages import decode_untrusted, encode
-from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullLogin, PullProblem, RoomGuard
+from spegel_gossip.interfaces.pulling import (
+    CopyProgress,
+    ImagePuller,
+    PullFailedError,
+    PullLogin,
+    PullProblem,
+    RoomGuard,
+)
 from spegel_gossip.ledger.pulls import Ledger, PullRecord
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
@@ -26,7 +33,7 @@ from spegel_gossip.replication.prefetch.messages import (
     PullState,
     PullStatus,
 )
-from spegel_gossip.replication.prefetch.private import CopyProgress, PrivateImages
+from spegel_gossip.replication.prefetch.private import PrivateImages
 
 PULLS = Counter(
     "spegel_gossip_prefetch_pulls",

@@ -1,4 +1,4 @@
-"""Decides which spares give way when disk space is short.
+"""Admits spares and warm images, and decides which give way when disk space is short.
 
 Each spare has a priority. When a limit is exceeded, or a pull needs the space, spares are deleted from the
 lowest priority upwards. A new spare displaces only spares of a lower priority, so no two displace each other.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
@@ -15,7 +16,8 @@ import structlog
 import trio
 from prometheus_client import Counter
 
-from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.interfaces.content import ContentStoreError
+from spegel_gossip.interfaces.spares import Confirm, CopySpaceError, Image, SpareStore
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.replication.spares.placement import REMOVAL_BACKOFFS, removal_backoff
 from spegel_gossip.util.bounded import BoundedTable
@@ -43,6 +45,19 @@ MAX_RANKED: Final = 16_384
 """At the limit, the oldest spare is ranked again."""
 
 
+_NO_ROOM: Final = (
+    "this node has no room for the image: free up disk space or inodes, raise --spare-budget, "
+    "or lower --min-free-space"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Copy:
+    image: Image
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
+
+
 class Priority(IntEnum):
     UNUSED = 0
     """No node holds the image for its own use."""
@@ -58,6 +73,48 @@ class Room:
         self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
         self._removals: BoundedTable[Digest, tuple[Image, int]] = BoundedTable(MAX_REFUSALS)
         self._dropping = trio.Lock()
+        self._copies: list[_Copy] = []
+
+    def has(self, image: Image) -> bool:
+        local = self._store.images.get(image.key)
+        return local is not None and (local.is_complete or image.is_warm)
+
+    async def add(self, image: Image, priority: Priority, confirm: Confirm | None = None) -> None:
+        """Store an image as a spare, in place of those of a lower priority. See `SpareStore.add`.
+
+        Raises:
+            SpegelGossipError: there is no room, no peer sends a blob, or the store fails.
+        """
+        if not self.fits([image], priority):
+            raise ContentStoreError(_NO_ROOM)
+        self._copies.append(copy := _Copy(image))
+        try:
+            with copy.scope:
+                await self._drop_until_fits(self._spares(below=priority), [image], 0)
+                self.rank(image, priority)
+                image = await self._store.add(image, confirm)
+        except CopySpaceError:
+            self.refuse(image)  # Each attempt would fill the disk up to the floor.
+            raise
+        finally:
+            self._copies.remove(copy)
+            copy.ended.set()
+        if copy.scope.cancelled_caught:
+            raise ContentStoreError("a pull needs the disk space")
+        if not self.has(image):
+            await self._store.remove(image)
+            raise ContentStoreError(
+                "the copied image was deleted right after it was stored, or differs from the image "
+                "that the peer described"
+            )
+
+    async def give_way(self, size: int) -> None:
+        """Abandon copies and delete spares, as far as a pull of `size` bytes needs their space."""
+        for copy in sorted(self._copies, key=lambda copy: not copy.image.is_warm):
+            if self._lacks_room(copy.image, [one.image for one in self._copies], size):
+                copy.scope.cancel()
+                await copy.ended.wait()
+        await self.enforce_limits(size)
 
     def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
         """Set a spare's priority. Within a priority, the highest `dispensability` goes first."""
@@ -103,16 +160,11 @@ class Room:
             or self._store.has_room_unpacked(*images, without=without)
         )
 
-    def lacks_room(self, image: Image, added: Sequence[Image], reserved: int) -> bool:
+    def _lacks_room(self, image: Image, added: Sequence[Image], reserved: int) -> bool:
         """Return whether a limit that `image` counts against is exceeded by the `added` images and a pull."""
         return self._store.headroom(*added, reserved=reserved) < 0 or (
             image.is_warm and not self._store.has_room_unpacked(*added, reserved=reserved)
         )
-
-    async def make_for(self, image: Image, priority: Priority) -> None:
-        """Delete spares of a lower priority until the image fits."""
-        await self._drop_until_fits(self._spares(below=priority), [image], 0)
-        self.rank(image, priority)
 
     async def enforce_limits(self, reserved: int = 0) -> None:
         """Delete spares until this node would be within its limits after a pull wrote `reserved` bytes."""
@@ -128,7 +180,7 @@ class Room:
         has_warm = any(image.is_warm for image in spares)
         async with self._dropping:
             for image in spares:
-                if not self.lacks_room(image, added, reserved):
+                if not self._lacks_room(image, added, reserved):
                     if image.is_warm or not has_warm:
                         return
                 elif image.key in self._store.images:

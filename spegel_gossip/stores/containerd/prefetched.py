@@ -11,11 +11,11 @@ kubelet removes the placeholder.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 import trio
@@ -25,25 +25,23 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import (
     ContentEvent,
     ContentStoreError,
-    ContentStoreUnavailableError,
     ImageChanged,
     ImageRemoved,
-    local_document,
     walk_local,
 )
-from spegel_gossip.interfaces.pulling import DescribeImage, PullFailedError, PullProblem
-from spegel_gossip.interfaces.spares import Image, ReadChunk
-from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.interfaces.pulling import CopyProgress, DescribeImage, PullFailedError, PullProblem
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.image_config import parse_image_config_untrusted
-from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.image_config import ImageConfig
 from spegel_gossip.oci.reference import Reference, pinned
-from spegel_gossip.stores.containerd.placeholder import placeholder
+from spegel_gossip.stores.containerd.copier import ImageCopier
+from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT
 from spegel_gossip.stores.containerd.pull_journal import PrivatePull, PullJournal
-from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import ContainerdService
-from spegel_gossip.stores.containerd.spare_label import PREFETCHED, is_prefetched, spare_name
-from spegel_gossip.stores.containerd.spares import CLEANUP_TIMEOUT, PREFETCH_LEASE, spare_labels, write_blob
+
+if TYPE_CHECKING:
+    from spegel_gossip.stores.containerd.unpack import Layer
 
 log = structlog.get_logger(__name__)
 
@@ -72,19 +70,10 @@ def _delete_names(pull: PrivatePull, service: ContainerdService) -> None:
 class PrefetchedImages:
     """A `PrefetchStore` in containerd."""
 
-    def __init__(
-        self,
-        retention: LayerRetention,
-        *,
-        state_dir: Path,
-        platform: Platform,
-        wall_clock: Callable[[], float],
-    ) -> None:
-        self._retention = retention
-        self._store = retention.store
-        self._link = retention.store.link
-        self._platform = platform
-        self._wall_clock = wall_clock
+    def __init__(self, copier: ImageCopier, *, state_dir: Path) -> None:
+        self._copier, self._retention = copier, copier.retention
+        self._store = copier.retention.store
+        self._link = copier.retention.store.link
         self._lock = trio.Lock()
         self._journal = PullJournal(state_dir)
         self._copies: dict[Reference, Digest] = {}
@@ -106,9 +95,8 @@ class PrefetchedImages:
     ) -> Digest:
         async with self._lock:
             try:
-                await self._replace_names(
-                    describe
-                )  # Otherwise an earlier pull's names would count as a pod's.
+                # Otherwise an earlier pull's names would count as a pod's.
+                await self._replace_names(describe)
                 self._reported.clear()
                 await self._pull_with_journal(name, pull)
             except BaseException:
@@ -139,7 +127,9 @@ class PrefetchedImages:
         finally:
             with trio.CancelScope(shield=True), suppress(ContentStoreError):  # The first entry will do.
                 await trio.sleep(0 if has_ended else CANCEL_DELAY)
-                await self._journal.save(None if is_refused else replace(entry, ended_at=self._wall_clock()))
+                await self._journal.save(
+                    None if is_refused else replace(entry, ended_at=self._copier.wall_clock())
+                )
 
     async def _replace_names(self, describe: DescribeImage) -> Digest | None:
         """Swap the records of the journal's pull for a placeholder. They go even if that cannot be made.
@@ -154,75 +144,43 @@ class PrefetchedImages:
                 with trio.move_on_after(EVENT_TIMEOUT):
                     while name not in self._reported:  # noqa: ASYNC110 - it takes milliseconds
                         await trio.sleep(EVENT_POLL_INTERVAL)
-                async with self._lease():
-                    # The config protects a pull's snapshots.
-                    await self._create(await describe(name, own[-1].target.digest), {})
+                await self._copier.adopt(await describe(name, own[-1].target.digest), CopyKind.PREFETCHED)
         finally:
             with trio.CancelScope(shield=True):
                 await self._link.call(partial(_delete_names, pull))
                 await self._journal.save(None)
         return next((one.target.digest for one in records if one.name == pull.name), None)
 
-    async def add(self, image: Image, read: ReadChunk) -> str:
-        fetch = partial(write_blob, self._store, read=read, lease=PREFETCH_LEASE)
-        async with self._lock, self._lease():
-            for blob in (*image.manifests, image.parts[0]):
-                await fetch(blob)
-            await self._retention.reserve(image.manifest.digest, image.parts[1:])
-            labels, obstacle = await self._unpack(image, fetch)
-            for layer in image.parts[1:] if obstacle else ():
-                await fetch(layer)
-            await self._create(image, labels)
+    async def read_manifest(self, digest: Digest) -> bytes:
+        return await self._copier.read_manifest(digest)
+
+    async def add(self, image: Image, progress: CopyProgress) -> str:
+        copier, obstacle = self._copier, ""
+        missing = [blob for blob in set(image.parts) if blob.digest not in self._store.blobs()]
+        progress.expected = sum(blob.size for blob in missing)
+
+        def report() -> None:
+            progress.received = copier.progress(missing)
+
+        async def plan(manifest: bytes, config: ImageConfig | None) -> Sequence[Layer] | None:
+            nonlocal obstacle
+            snapshotter = await copier.unpacker.snapshotter()
+            if config is None:
+                obstacle = "its config does not describe layers"
+            elif snapshotter.obstacle(has_budget=True) is not None:
+                obstacle = f"the mirror cannot unpack safely into {snapshotter.name} on this node"
+            else:
+                try:
+                    return copier.unpacker.plan(manifest, config.diff_ids)
+                except ContentStoreError as exc:
+                    obstacle = str(exc)
+            return None
+
+        async with self._lock:
+            await self._retention.reserve(image.root.digest, image.parts[1:])
+            await copier.copy(image, CopyKind.PREFETCHED, plan=plan, check=report)
         self._has_work.set()  # A pod may have pulled the image meanwhile.
         return obstacle
-
-    async def _unpack(
-        self, image: Image, fetch: Callable[[Descriptor], Awaitable[None]]
-    ) -> tuple[dict[str, str], str]:
-        """Return the labels that protect the snapshots, or else the reason why there are none."""
-        # Imported on demand, so that an idle node does not load the gRPC stubs for snapshots.
-        from spegel_gossip.stores.containerd.unpack import Unpacker, plan_layers
-
-        manifest, content = [
-            await local_document(self._store, blob.digest) for blob in (image.manifest, image.parts[0])
-        ]
-        if manifest is None or (config := parse_image_config_untrusted(content or b"")) is None:
-            return {}, "its config does not describe layers"
-        unpacker = Unpacker(self._link, wall_clock=self._wall_clock)
-        snapshotter = await unpacker.snapshotter()
-        if snapshotter.obstacle(has_budget=True) is not None:
-            return {}, f"the mirror cannot unpack safely into {snapshotter.name} on this node"
-        try:
-            plan_layers(manifest, config.diff_ids)
-        except ContentStoreError as exc:
-            return {}, str(exc)
-        labels = await unpacker.unpack(
-            manifest, config.diff_ids, lease=PREFETCH_LEASE, fetch=fetch, check_room=lambda: None
-        )
-        return dict(labels), ""
-
-    async def _create(self, image: Image, snapshot_labels: dict[str, str]) -> None:
-        documents = placeholder(image, self._platform)
-
-        async def read(blob: Descriptor, offset: int) -> bytes:
-            return documents[blob][offset:]
-
-        for blob in documents:
-            await write_blob(self._store, blob, read, PREFETCH_LEASE)
-        name = spare_name(image, PREFETCHED)
-        target, labels = next(iter(documents)), spare_labels(image, tuple(documents)) | snapshot_labels
-        await self._link.call(lambda service: service.create_image(name, target, labels))
-
-    @asynccontextmanager
-    async def _lease(self) -> AsyncIterator[None]:
-        delete = partial(ContainerdService.delete_lease, lease=PREFETCH_LEASE)
-        await self._link.call(delete)  # A crash may have left it.
-        try:
-            await self._link.call(lambda service: service.create_lease(PREFETCH_LEASE))
-            yield
-        finally:
-            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await self._link.call(delete)
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageRemoved):
@@ -256,7 +214,7 @@ class PrefetchedImages:
         records = await self._link.call(ContainerdService.images)
         pulled = {record.target.digest for record in records if record.spare_of is None}
         for record in records:
-            if is_prefetched(record.name) and record.target.digest in pulled:
+            if CopyKind.of(record.name) is CopyKind.PREFETCHED and record.target.digest in pulled:
                 # The pull requested no layers, so `--keep-layers` has not protected them.
                 for visit in await walk_local(self._store, record.target.digest):
                     await self._retention.keep(visit.digest)

@@ -480,7 +480,8 @@ class LayerRetention:
             or await local_manifest(self.store, record.digest)
             for record in records
         }
-        self._pulls = {digest: at for digest, at in self._pulls.items() if digest in self.store.blobs()}
+        if self._veto is None:  # A private prefetch stores its manifests last.
+            self._pulls = {digest: at for digest, at in self._pulls.items() if digest in self.store.blobs()}
         self._has_discarding = any(map(discards, records))
         self._kept = kept_layers(records, self.store.blobs())
         if self._kept:

@@ -19,9 +19,6 @@ from spegel_gossip.stores.inventory import ImageRecord
 SPARE_PREFIX: Final = "spare.invalid/"
 SPARE_LABEL: Final = "spegel-gossip/spare-of"
 
-PREFETCHED: Final = "pre-"
-"""Begins the last part of a prefetched copy's name. A longer prefix could exceed the limit of a name."""
-
 
 def spare_name(image: Image, kind: str, separator: str = "/") -> str:
     """Return the containerd image name under which a copy of `image` is stored.
@@ -31,11 +28,6 @@ def spare_name(image: Image, kind: str, separator: str = "/") -> str:
     """
     repository = image.name.repository[:200].rstrip("/._-")
     return f"{SPARE_PREFIX}{repository}{separator}{kind}{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
-
-
-def is_prefetched(record_name: str) -> bool:
-    is_copy = record_name.startswith(SPARE_PREFIX) and ":" not in record_name
-    return is_copy and record_name.rpartition("/")[2].startswith(PREFETCHED)
 
 
 def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:

@@ -1,22 +1,13 @@
-"""Stores spares in containerd: packed for `--min-copies`, and also unpacked if they are warm images.
-
-Each spare is a containerd image named `spare.invalid/...`. Under its real name, a pod could use it without a
-pull, and so without the registry's access checks. The image's labels hold the real name and protect its blobs
-and snapshots from garbage collection, so deleting the image frees the space.
-
-The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
-status of every pod that uses the image. The kubelet sees a spare as an unused image and may remove it.
-For a warm image it sees a `placeholder`.
-"""
+"""Lists containerd's images, and accounts for the spares among them: packed ones, and warm images."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import trio
 from prometheus_client import Gauge
@@ -27,92 +18,27 @@ from spegel_gossip.interfaces.content import (
     local_document,
     local_manifest,
 )
-from spegel_gossip.interfaces.spares import Image, ImageDates, LocalImage, ReadChunk, UnpackingSpaceError
+from spegel_gossip.interfaces.spares import Confirm, CopySpaceError, Image, ImageDates, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
-from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
+from spegel_gossip.oci.manifest import Manifest, ManifestKind, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize, runs
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.walk import image_entries, walk
 from spegel_gossip.stores.containerd import space
-from spegel_gossip.stores.containerd.placeholder import placeholder
-from spegel_gossip.stores.containerd.retention import LayerRetention
+from spegel_gossip.stores.containerd.copier import ImageCopier
+from spegel_gossip.stores.containerd.copy_kind import CopyKind
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
 from spegel_gossip.stores.containerd.space import DEFAULT_SPARE_BUDGET, DiskSpace, SpaceLimits, unpacked_size
-from spegel_gossip.stores.containerd.spare_label import (
-    SPARE_LABEL,
-    SPARE_PREFIX,
-    encode_spare,
-    is_prefetched,
-    spare_name,
-)
-from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.findings import Finding
 
 if TYPE_CHECKING:
     from spegel_gossip.stores.containerd.snapshots import Snapshotter, Usage
-    from spegel_gossip.stores.containerd.unpack import Unpacker
+    from spegel_gossip.stores.containerd.unpack import Layer
 
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
-
-LEASE: Final = "spegel-gossip-spare"
-WARM_LEASE: Final = "spegel-gossip-warm"
-PREFETCH_LEASE: Final = "spegel-gossip-prefetch"
-"""The containerd leases that protect each kind of image from garbage collection while it is copied.
-
-Every copy of a kind uses the same name, so that it can find and delete a lease left behind by a crash.
-"""
-
-CLEANUP_TIMEOUT: Final = 2.0
-"""Timeout in seconds for deleting the temporary containerd lease after an image copy ends or is cancelled."""
-
-_CRI_MANAGED: Final = {"io.cri-containerd.image": "managed"}
-"""A label that stops containerd's CRI plugin from adding a second image record, named by image ID.
-
-The second record would remain after the mirror deletes its copy of the image.
-"""
-
-
-_WARM: Final = "warm-"
-
-
-def remove_all(
-    service: ContainerdService, *, packed: bool = True, warm: bool = True, prefetched: bool = True
-) -> int:
-    """Delete the spares of the chosen kinds, and return their number. This call blocks."""
-    names = [record.name for record in service.images() if record.name.startswith(SPARE_PREFIX)]
-    names = [
-        name for name in names if (prefetched if is_prefetched(name) else warm if _is_warm(name) else packed)
-    ]
-    for name in names:
-        service.delete_image(name)
-    if packed and warm:  # Otherwise a copy may be in progress, and the next one deletes a stale lease.
-        service.delete_lease(LEASE)
-        service.delete_lease(WARM_LEASE)
-    if prefetched:
-        service.delete_lease(PREFETCH_LEASE)
-    return len(names)
-
-
-async def write_blob(store: ContainerdStore, blob: Descriptor, read: ReadChunk, lease: str) -> None:
-    """Write a blob to containerd, under a lease that protects the blob from garbage collection.
-
-    A blob that already exists is only added to the lease.
-    """
-    link = store.link
-    with closing(await link.call(lambda service: service.writer(blob, lease=lease))) as writer:
-        await link.run(writer.open)
-        while writer.offset < blob.size:
-            await link.run(writer.write, await read(blob, writer.offset))
-        await link.run(writer.commit)
-    await store.size(blob.digest)  # Lists the blob without waiting for containerd's event.
-
-
-def spare_labels(image: Image, stand_in: Sequence[Descriptor]) -> dict[str, str]:
-    """Return the labels of a copy's record, which name the image and protect its blobs."""
-    labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate((*image.blobs, *stand_in))}
-    return labels | _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,33 +59,30 @@ class ContainerdSpares:
 
     def __init__(
         self,
-        retention: LayerRetention,
+        copier: ImageCopier,
         limits: SpaceLimits,
         *,
-        platform: Platform,
-        unpacker: Unpacker | None,
+        warms_images: bool,
         on_evicted: Callable[[Image], None],
     ) -> None:
         """`on_evicted` is called for each image that another program, usually the kubelet, has removed.
 
-        `unpacker` is None on a node that warms no images. Without a budget in `limits`, the default applies.
+        Without a budget in `limits`, the default applies.
         """
-        self._platform = normalize(platform)
-        self._unpacker = unpacker
+        self._copier, self._platform = copier, normalize(copier.platform)
+        self._unpacker = copier.unpacker if warms_images else None
         self._configs: dict[Digest, ImageConfig] = {}
         self._stored_at: dict[Digest, float] = {}
         self._snapshotter: Snapshotter | None = None
         self._unpacked: dict[str, dict[Digest, Usage]] = {}
         """The disk usage of each layer's snapshot, by the key of the warm image."""
-        self._retention = retention
+        self._retention = copier.retention
         self._on_evicted = on_evicted
-        self._store = retention.store
+        self._store = copier.retention.store
         self._has_budget = limits.budget is not None
         self._limits = limits if self._has_budget else replace(limits, budget=DEFAULT_SPARE_BUDGET)
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
-        self._stale_leases = {LEASE, WARM_LEASE}
-        """The leases of unfinished copies that a crash, or an outage of containerd, may have left."""
         self.images: dict[str, LocalImage] = {}
 
     @property
@@ -203,8 +126,7 @@ class ContainerdSpares:
                 raise ContentStoreUnavailableError(
                     "the mirror is not connected to containerd, or has not listed its content yet"
                 )
-            for lease in sorted(self._stale_leases):
-                await self._delete_lease(lease)
+            await self._copier.delete_stale_leases()
             if self._unpacker is not None:
                 with suppress(ContentStoreError):  # CRI may still be starting. Unpacking asks again.
                     self._snapshotter = await self._unpacker.snapshotter()
@@ -237,7 +159,7 @@ class ContainerdSpares:
             SPARE_BYTES.set(self._cost(self._spares()).size)
 
     async def dates(self, image: Image) -> ImageDates | None:
-        if (config := await self._native_config(image)) is None:
+        if (config := await self._config(image)) is None or not self._is_native(config):
             return None
         digest = image.manifest.digest
         if (stored_at := self._stored_at.get(digest)) is None:
@@ -245,7 +167,17 @@ class ContainerdSpares:
             stored_at = self._stored_at[digest] = stored_at or image.updated_at
         return ImageDates(built_at=unix_time(config.created), stored_at=stored_at)
 
-    async def add(self, image: Image, read: ReadChunk) -> None:
+    async def describe(self, name: Reference, root: Digest) -> list[Image]:
+        if (manifest := await self._manifest(root)) is None:
+            return []
+        target = Descriptor(root, await self._store.size(root), manifest.media_type)
+        return await self._platforms(ImageRecord(str(name), target, self._copier.wall_clock()))
+
+    async def with_layers(self, image: Image) -> Image:
+        content = await self._copier.read_manifest(image.manifest.digest)
+        return replace(image, parts=parse_manifest_untrusted(content, image.manifest.media_type).children)
+
+    async def add(self, image: Image, confirm: Confirm | None = None) -> Image:
         before, after = self._cost(self._spares()), self._cost([*self._spares(), image])
         added = (
             after.packed - before.packed
@@ -253,75 +185,45 @@ class ContainerdSpares:
             else after.size - before.size
         )
         await self._retention.make_room_for_spare(added, {blob.digest for blob in image.blobs})
-        lease = WARM_LEASE if image.is_warm else LEASE
-        async with self._refreshing:
-            await self._delete_lease(lease)
-        try:
-            await self._store.link.call(lambda service: service.create_lease(lease))
-            for blob in reversed((*image.manifests, *image.parts[:1]) if image.is_warm else image.blobs):
-                await write_blob(self._store, blob, read, lease)
-            await (self._add_warm(image, read) if image.is_warm else self._create(image))
-        finally:
-            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await self._hand_over(image)
-            self._stale_leases.add(lease)
-            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await self._delete_lease(lease)
+        image = await self._copier.copy(
+            image,
+            _kind_of(image),
+            plan=self._plan if image.is_warm else None,
+            check=partial(self._check_room, image),
+            confirm=confirm,
+        )
         async with self._refreshing:
             # Listed before the refresh, so that even an immediate eviction is noticed.
             self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
         await self.refresh()
+        return image
 
     async def remove(self, image: Image) -> None:
-        await self._hand_over(image)
+        if image.is_warm:  # If it was pulled, `--keep-layers` saw no request for its layers.
+            await self._retention.keep(image.manifest.digest)
         async with self._refreshing:
             await self._delete(image)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
 
-    async def _delete_lease(self, lease: str) -> None:
-        await self._store.link.call(lambda service: service.delete_lease(lease))
-        self._stale_leases.discard(lease)
-
-    async def _hand_over(self, image: Image) -> None:
-        """If a warm image was pulled, leave its layers to `--keep-layers`, which saw no request for them."""
-        if image.is_warm:
-            await self._retention.keep(image.manifest.digest)
-
-    async def _add_warm(self, image: Image, read: ReadChunk) -> None:
-        config = await self._native_config(image)
-        manifest = await local_document(self._store, image.manifest.digest)
-        if not (self._unpacker and config and manifest):
+    async def _plan(self, manifest: bytes, config: ImageConfig | None) -> Sequence[Layer]:
+        if self._unpacker is None or config is None or not self._is_native(config):
             raise ContentStoreError(f"the image's config does not describe layers for {self._platform}")
         self._snapshotter = await self._unpacker.snapshotter()
         if self.obstacle is not None:
             raise ContentStoreError(self.obstacle.summary)
-        snapshot_label = await self._unpacker.unpack(
-            manifest,
-            config.diff_ids,
-            lease=WARM_LEASE,
-            fetch=partial(write_blob, self._store, read=read, lease=WARM_LEASE),
-            check_room=self._check_room,
-        )
-        documents = placeholder(image, config.platform)
+        return self._unpacker.plan(manifest, config.diff_ids)
 
-        async def read_document(blob: Descriptor, offset: int) -> bytes:
-            return documents[blob][offset:]
-
-        for blob in documents:
-            await write_blob(self._store, blob, read_document, WARM_LEASE)
-        await self._create(image, tuple(documents), snapshot_label)
-
-    def _check_room(self) -> None:
+    def _check_room(self, image: Image) -> None:
         # The superseded warm images, which go as soon as this one is ready, need no reserve of inodes.
-        disk = self._image_disk()
+        disk = self._image_disk() if image.is_warm else None
         has_room = disk is None or (
             self._limits.floor.has_inodes(disk)
             and (not self._is_separate(disk) or self._limits.floor.headroom(disk) >= 0)
         )
         if not has_room or self.headroom() < 0:
-            raise UnpackingSpaceError(
-                "unpacking reached --min-free-space: free up disk space or inodes on this node"
+            raise CopySpaceError(
+                "the copy reached --min-free-space: free up disk space or inodes on this node"
             )
 
     async def _measure(self, image: Image) -> None:
@@ -369,16 +271,10 @@ class ContainerdSpares:
             inodes=sum(measured[key].inodes for key in estimated if key in measured),
         )
 
-    async def _native_config(self, image: Image) -> ImageConfig | None:
-        """Return an image's config if the image is built for this node's platform."""
-        config = await self._config(image)
-        # A fallback architecture also runs here, but containerd would pull the native one if there is one.
-        is_native = (
-            config is not None
-            and normalize(config.platform).architecture == self._platform.architecture
-            and runs(config.platform, self._platform)
-        )
-        return config if is_native else None
+    def _is_native(self, config: ImageConfig) -> bool:
+        """A fallback architecture also runs here, but containerd prefers the native one."""
+        is_same = normalize(config.platform).architecture == self._platform.architecture
+        return is_same and runs(config.platform, self._platform)
 
     async def _config(self, image: Image) -> ImageConfig | None:
         if not image.parts:
@@ -390,32 +286,20 @@ class ContainerdSpares:
                 self._configs[digest] = config
         return self._configs.get(digest)
 
-    async def _create(
-        self,
-        image: Image,
-        stand_in: Sequence[Descriptor] = (),
-        snapshot_label: Mapping[str, str] | None = None,
-    ) -> None:
-        """Create a spare's record. `stand_in` is the manifest and config that CRI lists in its place."""
-        labels = {**spare_labels(image, stand_in), **(snapshot_label or {})}
-        # The target is the platform's manifest: CRI would not list an index for another architecture.
-        target = stand_in[0] if stand_in else image.manifest
-        await self._store.link.call(lambda service: service.create_image(_record_name(image), target, labels))
-
     async def _spare(self, record: ImageRecord) -> Image | None:
         """Return the image of a spare's record. A record with a tag, as 0.3.0 made them, is renamed."""
         for packed in await self._platforms(record):
-            image = replace(packed, is_warm=_is_warm(record.name))
-            if record.name == _record_name(image, ":"):
-                await self._create(image)
+            image = replace(packed, is_warm=CopyKind.of(record.name) is CopyKind.WARM)
+            if record.name == CopyKind.PACKED.record_name(image, ":"):
+                await self._copier.create_record(image, CopyKind.PACKED)
                 await self._store.link.call(lambda service: service.delete_image(record.name))
                 return image
-            if record.name == _record_name(image):
+            if record.name == _kind_of(image).record_name(image):
                 return image
         return None
 
     async def _delete(self, image: Image) -> None:
-        await self._store.link.call(lambda service: service.delete_image(_record_name(image)))
+        await self._store.link.call(lambda service: service.delete_image(_kind_of(image).record_name(image)))
 
     def _spares(self) -> list[Image]:
         return [local.image for local in self.images.values() if local.is_spare]
@@ -465,12 +349,8 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
     return [record for record in records if record.reference not in aliases]
 
 
-def _record_name(image: Image, separator: str = "/") -> str:
-    return spare_name(image, _WARM * image.is_warm, separator)
-
-
-def _is_warm(record_name: str) -> bool:
-    return ":" not in record_name and record_name.rpartition("/")[2].startswith(_WARM)
+def _kind_of(image: Image) -> CopyKind:
+    return CopyKind.WARM if image.is_warm else CopyKind.PACKED
 
 
 def unix_time(text: str) -> float:

@@ -6,6 +6,7 @@ Blobs are read from the content directory, or over gRPC if that directory is not
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
@@ -28,6 +29,7 @@ from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdLink
 from spegel_gossip.stores.containerd.space import DiskSpace, measure
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
+from spegel_gossip.stores.ingests import GrowingFile
 from spegel_gossip.stores.inventory import InventoriedStore
 
 log = structlog.get_logger(__name__)
@@ -91,6 +93,15 @@ class ContainerdStore(InventoriedStore):
                 self._follower.ingests.replace_all(await self.link.call(lambda service: service.ingests()))
             raise ContentNotFoundError(digest)
         return self._follower.ingests.open(root, digest)
+
+    def open_ingest(self, ref: str, size: int) -> PartialBlob | None:
+        """Open the file of a download by its name, or return None if there is none that can be read."""
+        if (root := self._follower.disk.root) is not None:
+            with suppress(OSError):
+                for ingest_id in root.ingest_ids():
+                    if root.ingest_ref(ingest_id).endswith(f"/{ref}"):
+                        return GrowingFile(root.ingest_data(ingest_id), size)
+        return None
 
     async def resolve(self, name: TagName) -> TagChanged:
         if name not in self._inventory.tags:

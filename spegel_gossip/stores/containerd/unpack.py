@@ -9,16 +9,22 @@ a snapshot made here is what containerd's own unpacker would have made, or there
 
 Unpacking gives way to pulls: a pull interrupts the current layer, which starts again afterwards. That is
 bounded, because a node may never be free of pulls.
+
+A pull of the same image takes the work over. It would repeat a layer that has no snapshot yet, so it first
+waits for the current one. It is faster with the rest, because it does not flush.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -32,13 +38,19 @@ from spegel_gossip.stores.containerd.service import AlreadyExistsError, Containe
 from spegel_gossip.stores.containerd.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 
 POLL_INTERVAL: Final = 0.1
-"""Seconds between checks for a pull, and for free space, while a layer is unpacked."""
+"""Seconds between checks for a pull while a layer is unpacked."""
+
+FLUSH_INTERVAL: Final = 0.5
+"""Seconds between flushes while a layer is unpacked, so that the disk does not idle until the last one."""
 
 QUIET_INTERVAL: Final = 1.0
 """Seconds to wait after seeing a pull, which has no unfinished snapshot between two of its layers."""
 
 MAX_GIVING_WAY: Final = 30.0
 """Seconds for which one image waits for the pulls of other images. It is then unpacked beside them."""
+
+HANDOVER_TIMEOUT: Final = 25.0
+"""Seconds for which a pull waits for the current layer. containerd waits only 30 s for a response."""
 
 MAX_EXTRACTION_AGE: Final = 600.0
 """Seconds after which a pull's unfinished snapshot is taken for the leftover of a client that was killed."""
@@ -100,15 +112,18 @@ def plan_layers(manifest: bytes, diff_ids: Sequence[Digest]) -> list[Layer]:
 
 
 class Unpacker:
+    plan = staticmethod(plan_layers)
+
     def __init__(self, link: ContainerdLink, *, wall_clock: Callable[[], float]) -> None:
         self._link = link
         self._wall_clock = wall_clock
         self._found: tuple[trio.Event, Snapshotter] | None = None
-        self._job: _Unpacking | None = None
+        self._jobs: dict[str, _Unpacking] = {}
+        """The running jobs, by their leases."""
 
     @property
     def is_giving_way(self) -> bool:
-        return self._job is not None and self._job.is_giving_way
+        return any(job.is_giving_way for job in self._jobs.values())
 
     async def snapshotter(self) -> Snapshotter:
         """Return CRI's snapshotter. It is looked up once per connection, since only a restart changes it."""
@@ -123,41 +138,40 @@ class Unpacker:
         with closing(SnapshotService(self._link.config, (await self.snapshotter()).name)) as service:
             return [await self._link.run(service.usage, name) for name in chain_ids(diff_ids)]
 
+    async def missing(self, layers: Sequence[Layer]) -> list[Layer]:
+        usages = await self.usages([layer.diff_id for layer in layers])
+        return [layer for layer, usage in zip(layers, usages, strict=True) if usage is None]
+
     async def unpack(
-        self,
-        manifest: bytes,
-        diff_ids: Sequence[Digest],
-        *,
-        lease: str,
-        fetch: Callable[[Descriptor], Awaitable[None]],
-        check_room: Callable[[], None],
+        self, layers: Sequence[Layer], *, lease: str, fetch: Callable[[Descriptor], Awaitable[None]]
     ) -> Mapping[str, str]:
         """Unpack an image, and return the label that protects its snapshots once `lease` is deleted.
 
-        `fetch` stores a layer's blob. It is called only for layers that are not unpacked yet, because no node
-        may have the blobs of the others. `check_room` raises a `ContentStoreError` to end the unpacking.
+        `fetch` returns once a layer's blob is stored. It is called only for layers that are not unpacked.
         """
-        layers, snapshotter = plan_layers(manifest, diff_ids), await self.snapshotter()
-        # All downloads come first, because other nodes that warm the image are waiting for them.
-        for layer, usage in zip(layers, await self.usages(diff_ids), strict=True):
-            if usage is None:
-                await fetch(layer.blob)
+        snapshotter = await self.snapshotter()
         with closing(SnapshotService(self._link.config, snapshotter.name)) as service:
-            self._job = _Unpacking(
+            job = self._jobs[lease] = _Unpacking(
                 link=self._link,
                 service=service,
                 snapshotter=snapshotter,
                 lease=lease,
                 fetch=fetch,
-                check_room=check_room,
                 wall_clock=self._wall_clock,
             )
             try:
                 for layer in layers:
-                    await self._job.unpack(layer)
+                    await job.unpack(layer)
             finally:
-                self._job = None
+                del self._jobs[lease]
         return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": one.chain_id for one in layers[-1:]}
+
+    async def hand_over(self, lease: str) -> None:
+        """Wait until a job's current layer is unpacked, and keep the job from the next one for a moment."""
+        if (job := self._jobs.get(lease)) is not None:
+            with trio.move_on_after(HANDOVER_TIMEOUT):
+                async with job.extracting:
+                    job.resume_at = trio.current_time() + QUIET_INTERVAL
 
 
 @dataclass(eq=False, kw_only=True)
@@ -169,32 +183,41 @@ class _Unpacking:
     snapshotter: Snapshotter
     lease: str
     fetch: Callable[[Descriptor], Awaitable[None]]
-    check_room: Callable[[], None]
     wall_clock: Callable[[], float]
 
     is_giving_way: bool = False
     waited: float = 0
+    resume_at: float = -math.inf
+    extracting: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
 
     async def unpack(self, layer: Layer) -> None:
         """Return once the layer's snapshot exists. Pulls of other images restart the layer only once."""
         was_interrupted = False
-        while await self.link.run(self.service.usage, layer.chain_id) is None:
-            self.check_room()
-            self.is_giving_way = await self._must_give_way(layer, to_others=True)
-            if not self.is_giving_way:
-                await self.fetch(layer.blob)  # A snapshot that was counted on may have been collected.
-                if await self._extract(layer, is_interruptible=not was_interrupted):
-                    return
-                was_interrupted = self.is_giving_way = True
+        while await self._is_missing(layer):
+            await self.fetch(layer.blob)
+            async with self.extracting:
+                is_resting = trio.current_time() < self.resume_at
+                self.is_giving_way = is_resting or await self._must_give_way(layer, to_others=True)
+                if not self.is_giving_way:
+                    if await self._extract(layer, is_interruptible=not was_interrupted):
+                        return
+                    was_interrupted = self.is_giving_way = True
             self.waited += QUIET_INTERVAL
             await trio.sleep(QUIET_INTERVAL)
         self.is_giving_way = False
 
+    async def _is_missing(self, layer: Layer) -> bool:
+        return await self.link.run(self.service.usage, layer.chain_id) is None
+
     async def _must_give_way(self, layer: Layer, *, to_others: bool) -> bool:
         """A pull that unpacks the same layer always goes first, because it does the same work."""
-        oldest = self.wall_clock() - MAX_EXTRACTION_AGE
+        oldest, is_awaited = (
+            self.wall_clock() - MAX_EXTRACTION_AGE,
+            self.extracting.statistics().tasks_waiting,
+        )
+        to_others = to_others and self.waited < MAX_GIVING_WAY and not is_awaited
         return any(
-            name.endswith(layer.chain_id) or (to_others and self.waited < MAX_GIVING_WAY)
+            to_others or name.endswith(layer.chain_id)
             for name, created_at in (await self.link.run(self.service.extractions)).items()
             if created_at > oldest and not name.startswith(_OWN_EXTRACTION)
         )
@@ -202,6 +225,8 @@ class _Unpacking:
     async def _extract(self, layer: Layer, *, is_interruptible: bool) -> bool:
         """Make a layer's snapshot. Return False if a pull interrupts."""
         run, service = self.link.run, self.service
+        if not await self._is_missing(layer):  # A pull has unpacked it during the download.
+            return True
         key = f"{_OWN_EXTRACTION}{uuid.uuid4()} {layer.chain_id}"
         try:
             mounts = await run(service.prepare, key, layer.parent, layer.labels, self.lease)
@@ -209,7 +234,6 @@ class _Unpacking:
             return True
         result = await self._apply_watched(layer, mounts, is_interruptible=is_interruptible)
         if result == str(layer.diff_id):
-            self.check_room()
             # containerd does not flush before 1.7.14, nor in a user namespace.
             if self.snapshotter.directory is not None:
                 await run(space.flush, self.snapshotter.directory)
@@ -236,9 +260,13 @@ class _Unpacking:
                 return await self.link.run(applier.apply, layer.blob, mounts)
 
         async def watch() -> None:
-            while not await self._must_give_way(layer, to_others=is_interruptible):
-                self.check_room()
+            while not await self._must_give_way(layer, to_others=is_interruptible):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
+
+        async def flush(directory: Path) -> None:
+            while True:
+                await trio.sleep(FLUSH_INTERVAL)
+                await self.link.run(space.flush, directory)
 
         async def race(task: Callable[[], Awaitable[str | None]]) -> None:
             try:
@@ -250,6 +278,8 @@ class _Unpacking:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(race, apply)
             nursery.start_soon(race, watch)
+            if self.snapshotter.directory is not None:
+                nursery.start_soon(race, partial(flush, self.snapshotter.directory))
         if isinstance(outcomes[0], ContentStoreError):
             raise outcomes[0]
         return outcomes[0]

@@ -1,5 +1,4 @@
 from dataclasses import replace
-from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -8,7 +7,6 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError, DecodeError
-from spegel_gossip.interfaces.content import PartialChanged, PartialStatus
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.interfaces.spares import Image, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
@@ -51,11 +49,6 @@ def test_impossible_settings_are_refused(settings):
         NodeConfig(plaintext=True, **settings)
 
 
-@pytest.fixture
-def requests():
-    return []
-
-
 def named(repository):
     manifest = replace(MANIFEST, digest=Digest.of(repository.encode()))
     return replace(IMAGE, name=Reference.parse(f"r.example/{repository}:v1"), manifests=(manifest,))
@@ -78,12 +71,13 @@ class Store:
     def put(self, image):
         self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=True, is_used=False)
 
-    async def add(self, image, read):
+    async def add(self, image, confirm):
         if image == IMAGE:
-            await read(LAYER, 0)
+            raise NoHolderError(LAYER.digest)
         if "endless" in image.key:
             await trio.sleep_forever()
         self.put(image)
+        return image
 
     async def remove(self, image):
         del self.images[image.key]
@@ -93,36 +87,23 @@ class Store:
 
 
 @pytest.fixture
-def receiver(requests):
+def store():
     """Has room for one image, and finds no holder for `IMAGE`."""
+    return Store(1)
 
-    async def read_blob(digest, **_):
-        requests.append(digest)
-        raise NoHolderError(digest)
 
-    async def prepare(image):
-        pass
-
+@pytest.fixture
+def receiver(store):
     async def is_used(image):
         return "unused" not in image.key
 
-    store = Store(1)
-    return SpareReceiver(
-        store=store,
-        room=Room(store),
-        is_used=is_used,
-        fetcher=SimpleNamespace(read=read_blob),
-        copies_wanted=lambda _name: 2,
-        retry_interval=30,
-        prepare=prepare,
-        on_wrong_blob=lambda _digest: None,
-    )
+    return SpareReceiver(room=Room(store), is_used=is_used, copies_wanted=lambda _name: 2, retry_interval=30)
 
 
-def fill(receiver, **ranks):
-    receiver.store.capacity = len(ranks)
+def fill(receiver, store, **ranks):
+    store.capacity = len(ranks)
     for repository, (priority, dispensability) in ranks.items():
-        receiver.store.put(named(repository))
+        store.put(named(repository))
         receiver.room.rank(named(repository), priority, dispensability=dispensability)
 
 
@@ -132,14 +113,22 @@ async def test_queued_offers_count_against_the_budget(receiver):
     assert replies == [Reply.ACCEPTED] * 2 + [Reply.DECLINED]
 
 
-async def test_only_an_image_in_use_displaces_spares_and_only_unused_ones(receiver, nursery, autojump_clock):
-    fill(receiver, recent=(Priority.UNUSED, 60), old=(Priority.UNUSED, 600), running=(Priority.USED, 900))
+async def test_only_an_image_in_use_displaces_spares_and_only_unused_ones(
+    receiver, store, nursery, autojump_clock
+):
+    fill(
+        receiver,
+        store,
+        recent=(Priority.UNUSED, 60),
+        old=(Priority.UNUSED, 600),
+        running=(Priority.USED, 900),
+    )
     nursery.start_soon(receiver.run)
 
     async def offer(repository):
         await receiver.consider(named(repository))
         await trio.sleep(1)
-        return receiver.store.repositories()
+        return store.repositories()
 
     assert await offer("unused") == {"recent", "old", "running"}
     assert await offer("first") == {"recent", "first", "running"}
@@ -148,57 +137,50 @@ async def test_only_an_image_in_use_displaces_spares_and_only_unused_ones(receiv
 
 
 async def test_a_pull_takes_the_space_of_the_current_copy_and_then_of_spares(
-    receiver, nursery, autojump_clock
+    receiver, store, nursery, autojump_clock
 ):
-    fill(receiver, rare=(Priority.USED, 1), common=(Priority.USED, 5), old=(Priority.UNUSED, 0))
-    receiver.store.capacity += 1
+    fill(receiver, store, rare=(Priority.USED, 1), common=(Priority.USED, 5), old=(Priority.UNUSED, 0))
+    store.capacity += 1
     nursery.start_soon(receiver.run)
     await receiver.consider(named("endless"))
     await trio.sleep(1)
 
-    await receiver.give_way(3)
+    await receiver.room.give_way(3)
     await trio.sleep(1)
 
-    assert receiver.store.repositories() == {"rare"}
+    assert store.repositories() == {"rare"}
     assert [await receiver.consider(named(one)) for one in ("endless", "common")] == [Reply.DECLINED] * 2
 
 
-async def test_a_full_image_file_system_costs_only_warm_images(receiver):
-    fill(receiver, unused=(Priority.UNUSED, 0), running=(Priority.USED, 0))
-    receiver.store.capacity, receiver.store.has_snapshot_space = 9, False
-    receiver.store.put(replace(named("warm"), is_warm=True))
+async def test_a_full_image_file_system_costs_only_warm_images(receiver, store):
+    fill(receiver, store, unused=(Priority.UNUSED, 0), running=(Priority.USED, 0))
+    store.capacity, store.has_snapshot_space = 9, False
+    store.put(replace(named("warm"), is_warm=True))
 
     await receiver.room.enforce_limits()
 
-    assert receiver.store.repositories() == {"unused", "running"}
+    assert store.repositories() == {"unused", "running"}
     assert await receiver.consider(named("packed")) is Reply.ACCEPTED
     assert not receiver.room.fits([replace(named("other"), is_warm=True)], Priority.WARM)
 
 
-async def test_a_spare_does_not_wait_for_a_warm_image(receiver, nursery, autojump_clock):
-    receiver.store.capacity = 2
+async def test_a_spare_does_not_wait_for_a_warm_image(receiver, store, nursery, autojump_clock):
+    store.capacity = 2
     nursery.start_soon(receiver.run)
-    nursery.start_soon(receiver.copy, replace(named("endless"), is_warm=True), Priority.WARM, receiver.read)
+    nursery.start_soon(receiver.room.add, replace(named("endless"), is_warm=True), Priority.WARM)
     await trio.sleep(1)
 
     await receiver.consider(named("packed"))
     await trio.sleep(1)
 
-    assert receiver.store.repositories() == {"packed"}
+    assert store.repositories() == {"packed"}
 
 
-async def test_a_copy_waits_for_a_pull_and_backs_off_after_a_failure(
-    receiver, requests, nursery, autojump_clock
-):
+async def test_a_copy_backs_off_after_a_failure(receiver, nursery, autojump_clock):
     await receiver.consider(IMAGE)
     nursery.start_soon(receiver.run)
-    for offset in range(6):
-        await receiver.on_content(PartialChanged(Digest.of(b"pulled"), PartialStatus(offset, 10)))
-        await trio.sleep(0.5)
-    assert requests == []
-
     await trio.sleep(1)
-    assert requests == [LAYER.digest]
+
     assert await receiver.consider(IMAGE) is Reply.DECLINED
     await trio.sleep(30)
     assert await receiver.consider(IMAGE) is Reply.ACCEPTED

@@ -17,23 +17,24 @@ from spegel_gossip.interfaces.spares import Image, ImageDates, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.replication.spares.latest import MAX_CALLS, SYNC_INTERVAL, LatestImages
 from spegel_gossip.replication.spares.room import Room
-from spegel_gossip.replication.spares.warmer import RETRY_INTERVAL, Warmer
+from spegel_gossip.replication.warming.latest import LATEST_PATH, MAX_CALLS, SYNC_INTERVAL, LatestImages
+from spegel_gossip.replication.warming.warmer import CONFIRM_TIMEOUT, RETRY_INTERVAL, Warmer
 
 COPY_SECONDS = 3
 
 
 class Node:
-    """One node's store, receiver and view of the directory."""
+    """One node's store and view of the directory."""
 
-    obstacle, is_giving_way, is_waiting = None, False, False
+    obstacle, is_giving_way = None, False
 
     def __init__(
         self, cluster, name, *, platform="linux/amd64", updates=False, only=(), warm=(), on=(), skew=0
     ):
         self.cluster, self.images, self.copies, self.is_broken, self.paused = cluster, {}, [], False, False
         self.name, self.platform, self.stored_at, self.scope = name, platform, {}, trio.CancelScope()
+        self.pulling = set()
         self.clock = lambda: 1e9 + skew + trio.current_time()
         self.config = NodeConfig(
             plaintext=True,
@@ -65,9 +66,9 @@ class Node:
         self.warmer = Warmer(
             store=self,
             room=self.room,
-            receiver=self,
             latest=self.latest,
-            grantee=self,
+            is_paused=lambda: self.paused,
+            is_pulling=lambda image: image.manifest in self.pulling,
             is_wanted=self.config.warms,
             unmatched=self.config.unmatched_warm_patterns,
             labels=None if self.config.warm_on else {},
@@ -86,20 +87,31 @@ class Node:
             f"{finding.level} {finding.summary}{finding.remedy}" for finding in self.warmer.findings()
         )
 
-    async def pull(self, name, *, build="", wait=2 * COPY_SECONDS):
-        await trio.sleep(0.01)
+    def image(self, name, build=""):
         artifact = images.image(name + build)
-        self.cluster.manifests[artifact.root.digest] = artifact.root.head
         manifest, *parts = (
             Descriptor(Digest.parse(blob.digest), blob.size, blob.media_type)
             for blob in (artifact.root, *artifact.blobs)
         )
-        image = Image(
+        return Image(
             name=Reference.parse(f"r.example/{name}"),
             manifests=(manifest,),
             parts=tuple(parts),
             updated_at=self.clock(),
         )
+
+    async def begin(self, name, *, guess=None, wait=2 * COPY_SECONDS):
+        """Begin a pull, which the mirror may take for that of another name."""
+        await trio.sleep(0.01)
+        image = self.image(name)
+        await self.latest.announce_begun(replace(image, name=self.image(guess or name).name))
+        await trio.sleep(wait)
+        return image
+
+    async def pull(self, name, *, build="", wait=2 * COPY_SECONDS):
+        await trio.sleep(0.01)
+        image = self.image(name, build)
+        manifest = image.manifest
         self.stored_at.setdefault(manifest, self.clock())
         for local in [one for one in self.images.values() if one.is_used and one.image.name == image.name]:
             await self.remove(local.image)
@@ -137,29 +149,28 @@ class Node:
     async def remove(self, image):
         del self.images[image.key]
 
-    def is_paused(self):
-        return self.paused
+    async def with_layers(self, image):
+        return image
 
-    async def read(self, blob, offset):
-        return self.cluster.manifests[str(blob.digest)]
-
-    async def copy(self, image, priority, read):
+    async def add(self, image, confirm):
         self.copies.append(image.name.tag)
         await trio.sleep(COPY_SECONDS)
         if self.is_broken:
             raise ContentStoreError("broken")
+        image = await confirm() if confirm else image
         self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=True, is_used=False)
+        return image
 
 
 class Cluster:
     def __init__(self, nursery):
-        self.nursery, self.nodes, self.facts, self.manifests = nursery, {}, {}, {}
+        self.nursery, self.nodes, self.facts = nursery, {}, {}
         self.requests, self.loses_announcements = [], False
 
     def add(self, **settings):
         return Node(self, f"n{len(self.nodes)}", **settings)
 
-    async def call(self, peer, body, sender=""):
+    async def call(self, peer, path, body, sender=""):
         responses = []
 
         async def respond(status, body=b"", sealed=False):
@@ -170,7 +181,10 @@ class Cluster:
         if method == "POST" and self.loses_announcements:
             return None
         request = SimpleNamespace(method=method, body=body, sender=sender)
-        await self.nodes[peer].latest.serve(request, SimpleNamespace(respond=respond))
+        latest = self.nodes[peer].latest
+        await (latest.serve if path == LATEST_PATH else latest.serve_begun)(
+            request, SimpleNamespace(respond=respond)
+        )
         return responses[0]
 
 
@@ -426,6 +440,58 @@ async def test_a_pull_ends_the_warming_of_its_image(cluster, autojump_clock):
     assert (node.copies, node.warm(), node.warmer.state(image.root.digest)) == (["v1"], [], "")
 
 
+async def test_an_image_is_copied_during_its_first_pull_and_named_after_it(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    await puller.begin("app:v1")
+    assert (node.copies, node.warm()) == (["v1"], [])
+
+    await puller.pull("app:v1", wait=0.1)
+
+    assert (node.copies, node.warm()) == (["v1"], ["app:v1"])
+
+
+async def test_a_first_pull_that_fails_changes_nothing(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    await puller.pull("app:v1")
+
+    await puller.begin("app:v2", wait=2 * CONFIRM_TIMEOUT)
+
+    assert (node.copies, node.warm(), node.warmer.is_settled) == (["v1", "v2"], ["app:v1"], True)
+    assert "warn" not in node.doctor()
+
+
+@pytest.mark.parametrize(("name", "warm"), [("app:v2", ["app:v2"]), ("app:other", [])])
+async def test_a_guessed_name_is_never_recorded(cluster, autojump_clock, name, warm):
+    puller, node = cluster.add(), cluster.add(updates=True)
+    await node.pull("app:v1")
+    await puller.begin(name, guess="app:v3", wait=COPY_SECONDS / 2)
+
+    await puller.pull(name)
+
+    assert (node.copies, node.warm()) == (["v3"], warm)
+
+
+async def test_a_guess_displaces_no_warm_image_and_does_not_spread(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    image = await puller.pull("app:latest")
+
+    await puller.begin("app:other", guess="app:latest")
+    joining = cluster.add(warm=["."])
+    await trio.sleep(2 * SYNC_INTERVAL)
+
+    for one in (node, joining):
+        assert [warm.manifest for warm in one.warmer.warm_images()] == [image.manifest]
+
+
+async def test_a_node_does_not_warm_what_it_is_pulling(cluster, autojump_clock):
+    puller, node = cluster.add(), cluster.add(warm=["."])
+    node.pulling.add(puller.image("app:v1").manifest)
+
+    await puller.begin("app:v1")
+
+    assert node.copies == []
+
+
 async def test_a_failing_image_is_retried_ever_more_rarely_and_the_earlier_one_stays(cluster, autojump_clock):
     puller, node = cluster.add(), cluster.add(warm=["."])
     await puller.pull("app:v1")
@@ -478,7 +544,7 @@ async def test_a_malformed_announcement_is_rejected(cluster, body):
     cluster.add()
 
     with pytest.raises(DecodeError):
-        await cluster.call("n0", body)
+        await cluster.call("n0", LATEST_PATH, body)
 
 
 async def test_a_pattern_with_labels_follows_the_nodes_labels(cluster, autojump_clock):

@@ -3,7 +3,6 @@
 import shutil
 from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -13,7 +12,6 @@ from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd import prefetched, pull_journal
 from spegel_gossip.stores.inventory import ImageRecord
@@ -21,7 +19,7 @@ from spegel_gossip.stores.inventory import ImageRecord
 ROOT = Descriptor(Digest.of(b"manifest"), 8, "application/vnd.oci.image.manifest.v1+json")
 CONFIG = Descriptor(Digest.of(b"config"), 6, "application/vnd.oci.image.config.v1+json")
 TAG, PINNED, ID = "r.io/app:v1", f"r.io/app@{ROOT.digest}", str(CONFIG.digest)
-CALLS = 12
+CALLS = 10
 AFTER_THE_PULL = 2
 
 
@@ -29,11 +27,9 @@ class Containerd:
     def __init__(self):
         self.records, self.in_use, self.calls, self.before_call = {}, set(), 0, lambda: None
 
-    def step(self, lease=None):
+    def step(self):
         self.before_call()
         self.calls += 1
-
-    create_lease = delete_lease = step
 
     def fail_at(self, *numbers):
         def fail():
@@ -60,9 +56,6 @@ class Containerd:
         self.step()
         return self.in_use
 
-    def create_image(self, *_):
-        self.step()
-
     def delete_image(self, name):
         self.step()
         del self.records[name]
@@ -81,15 +74,16 @@ def containerd(monkeypatch):
     # The virtual clock would jump while a thread writes.
     monkeypatch.setattr(pull_journal, "run_in_thread", run_inline)
     monkeypatch.setattr(prefetched, "ContainerdService", Containerd)
-    monkeypatch.setattr(prefetched, "write_blob", AsyncMock())
     return Containerd()
 
 
 def mirror(containerd, state_dir):
+    async def adopt(_image, _kind):
+        await containerd.call(Containerd.step)
+
     retention = SimpleNamespace(store=SimpleNamespace(link=containerd))
-    return prefetched.PrefetchedImages(
-        retention, state_dir=state_dir, platform=Platform("linux", "amd64"), wall_clock=trio.current_time
-    )
+    copier = SimpleNamespace(retention=retention, adopt=adopt, wall_clock=trio.current_time)
+    return prefetched.PrefetchedImages(copier, state_dir=state_dir)
 
 
 async def prefetch(copies, pull, name=TAG):

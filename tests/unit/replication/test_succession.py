@@ -8,7 +8,7 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.replication.spares.succession import ImageRelease, choose_successors
+from spegel_gossip.replication.warming.succession import ImageRelease, choose_successors
 
 
 def release(tag, built=0, *, pulled=0, base="base"):

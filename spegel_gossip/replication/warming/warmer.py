@@ -5,6 +5,9 @@ it, or needs the space.
 
 An image that is superseded while it is warmed is still finished, and its successor reuses the layers that
 they share. Otherwise a series whose builds come faster than one warming would never be warm.
+
+An image is warmed as soon as its first pull has begun. That pull may fail, and its name is a guess, so it
+changes no other decision: the copy gets its name from a pull that has finished, or is discarded.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import structlog
@@ -23,20 +27,16 @@ from prometheus_client import Counter, Gauge
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import (
     ContentEvent,
-    ContentMismatchError,
     ContentStoreError,
     PartialChanged,
 )
 from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
-from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.ledger.pulls import PULL_TTL
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.replication.spares.grants import Grantee
-from spegel_gossip.replication.spares.latest import ImageReport, LatestImages
-from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Priority, Room
-from spegel_gossip.replication.spares.succession import ImageRelease, choose_successors, series_of
+from spegel_gossip.replication.warming.latest import ImageReport, LatestImages, ReportKind
+from spegel_gossip.replication.warming.succession import ImageRelease, choose_successors, series_of
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
@@ -63,6 +63,9 @@ RETRY_INTERVAL: Final = 10.0
 MAX_ATTEMPTS: Final = 3
 """Failures after which an image is forgotten until a member reports it again. Its holders may have left."""
 
+CONFIRM_TIMEOUT: Final = 60.0
+"""Seconds for which an unpacked image waits for its first pull to end, besides the time that it has taken."""
+
 MAX_HEARD: Final = 4_096
 """At the limit, the oldest of the other nodes' images is not warmed."""
 MAX_FINDINGS: Final = 8
@@ -80,10 +83,11 @@ class _Failure:
 class Warmer:
     store: SpareStore
     room: Room
-    receiver: SpareReceiver
     latest: LatestImages
+    is_paused: Callable[[], bool]
 
-    grantee: Grantee
+    is_pulling: Callable[[Image], bool]
+    """Returns whether this node is pulling an image."""
 
     is_wanted: Callable[[Reference, bool, Mapping[str, str] | None], bool]
     """Returns whether to warm an image, given whether this node uses its series, and the node's labels.
@@ -100,7 +104,12 @@ class Warmer:
     def __post_init__(self) -> None:
         self._heard: BoundedTable[str, tuple[ImageRelease, str]] = BoundedTable(MAX_HEARD)
         """The images of other nodes by key, each with the member that reported it last."""
+        self._begun: BoundedTable[str, ImageRelease] = BoundedTable(MAX_HEARD)
+        """The images that a node has begun to pull, and that no node is known to have."""
+        self._has_heard = trio.lowlevel.ParkingLot()
         self._chosen: list[Image] = []
+        self._ahead: list[Image] = []
+        """The images in `_begun` that would be chosen once pulled."""
         self._chosen_for: list[LocalImage] | None = None
         """This node's images when the successors were chosen, or None if they must be chosen again."""
         self._failures: BoundedTable[Digest, _Failure] = BoundedTable(MAX_HEARD)
@@ -145,16 +154,34 @@ class Warmer:
         repositories = {one.repository for one in self._used_images()}
         for release in report.releases:
             image = release.image
-            if self.is_wanted(image.name, image.repository in repositories, None):  # Labels may change.
+            if report.kind is not ReportKind.BEGUN:
+                self._forget_begun(image)
+            if not self.is_wanted(image.name, image.repository in repositories, None):  # Labels may change.
+                continue
+            if report.kind is ReportKind.BEGUN:
+                if self._pulled_as(image) is None:
+                    self._begun[image.key], self._pending, self._chosen_for = release, None, None
+            else:
                 known, _ = self._heard.get(image.key, (None, ""))
                 if known is None:
                     known, self._pending, self._chosen_for = release, None, None
                 elif (merged := known.merged(release)) != known:
                     known, self._chosen_for = merged, None
                 self._heard[image.key] = known, report.peer
-                self._wake.set()
-        if report.is_complete:
+                self._has_heard.unpark_all()
+            self._wake.set()
+        if report.kind is ReportKind.LISTED:
             self._forget_removed(report)
+
+    def _pulled_as(self, image: Image) -> Image | None:
+        """Return a report of a finished pull with the same manifests, if possible with the same name."""
+        reported = (one.image for one, _ in self._heard.values() if _has_same_manifests(one.image, image))
+        return max(reported, key=lambda one: one.name == image.name, default=None)
+
+    def _forget_begun(self, image: Image) -> None:
+        for key in [key for key, one in self._begun.items() if _has_same_manifests(one.image, image)]:
+            del self._begun[key]
+            self._chosen_for = None
 
     def _forget_removed(self, report: ImageReport) -> None:
         """Forget the images whose last reporter has removed them or left, apart from the successors."""
@@ -198,7 +225,6 @@ class Warmer:
         yield f"warm images: {len(self.warm_images())}"
         if self._job is not None:
             state = "is giving way to a pull" if self.store.is_giving_way else "is in progress"
-            state = "is waiting for its turn at a peer" if self.grantee.is_waiting else state
             yield f"warming {self._job[0].name} {state}"
         if queued := [
             str(one.name) for one in self._missing if not self._job or one.name != self._job[0].name
@@ -240,6 +266,10 @@ class Warmer:
                     await self._wake.wait()
 
     async def _review(self, nursery: trio.Nursery) -> None:
+        for release in list(self._begun.values()):
+            is_running = self._job is not None and _has_same_manifests(self._job[0], release.image)
+            if not is_running and self.latest.wall_clock() >= release.image.updated_at + PULL_TTL:
+                self._forget_begun(release.image)
         if self._is_stale:
             self._is_stale = False
             try:
@@ -251,31 +281,36 @@ class Warmer:
         await self._drop_unwanted(await self._successors())
         await self.room.enforce_limits()
         WARM_IMAGES.set(len(self.warm_images()))
-        successors, ready = await self._successors(), self._ready()
+        successors, ready = [*await self._successors(), *self._ahead], self._ready()
         self._missing = [image for image in successors if image.manifest.digest not in ready]
         for digest, failure in list(self._failures.items()):
             if digest in ready or failure.retry_at + REMOVAL_BACKOFF < trio.current_time():
                 del self._failures[digest]
         self._pending = sorted(filter(self._is_due, self._missing), key=lambda image: -image.updated_at)
-        if self._job is None and self._pending:
-            self._job = replace(self._pending[0], is_warm=True), trio.CancelScope()
-            nursery.start_soon(self._warm, *self._job)
+        if self._job is None and (idle := [one for one in self._pending if not self.is_pulling(one)]):
+            self._job = replace(idle[0], is_warm=True), trio.CancelScope()
+            nursery.start_soon(self._warm, *self._job, idle[0].key in self._begun)
         elif self._job is not None and self._job[0].key not in self.store.images:
             image, scope = self._job
-            if image.manifest.digest in ready or all(
-                series_of(one.name) != series_of(image.name) for one in self._pending
+            if image.manifest.digest in ready or not any(
+                series_of(one.name) == series_of(image.name) or _has_same_manifests(one, image)
+                for one in self._pending
             ):
                 scope.cancel()
 
     async def _successors(self) -> list[Image]:
         """Return the images to keep warm. They are chosen again only after a change."""
         if self.store.obstacle is not None:
+            self._ahead, self._chosen_for = [], None
             return []
         if self._chosen_for != (images := list(self.store.images.values())):
             used = await self.latest.held(lambda local: local.is_used)
             others = await self.latest.held(lambda local: local.image.is_warm)
             others += [release for release, _ in self._heard.values()]
             self._chosen = [one.image for one in choose_successors(used, others, self._wants)]
+            begun = list(self._begun.values())
+            ahead = choose_successors(used, [*others, *begun], self._wants) if begun else []
+            self._ahead = [one.image for one in ahead if one.image.key in self._begun]
             self._chosen_for = images
         return self._chosen
 
@@ -309,34 +344,32 @@ class Warmer:
             series_of(one.name) == series and one.updated_at > image.updated_at for one in self.warm_images()
         )
 
-    async def _warm(self, image: Image, scope: trio.CancelScope) -> None:
-        async def read(blob: Descriptor, offset: int) -> bytes:
-            if blob not in (*image.manifests, image.parts[0]):
-                await self.grantee.acquire(blob.digest)
-            return await self.receiver.read(blob, offset)
-
+    async def _warm(self, image: Image, scope: trio.CancelScope, is_early: bool) -> None:
         try:
             with scope:
-                await self.receiver.copy(await self._with_layers(image), Priority.WARM, read)
+                image = await self.store.with_layers(image)
+                confirm = partial(self._confirm, image, trio.current_time()) if is_early else None
+                await self.room.add(image, Priority.WARM, confirm)
                 log.info("warmed an image", image=str(image.name), digest=str(image.root.digest))
             WARMINGS.labels("abandoned" if scope.cancelled_caught else "stored").inc()
         except SpegelGossipError as exc:
-            WARMINGS.labels("failed").inc()
-            log.warning("cannot warm an image", image=str(image.name), reason=str(exc))
-            self._record_failure(image, exc)
+            if is_early and self._pulled_as(image) is None:  # It is tried again if its pull ends.
+                WARMINGS.labels("abandoned").inc()
+                log.info("stopped warming an image that no node has", image=str(image.name), reason=str(exc))
+            else:
+                WARMINGS.labels("failed").inc()
+                log.warning("cannot warm an image", image=str(image.name), reason=str(exc))
+                self._record_failure(image, exc)
+        self._forget_begun(image)
         self._job = None
         self._wake.set()
 
-    async def _with_layers(self, image: Image) -> Image:
-        if len(image.parts) > 1:
-            return image
-        manifest, content = image.manifest, b""
-        while len(content) < min(manifest.size, MAX_MANIFEST_BYTES):
-            content += await self.receiver.read(manifest, len(content))
-        if not manifest.digest.matches(content):
-            self.receiver.on_wrong_blob(manifest.digest)
-            raise ContentMismatchError(manifest.digest, "a peer sent another manifest")
-        return replace(image, parts=parse_manifest_untrusted(content, manifest.media_type).children)
+    async def _confirm(self, image: Image, started_at: float) -> Image:
+        with trio.move_on_after(CONFIRM_TIMEOUT + trio.current_time() - started_at):
+            while (pulled := self._pulled_as(image)) is None:
+                await self._has_heard.park()
+            return replace(image, name=pulled.name, updated_at=pulled.updated_at)
+        raise ContentStoreError("its first pull has not finished")
 
     def _record_failure(self, image: Image, error: SpegelGossipError) -> None:
         last = self._failures.get(image.manifest.digest)
@@ -350,9 +383,7 @@ class Warmer:
     def _is_due(self, image: Image) -> bool:
         failure = self._failures.get(digest := image.manifest.digest)
         retry_at = -math.inf if failure is None else failure.retry_at
-        return retry_at <= trio.current_time() and not (
-            self.room.is_refused(digest) or self.receiver.is_paused()
-        )
+        return retry_at <= trio.current_time() and not (self.room.is_refused(digest) or self.is_paused())
 
     def _used_images(self) -> list[Image]:
         return [local.image for local in self.store.images.values() if local.is_used]
@@ -360,3 +391,7 @@ class Warmer:
     def _ready(self) -> set[Digest]:
         """Return the manifests of the images that are unpacked on this node."""
         return {image.manifest.digest for image in (*self._used_images(), *self.warm_images())}
+
+
+def _has_same_manifests(one: Image, other: Image) -> bool:
+    return (one.root.digest, one.manifest.digest) == (other.root.digest, other.manifest.digest)

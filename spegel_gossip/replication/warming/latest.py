@@ -4,6 +4,8 @@ Every node takes part, whatever its own settings. The first node to pull a new i
 members, provided that some member warms images. A warming node also asks members for their images: several
 when it starts, and then one at intervals, which repairs a lost announcement.
 
+The first node also announces its pull when it has `begun`. That announcement is never repeated or passed on.
+
 A node that has just joined or restarted has missed the earlier announcements. So before it announces an
 image, a node asks some of its other holders whether they had it first.
 
@@ -20,6 +22,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from typing import Annotated, Final, NoReturn
 
 import trio
@@ -35,11 +38,14 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import WireImage
-from spegel_gossip.replication.spares.succession import ImageRelease
+from spegel_gossip.replication.warming.succession import ImageRelease
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 
 LATEST_PATH: Final = "/spares/latest"
+
+BEGUN_PATH: Final = "/warming/begun"
+"""Releases up to 0.10.0 respond with 404. At `LATEST_PATH`, they would take a guess for a finished pull."""
 
 MAX_IMAGES: Final = 1_024
 """The number of images in one message. A node reports those that it pulled last.
@@ -80,13 +86,22 @@ class _Latest(WireStruct, frozen=True):
     sent_at_ms: Unsigned
 
 
+class ReportKind(Enum):
+    LISTED = auto()
+    """All of the peer's images."""
+
+    PULLED = auto()
+
+    BEGUN = auto()
+    """An image whose pull may yet fail, and whose name is a guess."""
+
+
 @dataclass(frozen=True, slots=True)
 class ImageReport:
     peer: str
     releases: Sequence[ImageRelease]
 
-    is_complete: bool
-    """Whether it lists the peer's images, rather than announcing a new one."""
+    kind: ReportKind
 
 
 @dataclass(eq=False, kw_only=True)
@@ -106,8 +121,8 @@ class LatestImages:
     holders: Callable[[Digest], Awaitable[Collection[str]]]
     """Returns the names of some other nodes that have a blob. It is empty if the lookup fails."""
 
-    call: Callable[[str, bytes | None], Awaitable[bytes | None]]
-    """Posts a body to the named member, or gets its latest images. Returns None if the request fails."""
+    call: Callable[[str, str, bytes | None], Awaitable[bytes | None]]
+    """Takes a member's name, a path and a body to post, if any. Returns None if the request fails."""
 
     on_heard: Callable[[ImageReport], None]
 
@@ -129,6 +144,9 @@ class LatestImages:
 
     async def held(self, is_listed: Callable[[LocalImage], bool]) -> list[ImageRelease]:
         """Return some of this node's shared images for its own platform, as of the last refresh."""
+        return await self._dated([local.image for local in self.store.images.values() if is_listed(local)])
+
+    async def _dated(self, images: Sequence[Image]) -> list[ImageRelease]:
         return [
             ImageRelease(
                 image=image,
@@ -136,7 +154,7 @@ class LatestImages:
                 arrived_at=dates.stored_at,
                 base="".join(str(layer.digest) for layer in image.parts[1:2]),
             )
-            for image in [local.image for local in self.store.images.values() if is_listed(local)]
+            for image in images
             if self.is_shared(image.name) and (dates := await self.store.dates(image)) is not None
         ]
 
@@ -154,7 +172,7 @@ class LatestImages:
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         if request.method == "POST":
-            for release in self._hear_untrusted(request.sender, request.body, is_complete=False):
+            for release in self._hear_untrusted(request.sender, request.body, ReportKind.PULLED):
                 self._claim(release.image)
             return await exchange.respond(200)
         try:
@@ -165,6 +183,15 @@ class LatestImages:
             return await exchange.respond(503)
         releases.sort(key=lambda release: -release.image.updated_at)
         return await exchange.respond(200, body=self._encode(releases[:MAX_IMAGES]), sealed=True)
+
+    async def serve_begun(self, request: PeerRequest, exchange: PeerExchange) -> None:
+        self._hear_untrusted(request.sender, request.body, ReportKind.BEGUN)
+        await exchange.respond(200)
+
+    async def announce_begun(self, image: Image) -> None:
+        if await self.facts.lookup(self._warming) is not None and (releases := await self._dated([image])):
+            body = self._encode(releases)
+            await self._tell_members(lambda peer: self.call(peer, BEGUN_PATH, body))
 
     async def run_announcer(self) -> NoReturn:
         while True:
@@ -223,9 +250,9 @@ class LatestImages:
         return True
 
     async def _images_of(self, peer: str) -> list[ImageRelease]:
-        if (body := await self.call(peer, None)) is not None:
+        if (body := await self.call(peer, LATEST_PATH, None)) is not None:
             with suppress(DecodeError):
-                return self._hear_untrusted(peer, body, is_complete=True)
+                return self._hear_untrusted(peer, body, ReportKind.LISTED)
         return []
 
     def _claim(self, image: Image) -> bool:
@@ -238,13 +265,15 @@ class LatestImages:
         return True
 
     async def _announce(self, release: ImageRelease) -> None:
-        peers = sorted(self.peers())
-        self.rng.shuffle(peers)
-
         async def send(peer: str) -> None:
             if self._announced.get(release.image.name) is release.image:
-                await self.call(peer, self._encode([release]))
+                await self.call(peer, LATEST_PATH, self._encode([release]))
 
+        await self._tell_members(send)
+
+    async def _tell_members(self, send: Callable[[str], Awaitable[object]]) -> None:
+        peers = sorted(self.peers())
+        self.rng.shuffle(peers)
         await map_concurrently(send, peers, limit=MAX_CALLS)
 
     def _encode(self, releases: Sequence[ImageRelease]) -> bytes:
@@ -252,7 +281,7 @@ class LatestImages:
         evidence = (_Evidence(_ms(one.built_at), _ms(one.arrived_at), one.base) for one in releases)
         return encode(_Latest(self.platform, tuple(images), tuple(evidence), _ms(self.wall_clock())))
 
-    def _hear_untrusted(self, peer: str, body: bytes, *, is_complete: bool) -> list[ImageRelease]:
+    def _hear_untrusted(self, peer: str, body: bytes, kind: ReportKind) -> list[ImageRelease]:
         message, now = decode_untrusted(body, _Latest, what="list of latest images"), self.wall_clock()
 
         def on_own_clock(at_ms: int) -> float:
@@ -268,7 +297,7 @@ class LatestImages:
             for wire, evidence in zip(message.images, message.evidence, strict=False)
             if self.is_shared((image := wire.parse_untrusted()).name) and message.platform == self.platform
         ]
-        self.on_heard(ImageReport(peer, releases, is_complete))
+        self.on_heard(ImageReport(peer, releases, kind))
         return releases
 
 

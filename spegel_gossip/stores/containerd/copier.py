@@ -1,0 +1,299 @@
+"""Brings an image from peers into containerd, as a spare, a warm image or a private prefetch.
+
+The layers are read as the swarm's follower, so they may still be arriving at the first node. One is unpacked
+while the next arrives. The manifests and the record come last, so an unfinished copy has no name, and the end
+of its lease leaves nothing behind.
+
+The record is a containerd image named `spare.invalid/...`. Under its real name, a pod could use the copy
+without a pull, and so without the registry's access checks. The record's labels hold the real name and
+protect the blobs and snapshots from garbage collection, so deleting the record frees the space.
+
+The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
+status of every pod that uses the image. The kubelet sees a copy as an unused image and may remove it. For an
+unpacked copy it sees a `placeholder`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final, NoReturn
+
+import trio
+from prometheus_client import Counter
+
+from spegel_gossip.errors import one_failure
+from spegel_gossip.interfaces.content import (
+    ContentMismatchError,
+    ContentStoreError,
+    ContentStoreUnavailableError,
+    local_document,
+)
+from spegel_gossip.interfaces.routing import NoHolderError
+from spegel_gossip.interfaces.spares import Confirm, CopyStalledError, Image
+from spegel_gossip.interfaces.transfer import CopySource
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT, CopyIngest, open_ingest
+from spegel_gossip.stores.containerd.placeholder import placeholder
+from spegel_gossip.stores.containerd.retention import LayerRetention
+from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
+from spegel_gossip.stores.containerd.space import FAST_CHECK_INTERVAL
+from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, encode_spare
+from spegel_gossip.util.concurrency import map_concurrently
+
+if TYPE_CHECKING:
+    from spegel_gossip.stores.containerd.unpack import Layer, Unpacker
+
+COPIED_BYTES = Counter(
+    "spegel_gossip_spare_copied_bytes", "Bytes downloaded from peers for spare copies and warm images."
+)
+
+MAX_DOWNLOADS: Final = 8
+"""Layers of one image that are requested at once. The first node's containerd takes them in any order."""
+
+MAX_WRITES: Final = 2
+
+COPY_STALL_TIMEOUT: Final = 30.0
+"""Seconds without a byte of any blob after which a copy fails, as it does if the first node's pull has."""
+
+HOLDER_DELAYS: Final = (0.05, 0.2, 0.5, 1.0, 2.0)
+"""Seconds between attempts to find a manifest, which the first node may not have advertised yet."""
+
+_CRI_MANAGED: Final = {"io.cri-containerd.image": "managed"}
+"""A label that stops containerd's CRI plugin from adding a second image record, named by image ID.
+
+The second record would remain after the mirror deletes its copy of the image.
+"""
+
+Plan = Callable[[bytes, ImageConfig | None], Awaitable[Sequence["Layer"] | None]]
+"""Takes an image's manifest and config. Returns the layers to unpack, or None to leave the image packed."""
+
+
+@dataclass(eq=False)
+class _Job:
+    image: Image
+    kind: CopyKind
+    awaited: list[Descriptor] = field(default_factory=list)
+    """The blobs that are being downloaded."""
+
+
+@dataclass(eq=False, kw_only=True)
+class ImageCopier:
+    """One image of each kind is copied at a time."""
+
+    retention: LayerRetention
+    source: CopySource
+    platform: Platform
+    wall_clock: Callable[[], float]
+    is_paused: Callable[[], bool]
+
+    prepare: Callable[[Image], Awaitable[None]]
+    """Looks up when the original was pulled or imported, so that this node advertises its copy alike."""
+
+    def __post_init__(self) -> None:
+        self._store, self._link = self.retention.store, self.retention.store.link
+        self._jobs: list[_Job] = []
+        self._writes = trio.CapacityLimiter(MAX_WRITES)
+        self._downloads: dict[Digest, trio.Event] = {}
+        self._ingests: dict[Digest, CopyIngest] = {}
+        self._deleting = trio.Lock()
+        self._stale_leases = {kind.lease for kind in CopyKind}
+        """The leases of unfinished copies that a crash, or an outage of containerd, may have left."""
+
+    @cached_property
+    def unpacker(self) -> Unpacker:
+        # Imported on demand, so that a node that unpacks nothing does not load the gRPC stubs for snapshots.
+        from spegel_gossip.stores.containerd.unpack import Unpacker
+
+        return Unpacker(self._link, wall_clock=self.wall_clock)
+
+    async def copy(
+        self,
+        image: Image,
+        kind: CopyKind,
+        *,
+        plan: Plan | None = None,
+        check: Callable[[], None] = lambda: None,
+        confirm: Confirm | None = None,
+    ) -> Image:
+        """Store an image atomically, and return it as it is recorded. Only the missing blobs are read.
+
+        `check` is called throughout, and raises an error to end the copy.
+
+        Raises:
+            SpegelGossipError: the mirror is paused, no peer sends a blob, or the store fails.
+        """
+        self._jobs.append(job := _Job(image, kind))
+        try:
+            async with self._lease(kind):
+                try:
+                    with one_failure():
+                        async with trio.open_nursery() as nursery:
+                            nursery.start_soon(self._watch, job, check)
+                            manifests = await self._read_manifests(image)
+                            labels = await self._copy_parts(job, manifests[image.manifest], plan)
+                            check()
+                            image = image if confirm is None else await confirm()
+                            nursery.cancel_scope.cancel()
+                    await self.prepare(image)
+                    await self._record(image, kind, manifests, labels)
+                finally:
+                    # If a pull has overtaken the copy, `--keep-layers` saw no request for these layers.
+                    with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreError):
+                        if kind.is_unpacked:
+                            await self.retention.keep(image.manifest.digest)
+        except ContentMismatchError as exc:
+            self.source.reject(exc.digest)
+            raise
+        finally:
+            self._jobs.remove(job)
+        return image
+
+    async def adopt(self, image: Image, kind: CopyKind) -> None:
+        """Record a stored image as a copy. If a pull has unpacked it, its config protects the snapshots."""
+        async with self._lease(kind):
+            await self._record(image, kind, await self._read_manifests(image), {})
+
+    async def hand_over(self, manifest: Digest) -> None:
+        """Let a pull that has requested a manifest take over the copy of its image. See `Unpacker`."""
+        for job in list(self._jobs):
+            if job.kind.is_unpacked and any(one.digest == manifest for one in job.image.manifests):
+                await self.unpacker.hand_over(job.kind.lease)
+
+    def progress(self, blobs: Sequence[Descriptor]) -> int:
+        """Return how many bytes of these blobs are stored, by a copy or by a pull."""
+        stored, partials = self._store.blobs(), self._store.partials()
+        writers = ((self._ingests.get(one.digest), partials.get(one.digest)) for one in blobs)
+        offsets = (max((one.offset for one in both if one), default=0) for both in writers)
+        return sum(stored.get(one.digest, offset) for one, offset in zip(blobs, offsets, strict=True))
+
+    async def read_manifest(self, digest: Digest) -> bytes:
+        """Return a verified manifest from this node or from a peer."""
+        if (content := await local_document(self._store, digest)) is not None and digest.matches(content):
+            return content
+        for delay in HOLDER_DELAYS:
+            self._check_pause()
+            with suppress(NoHolderError):
+                return await self.source.fetch_manifest(digest, may_lease=False)
+            await trio.sleep(delay)
+        return await self.source.fetch_manifest(digest, may_lease=False)
+
+    async def delete_stale_leases(self) -> None:
+        async with self._deleting:
+            for lease in sorted(self._stale_leases):
+                await self._link.call(partial(ContainerdService.delete_lease, lease=lease))
+                self._stale_leases.discard(lease)
+
+    @asynccontextmanager
+    async def _lease(self, kind: CopyKind) -> AsyncIterator[None]:
+        await self.delete_stale_leases()
+        try:
+            await self._link.call(lambda service: service.create_lease(kind.lease))
+            yield
+        finally:
+            self._stale_leases.add(kind.lease)
+            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
+                await self.delete_stale_leases()
+
+    def _check_pause(self) -> None:
+        if self.is_paused():
+            raise ContentStoreError("the mirror is paused: run `spegel-gossip resume`")
+
+    async def _watch(self, job: _Job, check: Callable[[], None]) -> NoReturn:
+        progress, progressed_at = 0, trio.current_time()
+        while True:
+            self._check_pause()
+            check()
+            before, progress = progress, self.progress(job.image.parts)
+            if progress != before or not job.awaited:
+                progressed_at = trio.current_time()
+            elif trio.current_time() >= progressed_at + COPY_STALL_TIMEOUT:
+                raise CopyStalledError(
+                    f"no peer has sent {job.awaited[0].digest} for {COPY_STALL_TIMEOUT:g} s"
+                )
+            await trio.sleep(FAST_CHECK_INTERVAL)
+
+    async def _read_manifests(self, image: Image) -> dict[Descriptor, bytes]:
+        return {one: await self.read_manifest(one.digest) for one in image.manifests}
+
+    async def _copy_parts(self, job: _Job, manifest: bytes, plan: Plan | None) -> Mapping[str, str]:
+        """Store the config and the layers, and return the labels that protect any snapshots."""
+        download, (config, *blobs) = partial(self._download, job), job.image.parts
+        await download(config)
+        content = None if plan is None else await local_document(self._store, config.digest)
+        layers = None if plan is None else await plan(manifest, parse_image_config_untrusted(content or b""))
+        if layers is None:
+            await map_concurrently(download, blobs, limit=MAX_DOWNLOADS)
+            return {}
+        # No node may have the blob of a layer that is unpacked already.
+        missing = [layer.blob for layer in await self.unpacker.missing(layers)]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(map_concurrently, download, missing, limit=MAX_DOWNLOADS))
+            return await self.unpacker.unpack(layers, lease=job.kind.lease, fetch=download)
+
+    async def _download(self, job: _Job, blob: Descriptor) -> None:
+        """Return once a blob is stored under the job's lease, whether this job or another writes it."""
+        digest = blob.digest
+        job.awaited.append(blob)
+        try:
+            while digest in self._downloads:
+                await self._downloads[digest].wait()
+            self._downloads[digest] = trio.Event()
+            try:
+                while not await self._follow(job, blob):
+                    await trio.sleep(FAST_CHECK_INTERVAL)
+                    while digest in self._store.partials():  # noqa: ASYNC110 - `_watch` has the timeout
+                        await trio.sleep(FAST_CHECK_INTERVAL)
+            finally:
+                self._downloads.pop(digest).set()
+        finally:
+            job.awaited.remove(blob)
+
+    async def _follow(self, job: _Job, blob: Descriptor) -> bool:
+        """Copy a blob from peers. Return False if a pull on this node is downloading it instead."""
+        async with open_ingest(self._store, blob, job.kind.lease, self._writes) as ingest:
+            if ingest.offset >= blob.size:
+                await ingest.commit()
+                return True
+            parts = [one.digest for one in job.image.parts]
+            self._ingests[blob.digest] = ingest
+            try:
+                position = parts.index(blob.digest) if blob.digest in parts else len(parts)
+                return await self.source.copy_blob(blob, ingest, position=position)
+            finally:
+                COPIED_BYTES.inc(self._ingests.pop(blob.digest).offset)
+
+    async def _record(
+        self,
+        image: Image,
+        kind: CopyKind,
+        manifests: Mapping[Descriptor, bytes],
+        snapshot_labels: Mapping[str, str],
+    ) -> None:
+        stand_in = placeholder(image, self.platform) if kind.is_unpacked else {}
+        for blob, content in reversed({**stand_in, **manifests}.items()):
+            async with open_ingest(self._store, blob, kind.lease, self._writes) as ingest:
+                await ingest.write(content[ingest.offset :])
+                await ingest.commit()
+        await self.create_record(image, kind, tuple(stand_in), snapshot_labels)
+
+    async def create_record(
+        self,
+        image: Image,
+        kind: CopyKind,
+        stand_in: Sequence[Descriptor] = (),
+        snapshot_labels: Mapping[str, str] | None = None,
+    ) -> None:
+        """Name a copy whose blobs are protected. `stand_in` is the manifest and config that CRI lists."""
+        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate((*image.blobs, *stand_in))}
+        labels |= {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
+        labels |= {**_CRI_MANAGED, **(snapshot_labels or {})}
+        # A packed copy's target is the platform's manifest: CRI would not list another architecture's index.
+        target = stand_in[0] if stand_in else image.manifest
+        await self._link.call(lambda service: service.create_image(kind.record_name(image), target, labels))
