@@ -156,7 +156,7 @@ class PrefetchedImages:
 
     async def add(self, image: Image, progress: CopyProgress) -> str:
         copier, obstacle = self._copier, ""
-        missing = [blob for blob in set(image.parts) if blob.digest not in self._store.blobs()]
+        missing = [blob for blob in set(image.blobs) if blob.digest not in self._store.blobs()]
         progress.expected = sum(blob.size for blob in missing)
 
         def report() -> None:
@@ -179,6 +179,7 @@ class PrefetchedImages:
         async with self._lock:
             await self._retention.reserve(image.root.digest, image.parts[1:])
             await copier.copy(image, CopyKind.PREFETCHED, plan=plan, check=report)
+        report()
         self._has_work.set()  # A pod may have pulled the image meanwhile.
         return obstacle
 
