@@ -46,6 +46,7 @@ from spegel_gossip.endpoint.responses import (
     DeferredToRegistryError,
     Kind,
     RegistryResponse,
+    ResponseOutcome,
     error_response,
     escape_message,
 )
@@ -229,6 +230,12 @@ def decline_test(request: ManifestRequest | BlobRequest, *, location: str = "") 
     kind = Kind.MANIFEST if isinstance(request, ManifestRequest) else Kind.BLOB
     miss = error_response(DeferredToRegistryError("this is a test pull"), kind)
     return _redirect(miss, location) if location else miss
+
+
+def ask_again(request: Request) -> RegistryResponse:
+    """Return a redirect to the same manifest. Its body counts as progress, without which CRI ends a pull."""
+    body = b"waiting for a layer that is being unpacked\n"
+    return RegistryResponse(Kind.MANIFEST, 307, {"Location": request.target}, body, ResponseOutcome.YIELDED)
 
 
 def _redirect(miss: RegistryResponse, location: str) -> RegistryResponse:

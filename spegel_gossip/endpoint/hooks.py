@@ -17,6 +17,10 @@ async def _nothing(*_arguments: object) -> None:
     pass
 
 
+async def _is_ready(_manifest: Digest) -> bool:
+    return True
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullPreparation:
     settle_downloads: Callable[[Reference], Awaitable[None]] = _nothing
@@ -25,10 +29,11 @@ class PullPreparation:
     find_peers: Callable[[], Awaitable[None]] = _nothing
     """Awaited before a pull's first request, the `HEAD` for its manifest, is answered."""
 
-    take_over_copy: Callable[[Digest], Awaitable[None]] = _nothing
+    take_over_copy: Callable[[Digest], Awaitable[bool]] = _is_ready
     """Awaited before a manifest is sent, so that the pull does not repeat the unpacking of a warm image.
 
-    The pull is resolved by then, and the wait does not make it look like a failed one.
+    It returns False if the pull must ask again. The pull is resolved by then, so the wait does not make it
+    look like a failed one.
     """
 
     protect_blob: Callable[[Digest], Awaitable[None]] = _nothing

@@ -58,6 +58,7 @@ class ResponseOutcome(Enum):
     """The response was ended after its headers, to make way for a more urgent blob.
 
     containerd limits its concurrent downloads. Ending this one frees a slot, and containerd retries it later.
+    A request for a manifest counts here too if it must be repeated, because it waits for a warm image.
     """
 
     MISS = "miss"

@@ -19,7 +19,7 @@ from spegel_gossip.endpoint.clients import (
     split_location,
     user_agent_of,
 )
-from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.decline import Decliner, ask_again
 from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
 from spegel_gossip.endpoint.logins import TOKEN_PATH, Logins, is_download
 from spegel_gossip.endpoint.mirror import Mirror
@@ -184,7 +184,7 @@ class RegistryServer:
         """Send a response, and return the number of content bytes sent, which excludes error bodies."""
         if isinstance(response.body, BlobBody):
             return await self._send_blob(response, response.body, exchange)
-        if response.outcome is ResponseOutcome.YIELDED:
+        if response.outcome is ResponseOutcome.YIELDED and not response.body:
             # The promised body never follows, so containerd repeats the request.
             await exchange.start(response.status, response.headers, content_length=1)
             return 0
@@ -277,8 +277,9 @@ class RegistryServer:
             login=login,
         )
         self._gate.served(parsed, client, is_head=is_head)
-        if containerd and not is_head and isinstance(parsed, ManifestRequest) and parsed.name.digest:
-            await self._preparation.take_over_copy(parsed.name.digest)
+        manifest = parsed.name.digest if isinstance(parsed, ManifestRequest) and not is_head else None
+        if containerd and manifest and not await self._preparation.take_over_copy(manifest):
+            return ask_again(request)
         return response
 
     def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:

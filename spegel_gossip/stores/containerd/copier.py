@@ -160,11 +160,13 @@ class ImageCopier:
         async with self._lease(kind):
             await self._record(image, kind, await self._read_manifests(image), {})
 
-    async def hand_over(self, manifest: Digest) -> None:
-        """Let a pull that has requested a manifest take over the copy of its image. See `Unpacker`."""
-        for job in list(self._jobs):
-            if job.kind.is_unpacked and any(one.digest == manifest for one in job.image.manifests):
-                await self.unpacker.hand_over(job.kind.lease)
+    async def hand_over(self, manifest: Digest) -> bool:
+        """Let a pull that has requested a manifest take over its image. See `Unpacker.hand_over`."""
+        jobs = [job for job in self._jobs if manifest in {one.digest for one in job.image.manifests}]
+        for job in jobs:
+            if job.kind.is_unpacked and not await self.unpacker.hand_over(job.kind.lease):
+                return False
+        return True
 
     def progress(self, blobs: Sequence[Descriptor]) -> int:
         """Return how many bytes of these blobs are stored, by a copy or by a pull."""

@@ -49,8 +49,11 @@ QUIET_INTERVAL: Final = 1.0
 MAX_GIVING_WAY: Final = 30.0
 """Seconds for which one image waits for the pulls of other images. It is then unpacked beside them."""
 
-HANDOVER_TIMEOUT: Final = 25.0
-"""Seconds for which a pull waits for the current layer. containerd waits only 30 s for a response."""
+HANDOVER_INTERVAL: Final = 20.0
+"""Seconds for which one request of a pull waits for the current layer. containerd waits 30 s for headers."""
+
+HANDOVER_TIMEOUT: Final = 8 * HANDOVER_INTERVAL
+"""Seconds after which the pull unpacks the layer itself. containerd follows only ten redirects."""
 
 MAX_EXTRACTION_AGE: Final = 600.0
 """Seconds after which a pull's unfinished snapshot is taken for the leftover of a client that was killed."""
@@ -166,12 +169,21 @@ class Unpacker:
                 del self._jobs[lease]
         return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": one.chain_id for one in layers[-1:]}
 
-    async def hand_over(self, lease: str) -> None:
-        """Wait until a job's current layer is unpacked, and keep the job from the next one for a moment."""
-        if (job := self._jobs.get(lease)) is not None:
-            with trio.move_on_after(HANDOVER_TIMEOUT):
-                async with job.extracting:
-                    job.resume_at = trio.current_time() + QUIET_INTERVAL
+    async def hand_over(self, lease: str) -> bool:
+        """Wait for a job's current layer, and keep the job from the next one for a moment.
+
+        Return False if the layer needs longer than one request can wait, so that the pull should ask again.
+        """
+        if (job := self._jobs.get(lease)) is None:
+            await trio.lowlevel.checkpoint()
+            return True
+        now = trio.current_time()
+        job.awaited_until = until = min(job.awaited_until, now + HANDOVER_TIMEOUT)
+        with trio.move_on_at(min(until, now + HANDOVER_INTERVAL)) as wait:
+            await job.extracting.acquire()
+            job.extracting.release()
+        job.resume_at = trio.current_time() + QUIET_INTERVAL
+        return not wait.cancelled_caught or trio.current_time() >= until
 
 
 @dataclass(eq=False, kw_only=True)
@@ -188,6 +200,9 @@ class _Unpacking:
     is_giving_way: bool = False
     waited: float = 0
     resume_at: float = -math.inf
+    awaited_until: float = math.inf
+    """When a pull of this image stops waiting for the current layer. Infinite unless one has asked."""
+
     extracting: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
 
     async def unpack(self, layer: Layer) -> None:
@@ -199,6 +214,7 @@ class _Unpacking:
                 is_resting = trio.current_time() < self.resume_at
                 self.is_giving_way = is_resting or await self._must_give_way(layer, to_others=True)
                 if not self.is_giving_way:
+                    self.awaited_until = math.inf
                     if await self._extract(layer, is_interruptible=not was_interrupted):
                         return
                     was_interrupted = self.is_giving_way = True
@@ -211,11 +227,8 @@ class _Unpacking:
 
     async def _must_give_way(self, layer: Layer, *, to_others: bool) -> bool:
         """A pull that unpacks the same layer always goes first, because it does the same work."""
-        oldest, is_awaited = (
-            self.wall_clock() - MAX_EXTRACTION_AGE,
-            self.extracting.statistics().tasks_waiting,
-        )
-        to_others = to_others and self.waited < MAX_GIVING_WAY and not is_awaited
+        oldest = self.wall_clock() - MAX_EXTRACTION_AGE
+        to_others = to_others and self.waited < MAX_GIVING_WAY
         return any(
             to_others or name.endswith(layer.chain_id)
             for name, created_at in (await self.link.run(self.service.extractions)).items()
@@ -260,7 +273,10 @@ class _Unpacking:
                 return await self.link.run(applier.apply, layer.blob, mounts)
 
         async def watch() -> None:
-            while not await self._must_give_way(layer, to_others=is_interruptible):  # noqa: ASYNC110
+            while True:
+                is_awaited = self.awaited_until < math.inf
+                if await self._must_give_way(layer, to_others=is_interruptible and not is_awaited):
+                    return
                 await trio.sleep(POLL_INTERVAL)
 
         async def flush(directory: Path) -> None:
