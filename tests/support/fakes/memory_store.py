@@ -259,10 +259,13 @@ class MemoryPartial:
     def fileno(self) -> int:
         return self._descriptor
 
-    async def aclose(self) -> None:
+    def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+
+    async def aclose(self) -> None:
+        self.close()
 
 
 class MemoryReader:

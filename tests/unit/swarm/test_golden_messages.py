@@ -8,6 +8,7 @@ import pytest
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.swarm.messages import (
     Deal,
+    FollowerReport,
     Measurement,
     NodeRole,
     PullReport,
@@ -60,6 +61,7 @@ MESSAGES = {
         "pull report": PullReport(1, "registry.test", "app", SOLO, 8, 9, True, largest=7_000, ceiling=6_000),
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000, 6_000),
     },
+    "0.11.0": {"follower report": FollowerReport(1, KEY, NodeRole.READING, 2, 3, True, wants_pieces=True)},
 }
 LATEST = {name: release for release in MESSAGES for name, message in MESSAGES[release].items() if message}
 
