@@ -2,8 +2,11 @@
 
 from itertools import count
 
+import pytest
+
 from lab import images, kubelet
 from lab.built import previous_release
+from lab.warming import ROOMY, wait_idle, wait_warm
 from spegel_gossip.version import __version__
 
 IS_STOCK = True
@@ -11,7 +14,7 @@ IS_STOCK = True
 _seeds = count(1)
 
 
-def run_releases(lab, *, new):
+def run_releases(lab, *flags, new):
     """Run this release on the nodes named in `new`, and the previous one on the others. State is kept."""
     previous = {"PYTHONPATH": str(previous_release() / "site")}
     for node in lab.nodes:
@@ -20,7 +23,7 @@ def run_releases(lab, *, new):
             if is_new == runs_this_release(node):
                 continue
             assert node.stop() == 0
-        node.start(seeds=[one.address for one in lab.nodes], environment={} if is_new else previous)
+        node.start(*flags, seeds=[one.address for one in lab.nodes], environment={} if is_new else previous)
     for node in lab.nodes:
         node.wait_ready()
         node.wait_members(*(one.name for one in lab.nodes))
@@ -68,3 +71,22 @@ def test_images_and_declarations_cross_between_releases_in_an_upgrade_and_a_roll
     c.wait_holders(before, "a", "b")
     lab.registry.stop()
     assert kubelet.pull(c, before).error == ""
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("new", ["a", "b", "ab", "bc"])
+def test_nodes_of_both_releases_warm_from_either(lab, new):
+    first, *others = lab.nodes
+    for node in lab.nodes:
+        node.end()
+    run_releases(lab, f"--warm=team/warm-{new}$", ROOMY, new=new)
+    for node in others:
+        wait_idle(node)
+    image = images.image(100 + next(_seeds), [0, 5 * images.MIB])
+    reference = lab.registry.push(image, f"team/warm-{new}")
+
+    assert kubelet.pull(first, reference).error == ""
+
+    for node in others:
+        wait_warm(node, image)
+    assert lab.registry.blob_bytes(image) == sum(blob.size for blob in image.blobs)
