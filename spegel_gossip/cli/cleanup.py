@@ -125,7 +125,7 @@ def cleanup_node(
     if remove_content:
         containerd = values["containerd_address"]
         if containerd.exists():
-            _release_content(values)
+            _release_content(values, state_dir)
         else:
             # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
             print_line(
@@ -164,9 +164,10 @@ def _parse_daemonset(text: str) -> tuple[str, str]:
     return namespace, name
 
 
-def _release_content(values: Mapping[str, Any]) -> None:
+def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -> None:
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.copy_kind import remove_all
+    from spegel_gossip.stores.containerd.pull_journal import PullJournal
     from spegel_gossip.stores.containerd.retention import release_all
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
 
@@ -174,6 +175,8 @@ def _release_content(values: Mapping[str, Any]) -> None:
     if (problem := diagnose_socket(config.address)) is not None:
         raise SpegelGossipError(problem)
     with closing(ContainerdService(config)) as service:
+        if state_dir is not None and (pull := PullJournal(state_dir).pull) is not None:
+            pull.delete_names(service)
         print_line(f"spare copies removed: {remove_all(service)}")
         print_line(f"layer labels removed: {release_all(service)}")
 

@@ -4,6 +4,7 @@ import base64
 import json
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -145,6 +146,38 @@ def test_a_restart_deletes_the_names_that_only_the_dead_mirror_had_pulled(privat
     for name in (reference, f"registry.lab/{repository}@{image.root.digest}", image.blobs[0].digest):
         wait_until(lambda one=name: bool(kubelet.names(node, one)) == has_pod, what=f"CRI's view of {name}")
     assert len(copies(node, repository)) == (not has_pod)
+
+
+@pytest.mark.matrix
+def test_an_uninstall_deletes_the_names_that_only_the_dead_mirror_had_pulled(private_lab):
+    node = private_lab.nodes[0]
+    reference = private_lab.registry.push(images.image(12), "team/uninstalled", "v1")
+    assert kubelet.pull(node, reference, LOGIN).error == ""
+    node.kill()
+    (node.directory / "state" / "prefetch.json").write_text(json.dumps({"name": reference, "before": {}}))
+
+    content = "--remove-content", f"--containerd-address={node.containerd.socket}"
+    node.cli("cleanup", "node", "--keep-hosts", f"--state-dir={node.directory}/state", *content)
+
+    wait_until(lambda: kubelet.names(node, reference) is None, what="the name to go")
+
+
+@pytest.mark.matrix
+def test_a_pause_stops_a_copy_and_leaves_nothing_of_it(private_lab, prefetch):
+    first, node, _ = private_lab.nodes
+    reference = private_lab.registry.push(image := images.image(13, [64 * images.MIB]), "team/paused", "v1")
+    node.namespace.limit_bandwidth(16)
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(prefetch, first, reference, "--json")
+        wait_until(lambda: node.containerd.ingested_bytes() >= images.MIB, what="the copy", logs=[node.log])
+        first.cli("pause")
+        ended = running.result()
+    first.cli("resume")
+    node.namespace.lift_bandwidth_limit()
+
+    assert "paused" in json.dumps(results(ended)[node.name])
+    wait_until(lambda: not node.containerd.ingested_bytes(), what="the download to go", logs=[node.log])
+    assert node.containerd.digests().isdisjoint(image.digests)
 
 
 def test_a_copy_survives_a_restart_and_the_kubelet_can_remove_it(private_lab, prefetch):

@@ -59,14 +59,6 @@ RETRY_INTERVAL: Final = 1.0
 _REFUSALS: Final = (PullProblem.UNAUTHORISED, PullProblem.UNKNOWN_IMAGE)
 
 
-def _delete_names(pull: PrivatePull, service: ContainerdService) -> None:
-    names = [one.name for one in pull.own_records(service.images())]
-    # A container is the only sign of a pod's pull beside the prefetch's, or after a crash in its middle.
-    if names and service.images_in_use().isdisjoint(names):
-        for name in names:
-            service.delete_image(name)
-
-
 class PrefetchedImages:
     """A `PrefetchStore` in containerd."""
 
@@ -147,7 +139,7 @@ class PrefetchedImages:
                 await self._copier.adopt(await describe(name, own[-1].target.digest), CopyKind.PREFETCHED)
         finally:
             with trio.CancelScope(shield=True):
-                await self._link.call(partial(_delete_names, pull))
+                await self._link.call(pull.delete_names)
                 await self._journal.save(None)
         return next((one.target.digest for one in records if one.name == pull.name), None)
 
