@@ -18,7 +18,7 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.pullpath.containerd_config import config_toml
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.resources import run_in_thread
-from spegel_gossip.util.textfiles import TextFileError
+from spegel_gossip.util.textfiles import TextFileError, lowercase_keys
 
 _Credentials = tuple[bytes, bytes, bytes]
 """A username, a password and an identity token."""
@@ -73,7 +73,7 @@ def login_in(table: Mapping[str, Any], registry: str, endpoints: Sequence[Regist
     """
     logins = sorted({*_credentials(table, endpoints)})
     certificates = [Path(file).read_bytes() for one in endpoints for file, _ in one.client_files]
-    headers = [(name, str(value)) for name, value in _lowercase(table.get("headers", {})).items()]
+    headers = [(name, str(value)) for name, value in lowercase_keys(table.get("headers", {})).items()]
     headers = sorted({*headers, *(header for one in endpoints for header in one.headers)})
     settings = [*certificates, *(json.dumps(header).encode() for header in headers)]
     host_key = login_key(registry, *settings) if settings else ""
@@ -85,10 +85,10 @@ def login_in(table: Mapping[str, Any], registry: str, endpoints: Sequence[Regist
 
 def _credentials(table: Mapping[str, Any], endpoints: Sequence[RegistryEndpoint]) -> Iterator[_Credentials]:
     """Yield the login of each host, with containerd's precedence among the ways to write one."""
-    by_host = {host: _lowercase(one).get("auth", {}) for host, one in table.get("configs", {}).items()}
+    by_host = {host: lowercase_keys(one).get("auth", {}) for host, one in table.get("configs", {}).items()}
     by_host |= {urlsplit(url).netloc or url: one for url, one in table.get("auths", {}).items()}
     for endpoint in endpoints:
-        auth = _lowercase(by_host.get(urlsplit(endpoint.url).netloc, {}))
+        auth = lowercase_keys(by_host.get(urlsplit(endpoint.url).netloc, {}))
         if auth.get("username"):
             yield auth["username"].encode(), auth.get("password", "").encode(), b""
         elif auth.get("identitytoken"):
@@ -96,7 +96,3 @@ def _credentials(table: Mapping[str, Any], endpoints: Sequence[RegistryEndpoint]
         elif auth.get("auth"):
             username, _, password = base64.b64decode(auth["auth"].encode()).partition(b":")
             yield username, password.strip(b"\0"), b""
-
-
-def _lowercase(table: Mapping[str, Any]) -> dict[str, Any]:
-    return {key.lower(): value for key, value in table.items()}

@@ -10,6 +10,7 @@ import codecs
 import re
 import tomllib
 import unicodedata
+from collections.abc import Mapping
 from typing import Any, Final
 
 from spegel_gossip.errors import SpegelGossipError, redact_url
@@ -95,6 +96,11 @@ def parse_toml(text: str, *, name: str = "the file") -> dict[str, Any]:
             r"""(["'])((?:\\.|[^\\])*?)\1""", lambda key: key[1] + redact_url(key[2]) + key[1], str(exc)
         )
         raise TextFileError(f"{name} is not TOML ({reason}): correct it") from exc
+
+
+def lowercase_keys(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a TOML table as containerd sees it, whose parser ignores the case of a setting's name."""
+    return {key.lower(): value for key, value in table.items()}
 
 
 def _check_limits(text: str, name: str) -> None:

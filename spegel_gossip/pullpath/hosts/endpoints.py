@@ -22,7 +22,7 @@ from spegel_gossip.pullpath.hosts.plan import effective_folder
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.node_files import locate
-from spegel_gossip.util.textfiles import parse_toml
+from spegel_gossip.util.textfiles import lowercase_keys, parse_toml
 
 MAX_HOSTS_BYTES = 4 * 1024 * 1024
 
@@ -134,7 +134,7 @@ def _mistakes(table: object) -> Iterator[tuple[str, str]]:
     if not isinstance(table, dict):
         yield "a plain value instead of a table", "write the host as a [host.'URL'] table"
         return
-    settings = _lowercase(table)
+    settings = lowercase_keys(table)
     for key, (kind, expected) in _TYPES.items():
         if key in settings and not isinstance(settings[key], kind):
             yield f"an invalid {key} setting", f"set {key} to {expected}"
@@ -152,11 +152,11 @@ def _host_list(content: bytes, registry: str, folder: Path, mirror: Address) -> 
 
 def _parse(content: bytes, registry: str, folder: Path, mirror: Address) -> Iterator[_Host]:
     document = parse_hosts_file(content)
-    root = _lowercase(document)
+    root = lowercase_keys(document)
     if not root.get("server"):
         root |= {"server": _server(registry), "override_path": False, "capabilities": []}
         root |= _defaults(registry)
-    tables = [(url, _lowercase(table)) for url, table in root.get("host", {}).items()]
+    tables = [(url, lowercase_keys(table)) for url, table in root.get("host", {}).items()]
     # The containerd of k3s and RKE2 never contacts the registry if a file has hosts but no `server`.
     is_k3s = "rancher" in folder.parts or _K3S_HEADER.search(content.decode()) is not None
     if not (is_k3s and tables and "server" not in document):
@@ -176,10 +176,6 @@ def _parse(content: bytes, registry: str, folder: Path, mirror: Address) -> Iter
 
 def _file(folder: Path, name: str) -> str:
     return str(locate(folder / name) or folder / name)
-
-
-def _lowercase(table: Mapping[str, Any]) -> dict[str, Any]:
-    return {key.lower(): value for key, value in table.items()}
 
 
 def _strings(value: str | Sequence[object]) -> list[str]:
@@ -226,7 +222,7 @@ def _endpoint(url: str, table: Mapping[str, Any], folder: Path) -> RegistryEndpo
     path = parts.path.rstrip("/")
     if not table.get("override_path") and not path.endswith("/v2"):
         path += "/v2"
-    headers = _lowercase(table.get("header", {}))
+    headers = lowercase_keys(table.get("header", {}))
     capabilities = [name.lower() for name in table.get("capabilities", [])]
     return RegistryEndpoint(
         f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{path}",
