@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -29,6 +30,8 @@ class OwnLogins:
         self._path = path
         self._loaded: tuple[float, Mapping[str, Any]] | None = None
         """When containerd started, and the `registry` table that it read then."""
+        self._with_unknown_settings = replace(UNREADABLE_LOGIN, host_key=secrets.token_hex())
+        """An unread header or certificate may authorize the pull, so no other process shares this key."""
 
     async def of(self, registry: str) -> LoginIdentity:
         return await run_in_thread(self._read, registry, abandon_on_cancel=True)
@@ -38,7 +41,9 @@ class OwnLogins:
             table, hosts = self._registry_table(), self._path.hosts(registry)
             login = login_in(table or {}, registry, hosts.endpoints)
         except (OSError, TextFileError, ValueError, AttributeError):
-            return UNREADABLE_LOGIN
+            return self._with_unknown_settings
+        if not (hosts.has_mirror or self._path.knows_hosts(registry)):
+            return self._with_unknown_settings
         is_whole = table is not None and hosts.has_mirror
         return login if is_whole else replace(UNREADABLE_LOGIN, host_key=login.host_key)
 

@@ -71,6 +71,23 @@ async def test_an_api_key_is_no_login_but_binds_the_grants_of_secrets(node):
     assert len({one.host_key for one in logins}) == 3
 
 
+@pytest.mark.parametrize(
+    ("config", "hosts"),
+    [("", 'client = "hidden.pem"'), ("[", '[header]\nx-api-key = "a"'), ("", "[")],
+    ids=["certificate", "config.toml", "hosts.toml"],
+)
+async def test_unreadable_settings_keep_a_secrets_grant_from_every_other_node(node, config, hosts):
+    plain = await node("").of("docker.io")
+    one, other = node(config, hosts), node(config, hosts)
+
+    logins = [await each.of("docker.io") for each in (one, one, other)]
+
+    assert logins == [UNREADABLE_LOGIN] * 3
+    first, again, elsewhere = (login.host_key for login in logins)
+    assert len({first, elsewhere, plain.host_key}) == 3
+    assert again == first  # Each new key would cost a slow hash, and displace another login's grant.
+
+
 async def test_a_file_that_containerd_may_not_have_read_gives_no_login(node, tmp_path):
     assert await node(HUB + PLAIN, unseen="an import").of("docker.io") == UNREADABLE_LOGIN
     running, restarted = node(HUB + PLAIN), node(HUB + PLAIN)
