@@ -148,7 +148,8 @@ async def start(
     await tasks.start("registry", parts.registry.run)
     if owns_process:
         tasks.start_soon("heap", trim_heap)
-        tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
+        ballast = None if retention is None else retention.ballast
+        tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format, ballast)
     if is_in_pod():
         mounts = MountWatch()
         parts.diagnosis.add(mounts.findings, refresh=mounts.refresh)

@@ -7,6 +7,7 @@ import base64
 import itertools
 import json
 import shutil
+import signal
 import subprocess
 
 import pytest
@@ -137,6 +138,23 @@ def test_the_ballast_gives_way_to_data_and_to_a_pull_and_ends_with_the_mirror(la
 
     small.wait(lambda: small.free() > 20, "the kernel to free the ballast")
     assert small.has_layers(app)
+
+
+@pytest.mark.matrix
+def test_a_pull_that_bypasses_a_frozen_mirror_gets_the_ballasts_space(lab, small):
+    lab.start_nodes()
+    small.run_app(1)
+    small.fill(leave=60)
+    small.release_until_short(3)
+
+    small.node.process.signal(signal.SIGSTOP)
+    try:
+        small.release(2)
+        assert small.free() > 15
+    finally:
+        small.node.process.signal(signal.SIGCONT)
+
+    small.wait(lambda: 15.5 < small.free() < 16, "the ballast to return")
 
 
 @pytest.mark.matrix

@@ -5,14 +5,14 @@ layer, or making room for one pull, skips that range, so the kubelet would wait 
 The mirror never removes an image itself, because only the kubelet knows the operator's rules for that.
 
 The ballast is a file without a name, whose blocks are allocated but not written. Releasing it needs no call
-to containerd, and the kernel does so if the mirror dies.
+to containerd, and the kernel does so if the mirror dies. The watchdog does so if the mirror is stuck.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -46,6 +46,18 @@ class Ballast:
         self._file: int | None = None
         self._holding = trio.Lock()
         self._scope = trio.CancelScope()
+        self._share: Callable[[int], None] | None = None
+
+    @contextmanager
+    def sharing_file(self, share: Callable[[int], None]) -> Iterator[None]:
+        """Pass the descriptor of the present and of each future file to `share`, which may truncate it."""
+        if self._file is not None:
+            share(self._file)
+        self._share = share
+        try:
+            yield
+        finally:
+            self._share = None
 
     def disk_without(self) -> DiskSpace | None:
         """Measure the disk, and count the ballast as free."""
@@ -74,6 +86,8 @@ class Ballast:
 
     async def _hold(self, device: int, is_wanted: Callable[[], bool]) -> None:
         file = self._file = await run_in_thread(self._open, device)
+        if self._share is not None:
+            self._share(file)
         log.debug("holding free space until the kubelet removes unused images")
         try:
             while is_wanted() and (disk := self._measure()) and COLLECTION_FLOOR.headroom(disk) >= 0:
