@@ -60,6 +60,10 @@ authorization_header = Scenario(
     (Story((Pull(login="none"),), access="members", is_held=False),), Setup(header="Authorization")
 )
 
+lost_route = Scenario(
+    tuple(Story(_failing(Fault(response), is_retried=True)) for response in (404, "no route"))
+)
+
 _IN_AN_OUTAGE = tuple(Pull(login, faults=(Fault(503),), is_retried=True) for login in ("none", "wrong"))
 
 own_logins = Scenario(

@@ -52,6 +52,9 @@ _PAGES = {
     "notice": Response(200, b"Access is suspended for maintenance.", {"Content-Type": "text/plain"}),
 }
 
+_OWN_HEADERS = {"Docker-Distribution-API-Version": "registry/2.0"}
+"""These tell a registry's 404 from that of a proxy before it."""
+
 _TEST_SERVICE = "lab-for-a-test-pull"
 """The `service` in a test pull's challenge, by which its requests to other hosts are recognised."""
 
@@ -236,8 +239,10 @@ class Registry:
         time.sleep(delay)
         if response == "silent":
             healed.wait()
+        if response == "no route":
+            return Response(404)
         if isinstance(response, int):
-            return Response(response)
+            return Response(response, headers=_OWN_HEADERS if response == 404 else {})
         if response in _PAGES:
             return replace(_PAGES[response], has_length=not self.story.streams_pages)
         return CLOSED

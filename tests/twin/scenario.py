@@ -12,7 +12,7 @@ NETWORK_FAULTS = (*FIREWALL_FAULTS, *DNS_FAULTS, "no backend")
 LONG_FAULTS = ("silent", "dropped", "DNS timeout")
 """containerd waits for a timeout."""
 
-OUTAGES = (*SERVER_ERRORS, "web page", "notice", "closed", "silent", *NETWORK_FAULTS)
+OUTAGES = (*SERVER_ERRORS, "web page", "notice", "no route", "closed", "silent", *NETWORK_FAULTS)
 
 
 class _Terse:
@@ -25,7 +25,8 @@ class _Terse:
 @dataclass(frozen=True, repr=False)
 class Fault(_Terse):
     response: int | str = 503
-    """A status, "web page", a "notice" in plain text, "slow", "silent", "closed", or a network fault."""
+    """A status, "web page", a "notice" in plain text, "slow", "silent", "closed", a network fault, or
+    "no route", which is a proxy's 404. The status 404 is the registry's own."""
 
     step: str = "all"
     """"all", "check" (`/v2/`), "token", "name" (its resolution), "authorized" (the same, after the

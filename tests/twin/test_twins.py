@@ -13,6 +13,7 @@ from twin.verdict import describe, judge
 LONG_EXAMPLES = (
     "long_waits",
     "lookup_timeout_on_k3s",
+    "lost_route",
     "moved_behind_a_failing_cache",
     "moved_behind_an_empty_cache",
     "moved_registry_returns",
