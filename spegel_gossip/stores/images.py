@@ -17,6 +17,7 @@ from spegel_gossip.interfaces.content import ContentNotFoundError, ImageChanged,
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
+from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.wholeness import Wholeness, wholeness
 from spegel_gossip.stores import metrics
@@ -59,6 +60,8 @@ class Images:
     def put(self, record: ImageRecord) -> bool:
         """Add or update an image record. Return True if a tagged image changed, so `check` must be called."""
         if record.reference is None or (known := self._records.get(record.name)) == record:
+            return False
+        if _is_left_by_web_page(record):
             return False
         aliases = self._aliases.setdefault(record.reference, {})
         self._superseded.discard(record.name)
@@ -194,6 +197,14 @@ class Images:
         Such aliases are spares, or spellings such as `index.docker.io/…` and `docker.io/…`.
         """
         return max(aliases, key=lambda one: (one.name not in self._superseded, one.updated_at, one.name))
+
+
+def _is_left_by_web_page(record: ImageRecord) -> bool:
+    """Return whether a registry's response to a pull by digest was no manifest, so that the pull has failed.
+
+    If the store has that digest already, containerd still writes the record, with the page's media type.
+    """
+    return record.tag is None and record.spare_of is None and record.target.media_type not in MANIFESTS
 
 
 class ManifestCache:

@@ -206,6 +206,15 @@ web_page_for_a_digest = Scenario(
     (Story(_failing(Fault("web page", "authorized"), login="none", by_digest=True), access="private"),)
 )
 
+web_page_for_a_digest_on_the_node = Scenario(
+    (
+        Story(
+            (Pull(keeps_image=True), *_failing(Fault("web page", "authorized"), by_digest=True)),
+            access="private",
+        ),
+    )
+)
+
 long_waits = Scenario(
     (
         Story(hosts_file="server", cache="slow to miss", is_held=False),

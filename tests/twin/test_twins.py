@@ -87,6 +87,11 @@ def test_an_outage_is_proved_once_and_only_by_real_evidence(version):
 
 
 @pytest.mark.matrix
+def test_a_web_page_for_a_digest_that_the_node_has_is_covered_on_the_first_retry():
+    assert_alike(examples.web_page_for_a_digest_on_the_node, NEWEST, judges_time=True)
+
+
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("version", "name"), [*((NEWEST, name) for name in TIMED_EXAMPLES), ("2.1.4", "full_download_slots")]
 )

@@ -63,6 +63,21 @@ def test_the_digest_is_taken_from_the_end_of_a_ref() -> None:
     assert digest_of_ref("k8s.io/1/upload") is None
 
 
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_web_page_in_response_to_a_held_digest_is_no_pull(is_known: bool) -> None:
+    desk, image = Desk(), lab_images.image(1)
+    desk.hold(image)
+    name = f"docker.io/library/app@{root_of(image)}"
+    if is_known:
+        desk.put(name, image)
+    before = dict(desk.inventory.images)
+
+    desk.images.put(ImageRecord(name, Descriptor(root_of(image), 47, "text/html"), 2.0))
+
+    assert len(before) == is_known
+    assert desk.inventory.images == before
+
+
 def test_the_newer_alias_wins_and_the_older_takes_over_after_its_removal() -> None:
     desk, old, new = Desk(), lab_images.image(1), lab_images.image(2)
     for artifact in (old, new):
