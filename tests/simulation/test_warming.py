@@ -69,11 +69,19 @@ def rarely(*values, **options):
 # The gain.
 
 
-@pytest.mark.parametrize("times", [(0, 7.5, 8.5, 9.5), rarely((0, 0, 8, 8))], ids=["one by one", "two waves"])
-def test_a_rollout_waits_for_little_more_than_one_pull(times):
+ONE_LAYER = replace(APP, layers=layers("app", 5 * MB))
+"""With several layers, chance decides in which order a wave of two gets them, with or without warming."""
+
+
+@pytest.mark.parametrize(
+    ("image", "times"),
+    [(APP, (0, 8.7, 10, 11.2)), rarely(ONE_LAYER, (0, 0, 10, 10))],
+    ids=["one by one", "two waves"],
+)
+def test_a_rollout_waits_for_little_more_than_one_pull(image, times):
     """Each wave starts about a second after the previous one has ended."""
     pulls = [Pull(at, node, APP.name) for node, at in enumerate(times)]
-    scenario = measured(cluster(*pulls, nodes=(WARMING,) * 4))
+    scenario = measured(cluster(*pulls, nodes=(WARMING,) * 4, images=(image,)))
 
     verdict = judged(scenario)
 
@@ -81,7 +89,7 @@ def test_a_rollout_waits_for_little_more_than_one_pull(times):
     waits = [max(verdict.seconds(node)[1] for node in range(4) if times[node] == at) for at in set(times)]
     assert sum(waits) <= 1.5 * without
     assert first <= 1.1 * without
-    assert verdict.copies_of(APP) <= 1.01
+    assert verdict.copies_of(image) <= 1.01
 
 
 @pytest.mark.parametrize(
