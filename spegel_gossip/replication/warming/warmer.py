@@ -289,7 +289,7 @@ class Warmer:
         self._pending = sorted(filter(self._is_due, self._missing), key=lambda image: -image.updated_at)
         if self._job is None and (idle := [one for one in self._pending if not self.is_pulling(one)]):
             self._job = replace(idle[0], is_warm=True), trio.CancelScope()
-            nursery.start_soon(self._warm, *self._job, idle[0].key in self._begun)
+            nursery.start_soon(self._warm, *self._job, idle[0] not in self._chosen)
         elif self._job is not None and self._job[0].key not in self.store.images:
             image, scope = self._job
             if image.manifest.digest in ready or not any(
