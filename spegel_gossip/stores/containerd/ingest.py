@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,6 +11,7 @@ import trio
 
 from spegel_gossip.interfaces.content import ContentStoreError, PartialBlob
 from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.stores.containerd import space
 from spegel_gossip.stores.containerd.service import BlobWriter
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
@@ -26,6 +27,9 @@ class CopyIngest:
     blob: Descriptor
     writer: BlobWriter
 
+    file: PartialBlob | None
+    """None if containerd's content directory is not mounted."""
+
     turns: trio.CapacityLimiter
     """Limits the calls that wait for the disk, which would otherwise take all of the link's threads."""
 
@@ -35,14 +39,19 @@ class CopyIngest:
 
     @property
     def is_readable(self) -> bool:
-        return self.store.disk_space() is not None
+        return self.file is not None
 
     def open(self) -> PartialBlob | None:
         return self.store.open_ingest(self.writer.ref, self.blob.size)
 
     async def write(self, data: bytes) -> None:
         async with self.turns:
-            await self.store.link.run(self.writer.write, data)
+            await self.store.link.run(self._write, data)
+
+    def _write(self, data: bytes) -> None:
+        self.writer.write(data)
+        if self.file is not None:  # Otherwise the disk would idle until the commit, which waits for it.
+            space.start_writeback(self.file.fileno())
 
     async def commit(self) -> None:
         async with self.turns:
@@ -62,7 +71,9 @@ async def open_ingest(
     with closing(await link.call(lambda service: service.writer(blob, lease=lease))) as writer:
         async with turns:
             await link.run(writer.open)
-        yield CopyIngest(store, blob, writer, turns)
+        file = store.open_ingest(writer.ref, blob.size) if writer.offset < blob.size else None
+        with nullcontext() if file is None else closing(file):
+            yield CopyIngest(store, blob, writer, file, turns)
     if writer.offset < blob.size:  # A pull has taken over, and needs the space before the lease ends.
         with suppress(ContentStoreError):
             await link.call(lambda service: service.abort(writer.ref))
