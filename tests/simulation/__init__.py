@@ -2,7 +2,7 @@
 
 scenario        what happens in a run, as plain values
 draw, shrink    make a scenario from a seed (with rollouts, mishaps and dice); reduce one that fails
-late_pulls, long_pulls   fixed scenarios
+late_pulls, long_pulls, warm_examples   fixed scenarios
 oracle          gives the verdict on a scenario (with timing, copies and faults)
 aged_story, aged_oracle   a cluster that grows old, and the rules for it (with footprint)
 warm_rollouts, warm_oracle   rollouts among nodes that warm images, and the rules for them

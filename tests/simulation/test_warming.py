@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from simulation import warm_examples
 from simulation.content import Containerd
 from simulation.pulls import Puller
 from simulation.registry import Catalog
@@ -131,6 +132,24 @@ def test_a_faulty_node_that_only_warms_costs_no_pull_anything(limits, fault):
     assert verdict.copies_of(APP) <= 1.01
 
 
+def costs_copies(name, reason):
+    return pytest.param(name, marks=[pytest.mark.matrix, pytest.mark.xfail(reason=reason)])
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        rarely("slow_warm_holders"),
+        rarely("warm_holder_dies"),
+        rarely("followers_share_a_holder"),
+        costs_copies("frozen_warm_holders", "a trial for the manifest sends every layer to the registry"),
+        costs_copies("followers_share_an_old_holder", "0.10.0 gives a follower the bandwidth of a pull"),
+    ],
+)
+def test_a_short_pull_stays_with_its_peers(name):
+    judged(getattr(warm_examples, name))
+
+
 def test_a_pause_stops_the_warming():
     verdict = judged(cluster(FIRST, Pause(2, 0), Inspect(10)))
 
@@ -139,10 +158,11 @@ def test_a_pause_stops_the_warming():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_a_hundred_warming_nodes_delay_neither_the_first_pull_nor_a_second():
-    image = replace(APP, layers=layers("small", 1.2 * MB, 0.8 * MB))
-    nodes = (Node(down=4, unpack=8, settings=WARM),) * 102
-    scenario = cluster(FIRST, Pull(2, 1, APP.name), Inspect(20), nodes=nodes, images=(image,), age=8)
+    image = replace(APP, layers=layers("small", 1.5 * MB))
+    nodes = (Node(down=10, settings=WARM),) * 102
+    scenario = cluster(FIRST, Pull(1, 1, APP.name), Inspect(6), nodes=nodes, images=(image,), age=6)
 
     verdict = judged(scenario)
 

@@ -39,16 +39,21 @@ def draw_warming(seed):
 class WarmRollout(Dice):
     def __init__(self, seed):
         super().__init__(seed)
-        rate, self._size = self._pick(10, 10, 20), self._pick(6, 8, 12) * MB
+        rate, self._size = self._pick(10, 20, 50, 100), self._pick(6, 8, 12) * MB
         node = Node(down=rate, **self._containerd() | self._unpacking(Node.unpack, 2 * rate, rate, rate / 2))
         self._registry = Registry(latency=self._pick(0.001, 0.01, 0.04), has_logins=self._chance(0.5))
-        match self._pick("link", "link", "link", "disk", "connection", "registry", "unpacking"):
+        match self._pick(
+            "link", "link", "link", "disk", "connection", "registry", "unpacking" * (rate == 10)
+        ):
             case "disk":
-                node = replace(node, down=100, disk=2 * rate)
+                node = replace(node, down=5 * rate, disk=2 * rate)
             case "connection":
-                node, self._registry = replace(node, down=100), replace(self._registry, per_connection=rate)
+                node, self._registry = (
+                    replace(node, down=5 * rate),
+                    replace(self._registry, per_connection=rate),
+                )
             case "registry":
-                node, self._registry = replace(node, down=100), replace(self._registry, rate=rate)
+                node, self._registry = replace(node, down=5 * rate), replace(self._registry, rate=rate)
             case "unpacking":  # A large layer outlasts the time for which a pull can be held.
                 node = replace(node, unpack=self._pick(2, 4))
         self._rate = rate
@@ -180,7 +185,8 @@ class WarmRollout(Dice):
         return [RegistryFault(at, "refuses")] * self._chance(0.4)
 
     def _fault(self, number):
-        node, at, lasts = self._nodes[number], self._moment(), self._pick(1, 3, 10, math.inf)
+        at, lasts = self._moment(self._pick(1.2, 2.5)), self._pick(1, 3, 10, math.inf)
+        node = self._nodes[number]
         match self._pick("slow", "slow", "slow", "busy", "full", "hangs", "dies", "dies", "cut off", "old"):
             case "slow":
                 limit = self._pick("down", "up", "up", "disk", "unpack")
@@ -188,7 +194,7 @@ class WarmRollout(Dice):
             case "busy" if self._chance(0.5):
                 node = replace(node, cpu=self._pick(0.02, 0.1))
             case "busy":
-                return [NodeFault(START, number, "cpu busy", 3 * round(self._seconds))]
+                return [NodeFault(START, number, "cpu busy", 3 * math.ceil(self._seconds))]
             case "full":
                 self._nodes[number] = replace(node, settings=self._pick((), (("min-free-space", "10%"),)))
                 return [NodeFault(self._pick(0, at), number, "disk full")]

@@ -1,0 +1,30 @@
+"""A second pull among warming nodes on a fast network, where the bound leaves only about 4 s.
+
+`scripts/simulate --warming tests/simulation/warm_examples.py NAME` replays one.
+"""
+
+from dataclasses import replace
+
+from simulation.rollouts import SAMPLES
+from simulation.scenario import MB, Image, Node, NodeFault, Pull, Scenario, layers
+from simulation.warm_rollouts import WARM
+
+APP = Image("registry.test/app:v2", layers("app", 4 * MB, 3 * MB, 3 * MB))
+FAST = Node(down=100)
+WARMING = replace(FAST, settings=WARM)
+
+
+def _second_pull(at, nodes, *faults):
+    """Nodes 0 and 1 measure the registry. Node 0 pulls the image from second 1 to 2, and node 1 at `at`."""
+    samples = (Pull(0, node, one.name) for node, one in enumerate(SAMPLES))
+    events = *samples, Pull(1, 0, APP.name), *faults, Pull(at, 1, APP.name)
+    return Scenario(nodes, (APP, *SAMPLES), events, age=1)
+
+
+slow_warm_holders = _second_pull(7, (FAST, FAST, *[replace(WARMING, up=1)] * 3))
+warm_holder_dies = _second_pull(4, (FAST, FAST, WARMING), NodeFault(4.2, 2, "node dies"))
+frozen_warm_holders = _second_pull(
+    4.1, (FAST, FAST, *[WARMING] * 3), *(NodeFault(4, node, "mirror hangs") for node in (2, 3, 4))
+)
+followers_share_a_holder = _second_pull(2.2, (replace(FAST, up=30), FAST, *[replace(WARMING, up=2)] * 4))
+followers_share_an_old_holder = _second_pull(2.2, (replace(FAST, up=30, is_old=True), FAST, *[WARMING] * 4))
