@@ -27,7 +27,7 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.manifests import VerifiedManifest
-from spegel_gossip.endpoint.responses import DeferredToRegistryError, ResponseOutcome
+from spegel_gossip.endpoint.responses import DeferredToRegistryError
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.ledger.attempts import RETRY_AFTER
@@ -105,12 +105,14 @@ class Renewals:
             self._begin(name, digest, is_renewal=False)
             raise
         # A client that asks for a stored manifest writes to another store, where no result would be seen.
-        if manifest.outcome is not ResponseOutcome.LOCAL and await self._renews(name, digest):
+        if not manifest.is_stored and await self._renews(name, digest):
             raise DeferredToRegistryError("the registry must see a download, or it may delete the image")
         return manifest
 
     async def on_content(self, event: ContentEvent) -> None:
-        declined = self._declined.pop(event.digest, None) if isinstance(event, BlobAdded) else None
+        if not isinstance(event, BlobAdded) or event.is_hidden:
+            return
+        declined = self._declined.pop(event.digest, None)
         if declined is not None and declined.age < FAILURE_BACKOFF:
             self._schedule.stored(declined.name, is_renewal=declined.is_renewal)
             metrics.RENEWALS.labels("stored").inc(declined.is_renewal)

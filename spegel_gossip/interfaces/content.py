@@ -6,7 +6,7 @@ that a containerd outage is never mistaken for a miss.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
@@ -79,6 +79,9 @@ class BlobAdded:
 
     digest: Digest
     size: int
+
+    is_hidden: bool = False
+    """Whether it is one of `ContentStore.hidden`. Another event follows once the runtime stores it too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,6 +257,9 @@ class ContentStore(Protocol):
 
     def blobs(self) -> Mapping[Digest, int]:
         """Return the size of each stored blob. The mapping is a live view, which can change at any await."""
+
+    def hidden(self) -> Set[Digest]:
+        """Return a live view of the manifests among `blobs` that the runtime lacks, and would download."""
 
     def tags(self) -> Mapping[TagName, TagChanged]:
         """Return a live view of the tags whose images are complete on this node."""

@@ -271,6 +271,8 @@ class Ledger:
         match event:
             case PartialChanged(digest, status) if download := self.downloads.get(digest):
                 self.downloads.written(download, status.offset, status.total, now, is_stored=False)
+            case BlobAdded(is_hidden=True):
+                pass
             case BlobAdded(digest, size) if download := self.downloads.get(digest):
                 self.downloads.written(download, size, size, now, is_stored=True)
                 self._report_settled()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 
 import trio
@@ -39,6 +39,15 @@ EMIT_BURST = 64
 
 
 @dataclass(frozen=True, slots=True)
+class HiddenManifest:
+    """A manifest that is stored as the first `size` bytes of another blob, its `wrapper`."""
+
+    digest: Digest
+    size: int
+    wrapper: Digest
+
+
+@dataclass(frozen=True, slots=True)
 class ImageRecord:
     """An image name and the manifest or index that it points to."""
 
@@ -54,6 +63,8 @@ class ImageRecord:
 
     For such a copy, `target` and `updated_at` describe the original image.
     """
+
+    hidden: tuple[HiddenManifest, ...] = field(default=(), kw_only=True)
 
     reference: Reference | None = field(init=False)
 
@@ -115,6 +126,8 @@ class Inventory:
 
     def __init__(self, availability: Availability) -> None:
         self.blobs: dict[Digest, int] = {}
+        self.hidden: set[Digest] = set()
+        """The `blobs` that the backend stores only under another digest. A blob joins without an event."""
         self.tags: dict[TagName, TagChanged] = {}
         self.partials: dict[Digest, PartialStatus] = {}
         self.images: dict[Reference, ImageChanged] = {}
@@ -122,21 +135,28 @@ class Inventory:
         self._events: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
         self._wakeup = trio.Event()
 
-    def add_blob(self, digest: Digest, size: int) -> bool:
-        """Add a blob, and return whether the inventory changed."""
-        if self.blobs.get(digest) == size:
+    def is_stored(self, digest: Digest) -> bool:
+        """Return whether the backend has a blob under its own digest."""
+        return digest in self.blobs and digest not in self.hidden
+
+    def add_blob(self, digest: Digest, size: int, *, is_hidden: bool = False) -> bool:
+        """Add a blob, and return whether `blobs` changed."""
+        is_new = self.blobs.get(digest) != size
+        if not is_new and is_hidden == (digest in self.hidden):
             return False
+        (self.hidden.add if is_hidden else self.hidden.discard)(digest)
         metrics.BLOB_BYTES.inc(size - self.blobs.get(digest, 0))
         self.blobs[digest] = size
         metrics.BLOBS.set(len(self.blobs))
-        self._emit(BlobAdded(digest, size))
-        return True
+        self._emit(BlobAdded(digest, size, is_hidden))
+        return is_new
 
     def remove_blob(self, digest: Digest) -> bool:
         """Remove a blob, and return whether the inventory changed."""
         size = self.blobs.pop(digest, None)
         if size is None:
             return False
+        self.hidden.discard(digest)
         metrics.BLOB_BYTES.dec(size)
         metrics.BLOBS.set(len(self.blobs))
         self._emit(BlobRemoved(digest))
@@ -212,6 +232,9 @@ class InventoriedStore(ABC):
 
     def blobs(self) -> Mapping[Digest, int]:
         return self._inventory.blobs
+
+    def hidden(self) -> Set[Digest]:
+        return self._inventory.hidden
 
     def tags(self) -> Mapping[TagName, TagChanged]:
         return self._inventory.tags

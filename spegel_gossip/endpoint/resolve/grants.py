@@ -128,7 +128,7 @@ class Grants:
                 await self._has_unhashed.park()
 
     def requested(self, image: Reference, login: LoginIdentity) -> None:
-        """Record a download. It earns a grant once the manifest is in this node's store.
+        """Record a download. It earns a grant once containerd itself has stored the manifest.
 
         Programs such as nerdctl and BuildKit withhold their login from a mirror, so their pulls seem to use
         containerd's own. They normally store their images in another namespace of containerd.
@@ -145,7 +145,7 @@ class Grants:
             self._has_unhashed.unpark()
 
     def on_content(self, event: ContentEvent) -> None:
-        if not isinstance(event, BlobAdded):
+        if not isinstance(event, BlobAdded) or event.is_hidden:
             return
         for image, login in [one for one in self._downloads if one[0].digest == event.digest]:
             requested_at_ms = self._downloads.pop((image, login))

@@ -80,7 +80,7 @@ class LocalImages:
 
     async def on_content(self, event: ContentEvent) -> None:
         match event:
-            case BlobAdded(digest):
+            case BlobAdded(digest, is_hidden=False):
                 # Other nodes may be pulling the same image, so this does not wait for the layers.
                 if (
                     requested := self._attempts.manifest_stored(

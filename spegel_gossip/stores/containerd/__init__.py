@@ -15,6 +15,7 @@ spare_label   the label that marks those copies
 unpack        unpacks warm images into the snapshotter
 snapshots     the calls to the snapshotter
 placeholder   the image that CRI lists in place of a warm image
+hidden        keeps a warm image's manifests out of containerd's sight
 space         the free-space floor and size budgets
 verifier      detects and aborts corrupt downloads
 puller        pulls images through CRI

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 import trio
@@ -21,6 +22,7 @@ from spegel_gossip.interfaces.content import Availability, BlobAdded, ContentSto
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
+from spegel_gossip.stores.containerd.hidden import HiddenManifests
 from spegel_gossip.stores.containerd.listing import ContentReader, Listing, list_content
 from spegel_gossip.stores.containerd.service import (
     ContainerdLink,
@@ -98,6 +100,7 @@ class ContainerdFollower:
         self.queue = WorkQueue()
         self._manifests = ManifestCache()
         self._images = Images(inventory, self._manifests)
+        self.hidden = HiddenManifests(inventory)
         self.verifier = IngestVerifier(self.link, on_wrong_blob)
         self.ingests = Ingests(
             f"{config.namespace}/", inventory, on_commit=self._on_blob_file, observer=self.verifier
@@ -120,12 +123,16 @@ class ContainerdFollower:
         """Remove blobs from the inventory, along with the tags that depend on them."""
         if self._meanwhile is not None:
             self._meanwhile.removed.update(digests)
-        self._recheck_images([digest for digest in digests if self._inventory.remove_blob(digest)])
+        self._recheck_images([digest for digest in digests if self.hidden.remove_blob(digest)])
 
     def _recheck_images(self, changed_blobs: Iterable[Digest]) -> None:
-        for name in self._images.affected_by(changed_blobs):
+        for name in self._propagate(changed_blobs):
             if not self._images.check(name):
                 self.queue.add_image(name)
+
+    def _propagate(self, changed_blobs: Iterable[Digest]) -> list[str]:
+        """Update the hidden manifests after any change, and return the images that need another check."""
+        return self._images.affected_by([*changed_blobs, *self.hidden.sync()])
 
     async def run(self) -> None:
         """Watch containerd and its content directory until cancelled, reconnecting as needed."""
@@ -141,7 +148,7 @@ class ContainerdFollower:
         return self._inventory.availability.is_connected
 
     def _on_blob_file(self, digest: Digest) -> None:
-        if digest not in self._inventory.blobs:
+        if not self._inventory.is_stored(digest):
             self.queue.add_blob(digest, attempt=self._first_attempt)
 
     async def _follow(self) -> None:
@@ -241,7 +248,7 @@ class ContainerdFollower:
                 await self._reconcile()
             due = self.queue.take()
             blobs = {key: attempt for key, attempt in due.items() if isinstance(key, Digest)}
-            if unknown := [digest for digest in blobs if digest not in self._inventory.blobs]:
+            if unknown := [digest for digest in blobs if not self._inventory.is_stored(digest)]:
                 await self.refresh_blobs(unknown)
             self._retry_unlisted(blobs)
             for name in due:
@@ -259,20 +266,23 @@ class ContainerdFollower:
         started_at = trio.current_time()
         try:
             known = dict(self._inventory.blobs)
+            for digest in self._inventory.hidden:
+                del known[digest]
             result = await self.link.call(lambda service: list_content(service, self._config.root, known))
             self.disk.follow(result.root)
             added = await self._add(blob for blob in result.added.items() if blob[0] not in meanwhile.removed)
             for number, digest in enumerate(result.removed, start=1):
-                self._inventory.remove_blob(digest)
+                self.hidden.remove_blob(digest)
                 if number % BLOB_BURST == 0:
                     await trio.lowlevel.checkpoint()
         finally:
             self._meanwhile = None
         self._retry_unlisted(attempts)
         records = {record.name: record for record in result.images} | meanwhile.images
+        self.hidden.replace_all(filter(None, records.values()))
         names = [
             *self._images.replace_all(filter(None, records.values())),
-            *self._images.affected_by([*added, *result.removed]),
+            *self._propagate([*added, *result.removed]),
             *self._images.unloaded(),
         ]
         await self._images.check_all(names, self._load)
@@ -300,18 +310,22 @@ class ContainerdFollower:
 
         def load(content: ContentReader) -> ImageRecord | None:
             def is_stored(digest: Digest) -> bool:
-                if digest not in self._inventory.blobs and (size := content.size(digest)) is not None:
+                if not self._inventory.is_stored(digest) and (size := content.size(digest)) is not None:
                     found[digest] = size
                 return digest in self._inventory.blobs or digest in found
 
             record = content.service.image(name)
             if record is not None:
-                self._manifests.load([record.target.digest], is_stored=is_stored, read=content.manifest)
+                for hidden in record.hidden:
+                    is_stored(hidden.wrapper)
+                read = partial(self.hidden.read, content.manifest)
+                self._manifests.load([record.target.digest], is_stored=is_stored, read=read)
             return record
 
         record = await self._read_content(load)
         if meanwhile is not None:
             meanwhile.images[name] = record
+        self.hidden.put(name, record)
         if record is None:
             self._images.remove(name)
         else:
@@ -329,7 +343,7 @@ class ContainerdFollower:
             key: size for key, size in found.items() if root is None or root.blob_size(key) is not None
         }
         added = await self._add(present.items())
-        await self._images.check_all([*names, *self._images.affected_by(added)], self._load)
+        await self._images.check_all([*names, *self._propagate(added)], self._load)
 
     async def _add(self, blobs: Iterable[tuple[Digest, int]]) -> list[Digest]:
         """Add blobs to the inventory, and return the new ones."""
@@ -350,13 +364,15 @@ class ContainerdFollower:
     def _retry_unlisted(self, attempts: Mapping[Digest, int]) -> None:
         """Schedule another lookup of the blobs that are on disk but not yet in containerd's database."""
         for digest, attempt in attempts.items():
-            if digest in self._inventory.blobs or not self.queue.add_blob(digest, attempt=attempt + 1):
+            if self._inventory.is_stored(digest) or not self.queue.add_blob(digest, attempt=attempt + 1):
                 self.ingests.finish_commit(digest)
 
     async def _load(self, records: list[ImageRecord]) -> None:
         roots, is_stored = [record.target.digest for record in records], self._inventory.blobs.__contains__
         await self._read_content(
-            lambda content: self._manifests.load(roots, is_stored=is_stored, read=content.manifest)
+            lambda content: self._manifests.load(
+                roots, is_stored=is_stored, read=partial(self.hidden.read, content.manifest)
+            )
         )
 
     async def _read_content(self, call: Callable[[ContentReader], T]) -> T:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from typing import Final
 
 from spegel_gossip.errors import SpegelGossipError
@@ -14,7 +15,7 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.inventory import ImageRecord
+from spegel_gossip.stores.inventory import HiddenManifest, ImageRecord
 
 SPARE_PREFIX: Final = "spare.invalid/"
 SPARE_LABEL: Final = "spegel-gossip/spare-of"
@@ -30,8 +31,12 @@ def spare_name(image: Image, kind: str, separator: str = "/") -> str:
     return f"{SPARE_PREFIX}{repository}{separator}{kind}{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
 
 
-def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:
-    return json.dumps([str(name), str(root.digest), root.size, root.media_type, updated_at])
+def encode_spare(
+    name: Reference, root: Descriptor, updated_at: float, hidden: Sequence[HiddenManifest] = ()
+) -> str:
+    fields = [str(name), str(root.digest), root.size, root.media_type, updated_at]
+    entries = [[str(one.digest), one.size, str(one.wrapper)] for one in hidden]
+    return json.dumps([*fields, entries] if entries else fields)
 
 
 def decode_spare(record_name: str, label: str) -> ImageRecord | None:
@@ -40,8 +45,12 @@ def decode_spare(record_name: str, label: str) -> ImageRecord | None:
     if not record_name.startswith(SPARE_PREFIX):
         return None
     try:
-        name, digest, size, media_type, updated_at, *_ = json.loads(label)
+        name, digest, size, media_type, updated_at, *appended = json.loads(label)
         root = Descriptor(Digest.parse(str(digest)), int(size), str(media_type))
-        return ImageRecord(record_name, root, float(updated_at), spare_of=str(name))
+        hidden = tuple(
+            HiddenManifest(Digest.parse(str(manifest)), int(length), Digest.parse(str(wrapper)))
+            for manifest, length, wrapper, *_ in (appended[0] if appended else ())
+        )
+        return ImageRecord(record_name, root, float(updated_at), spare_of=str(name), hidden=hidden)
     except (ValueError, TypeError, OverflowError, RecursionError, SpegelGossipError):
         return None

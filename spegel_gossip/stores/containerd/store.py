@@ -25,6 +25,7 @@ from spegel_gossip.oci.reference import DOCKER_HUB, TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.follower import ContainerdFollower
+from spegel_gossip.stores.containerd.hidden import UnwrappingReader
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdLink
 from spegel_gossip.stores.containerd.space import DiskSpace, measure
@@ -68,6 +69,13 @@ class ContainerdStore(InventoriedStore):
 
     async def open(self, digest: Digest) -> BlobReader:
         size = await self.size(digest)
+        # The wrapper comes first, because containerd may have collected the manifest itself unnoticed.
+        if (wrapper := self._follower.hidden.wrapper_of(digest)) is not None:
+            with suppress(ContentNotFoundError):
+                return UnwrappingReader(self._open_stored(wrapper, await self.size(wrapper)), size)
+        return self._open_stored(digest, size)
+
+    def _open_stored(self, digest: Digest, size: int) -> BlobReader:
         root = self._follower.disk.root
         if root is not None:
             try:
@@ -109,6 +117,15 @@ class ContainerdStore(InventoriedStore):
         if name not in self._inventory.tags:
             raise ContentNotFoundError(name)
         return self._inventory.tags[name]
+
+    async def refresh_image(self, name: str) -> None:
+        """List an image record and its hidden manifests, without waiting for containerd's event."""
+        await self._follower.refresh_image(name)
+
+    async def stored_at(self, digest: Digest) -> float | None:
+        """Return the Unix time at which a blob arrived, or None if the store lacks it."""
+        stored = self._follower.hidden.wrapper_of(digest) or digest
+        return await self.link.call(lambda service: service.blob_created_at(stored))
 
     async def pull_sources(self, digest: Digest) -> set[str]:
         """Return each `host/repository` from which containerd pulled a blob. Empty for an imported blob."""

@@ -104,6 +104,9 @@ class MemoryStore:
     def blobs(self) -> Mapping[Digest, int]:
         return self._blobs
 
+    def hidden(self) -> frozenset[Digest]:
+        return frozenset()
+
     def tags(self) -> Mapping[TagName, TagChanged]:
         return self._tags
 

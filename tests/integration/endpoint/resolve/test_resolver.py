@@ -888,6 +888,18 @@ async def test_containerds_own_login_earns_a_grant_for_itself_alone(guarded):
     assert [await Pod(guarded, one).is_served() for one in (None, "wrong", "right")] == [True, False, True]
 
 
+async def test_a_warm_copy_that_arrives_after_a_request_earns_it_neither_a_grant_nor_a_scope(guarded):
+    await Pod(guarded, "unchecked").download(OLD)
+
+    await guarded.resolver.on_content(BlobAdded(IMAGE.digest, OLD.root.size, is_hidden=True))
+    await wait_all_tasks_blocked()
+
+    assert not await guarded.resolver.scope.allows(NAME, IMAGE.digest)
+    assert not await guarded.resolver.grants.has_grant(IMAGE, own_login("unchecked"))
+    await guarded.add(OLD, SOURCE)
+    assert await guarded.resolver.grants.has_grant(IMAGE, own_login("unchecked"))
+
+
 async def test_a_secret_that_came_with_the_nodes_header_has_its_grant_only_beside_that_header(guarded):
     guarded.login = LoginIdentity("header", is_own=True, host_key="header")
     await Pod(guarded, "unchecked").download(OLD)
