@@ -126,6 +126,24 @@ def test_a_warm_image_pulls_with_the_first_pullers_secret(lab, tokens):
     assert [pull(b, name, login).image_id for login in (None, LOGIN)] == [None, image_id(image)]
 
 
+@pytest.mark.parametrize("make", [images.index, pytest.param(images.image, marks=pytest.mark.matrix)])
+def test_a_second_secret_earns_its_grant_on_a_warm_node(lab, tokens, make):
+    a, b, c = lab.nodes
+    lab.start_nodes(POLICY, "--warm-updates", ROOMY)
+    hold(lab, b, 9870)
+    wait_idle(b)
+    name, image = hold(lab, a, 9871, tag="v2", make=make)
+    wait_warm(b, image)
+    tokens.login = second = ("lab", "second-password")
+
+    assert [pull(b, name, login).image_id for login in (WRONG, second)] == [None, image_id(image)]
+    lab.registry.stop()
+
+    for reference in (name.replace(":v2", f"@{image.manifests[0].digest}"), name):
+        outcomes = [pull(c, reference, login).image_id for login in (None, WRONG, second)]
+        assert outcomes == [None, None, image_id(image)]
+
+
 @pytest.mark.matrix
 def test_a_replaced_secret_gets_only_the_images_that_it_has_had_also_in_a_declared_outage(lab, tokens):
     a, b, _ = lab.nodes

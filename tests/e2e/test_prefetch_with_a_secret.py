@@ -240,8 +240,10 @@ def test_nodes_that_discard_layers_still_share_them_after_the_pods_pull(private_
 
     assert prefetch(first, reference).returncode == 0
 
-    assert kubelet.pull(node, reference, LOGIN).error == ""
-    wait_until(lambda: not copies(node, "team/discarded"), what="the copy to give way to the image")
+    first.containerd.collect_garbage()
+    assert first.containerd.wrong_digests(image.digests) == [image.root.digest]  # It is hidden.
     for one in (first, node):
+        assert kubelet.pull(one, reference, LOGIN).error == ""
+        wait_until(lambda one=one: not copies(one, "team/discarded"), what="the copy to give way")
         one.containerd.collect_garbage()
         assert one.containerd.wrong_digests(image.digests) == []

@@ -10,7 +10,7 @@ protect the blobs and snapshots from garbage collection, so deleting the record 
 
 The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
 status of every pod that uses the image. The kubelet sees a copy as an unused image and may remove it. For an
-unpacked copy it sees a `placeholder`.
+unpacked copy it sees a `placeholder`, and the image's own manifests are `hidden`.
 """
 
 from __future__ import annotations
@@ -39,12 +39,14 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.hidden import hide
 from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT, CopyIngest, open_ingest
 from spegel_gossip.stores.containerd.placeholder import placeholder
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
 from spegel_gossip.stores.containerd.space import FAST_CHECK_INTERVAL
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, encode_spare
+from spegel_gossip.stores.inventory import HiddenManifest
 from spegel_gossip.util.concurrency import map_concurrently
 
 if TYPE_CHECKING:
@@ -278,12 +280,13 @@ class ImageCopier:
         manifests: Mapping[Descriptor, bytes],
         snapshot_labels: Mapping[str, str],
     ) -> None:
+        hidden, documents = hide(manifests) if kind.is_unpacked else ([], dict(manifests))
         stand_in = placeholder(image, self.platform) if kind.is_unpacked else {}
-        for blob, content in reversed({**stand_in, **manifests}.items()):
+        for blob, content in reversed({**stand_in, **documents}.items()):
             async with open_ingest(self._store, blob, kind.lease, self._writes) as ingest:
                 await ingest.write(content[ingest.offset :])
                 await ingest.commit()
-        await self.create_record(image, kind, tuple(stand_in), snapshot_labels)
+        await self.create_record(image, kind, tuple(stand_in), snapshot_labels, hidden)
 
     async def create_record(
         self,
@@ -291,11 +294,16 @@ class ImageCopier:
         kind: CopyKind,
         stand_in: Sequence[Descriptor] = (),
         snapshot_labels: Mapping[str, str] | None = None,
+        hidden: Sequence[HiddenManifest] = (),
     ) -> None:
         """Name a copy whose blobs are protected. `stand_in` is the manifest and config that CRI lists."""
-        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate((*image.blobs, *stand_in))}
-        labels |= {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
+        wrappers = {one.digest: one.wrapper for one in hidden}
+        stored = (wrappers.get(blob.digest, blob.digest) for blob in (*image.blobs, *stand_in))
+        labels = {f"{GC_REFERENCE}{n}": str(digest) for n, digest in enumerate(stored)}
+        labels |= {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at, hidden)}
         labels |= {**_CRI_MANAGED, **(snapshot_labels or {})}
         # A packed copy's target is the platform's manifest: CRI would not list another architecture's index.
-        target = stand_in[0] if stand_in else image.manifest
-        await self._link.call(lambda service: service.create_image(kind.record_name(image), target, labels))
+        name, target = kind.record_name(image), stand_in[0] if stand_in else image.manifest
+        await self._link.call(lambda service: service.create_image(name, target, labels))
+        if hidden:  # The caller may look for the manifests at once, or let containerd collect its own.
+            await self._store.refresh_image(name)

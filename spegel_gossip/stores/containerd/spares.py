@@ -163,7 +163,7 @@ class ContainerdSpares:
             return None
         digest = image.manifest.digest
         if (stored_at := self._stored_at.get(digest)) is None:
-            stored_at = await self._store.link.call(lambda service: service.blob_created_at(digest))
+            stored_at = await self._store.stored_at(digest)
             stored_at = self._stored_at[digest] = stored_at or image.updated_at
         return ImageDates(built_at=unix_time(config.created), stored_at=stored_at)
 
