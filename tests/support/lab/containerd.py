@@ -128,6 +128,9 @@ class Containerd:
         self.more_config = ""
         """TOML to append to the configuration at the next start."""
 
+        self.environment: dict[str, str] = {}
+        """Variables to set at the next start."""
+
         self.has_cri = False
         """Whether the next start enables the CRI plugin."""
 
@@ -166,7 +169,7 @@ class Containerd:
             '[debug]\n  level = "warn"\n' + self._cri_config() + self.more_config
         )
         argv = self.namespace.argv(str(self.build.daemon), "--config", str(self.config))
-        self._process = Process(argv, log=self.log)
+        self._process = Process(argv, log=self.log, environment=self.environment)
 
     def _cri_config(self) -> str:
         if not self.has_cri or self.config_path is None:
