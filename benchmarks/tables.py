@@ -7,7 +7,7 @@ yields its header and then its rows. The names in `PARAGRAPHS` give a paragraph 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from textwrap import fill
@@ -20,6 +20,14 @@ PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "benchmark
 PAGE_WIDTH = 120
 CONTESTANTS = chart.CONTESTANTS
 COLUMNS = tuple(CONTESTANTS.values())
+UPDATES = {
+    "one_by_one": "one by one, as a DaemonSet",
+    "two_waves": "two waves of two nodes",
+    "three_images": "one by one, with three images for each pod",
+    "large_one_by_one": "one by one, with one large layer",
+    "large_two_waves": "two waves, with one large layer",
+}
+WAIT = "wait, pulls"
 
 Rows = Iterator[Sequence[str]]
 
@@ -39,7 +47,7 @@ def spread(values: Sequence[float], digits: int = 2) -> str:
 
 def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: int = 2) -> list[str]:
     """Return one cell for each contestant. Only mirrors have a figure for a mirror's cost."""
-    has_baseline = not re.search(r"per GB|mirrors|MiB|head start", name)
+    has_baseline = not re.search(r"per GB|mirrors|MiB", name)
     return [
         spread(saved.values(benchmark, prefix + one, name), digits)
         if has_baseline or one != "no_mirror"
@@ -76,11 +84,10 @@ def headline(saved: Results) -> Rows:
         ),
     ):
         yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
-    head_start = saved.median("updates", "ours", "paced, head start, seconds")
     yield (
-        "**A rolling update** of three nodes, with the fast registry and `warmUpdates`. The last node pulls "
-        f"60 MB, after a head start of {head_start:.0f} s.",
-        *(cell("updates", one, "paced, ", "third node, ") for one in CONTESTANTS),
+        "**A rolling update** with a fast registry and `warmUpdates`. Four slow nodes pull 12 MB one by one, "
+        "and their waits are added up.",
+        *(cell("updates", f"one_by_one-{one}", "", "wait, ") for one in CONTESTANTS),
     )
 
 
@@ -141,30 +148,53 @@ def savings(saved: Results) -> Rows:
         yield title, spread(saved.values(benchmark, part, f"{name}, relative to before"))
 
 
+def _update_columns(saved: Results) -> dict[str, str]:
+    (previous,) = saved.values("updates", "one_by_one-previous", "earlier release")
+    return {
+        "no_mirror": CONTESTANTS["no_mirror"],
+        "spegel": CONTESTANTS["spegel"],
+        "unwarmed": CONTESTANTS["ours"],
+        "previous": f"{previous} with `warmUpdates`",
+        "ours": "this release with `warmUpdates`",
+    }
+
+
 @table
 def warm(saved: Results) -> Rows:
-    yield "seconds", *COLUMNS
-    for name, title in {
-        "paced, first node": "the first node's pull",
-        "paced, head start": "the head start",
-        "paced, third node": "a later node's pull, after the head start",
-        "hurried, second node": "the second node's pull, if it begins 1 s after the first",
-    }.items():
-        yield title, *comparison(saved, "updates", "", f"{name}, seconds", 1)
+    columns = _update_columns(saved)
+
+    def cells(cases: Iterable[str], name: str) -> Iterator[str]:
+        for one in columns:
+            yield spread(
+                [value for case in cases for value in saved.values("updates", f"{case}-{one}", name)]
+            )
+
+    yield "roll-out", *columns.values()
+    for case in ("one_by_one", "two_waves", "three_images"):
+        yield UPDATES[case], *(f"{saved.median('updates', f'{case}-{one}', WAIT):.2f}" for one in columns)
+    yield "the first wave alone", *cells(UPDATES, "first wave, pulls")
+    yield "copies", *cells(UPDATES, "copies")
 
 
 @table
 def updates(saved: Results) -> Rows:
-    yield "case", "", *COLUMNS
-    for case, title in {"paced": "after a head start", "hurried": "1 s between nodes"}.items():
-        names = [
-            "first node, seconds",
-            *["head start, seconds"] * (case == "paced"),
-            *("second node, seconds", "third node, seconds"),
-            *("CPU seconds of mirrors", "CPU seconds of containerds", "copies"),
-        ]
-        for name in names:
-            yield title * (name == names[0]), name, *comparison(saved, "updates", "", f"{case}, {name}")
+    columns = _update_columns(saved)
+    yield "roll-out", "", *columns.values()
+    for case, title in UPDATES.items():
+        for name in (
+            WAIT,
+            "first wave, pulls",
+            "copies",
+            "most unpacked by a node",
+            "CPU seconds per mirror",
+        ):
+            cells = (
+                ""
+                if one == "no_mirror" and "mirror" in name
+                else spread(saved.values("updates", f"{case}-{one}", name))
+                for one in columns
+            )
+            yield title * (name == WAIT), name, *cells
 
 
 @table
