@@ -2,6 +2,9 @@
 
 `GET /pieces/<digest>?size=N` is signed like any request. After its empty 200 response, the connection carries
 the frames of `swarm/pieces.py` in both directions, until both ends have sent END.
+
+A source on 0.10.0 makes a follower give way to pulls only when its link opens. So such a link ends after one
+run, and the reader opens another.
 """
 
 from __future__ import annotations
@@ -66,15 +69,15 @@ class PeerLink:
         """The chunks received so far of the piece in transit."""
 
         self._digest, self._peers = digest, peers
-        self._headers = {BACKGROUND_HEADER: "1"} if is_follower else {}
+        self._is_follower = is_follower
         self._sock: trio.socket.SocketType | None = None
         self._scope = trio.CancelScope()
         self._heard_at = trio.current_time()
         self._low_watermark = 1
-        self._is_closing = False
+        self._is_closing = self._is_single_use = False
 
     async def run(self, receiver: PieceReceiver) -> None:
-        """Connect, and pass on what the source sends until `close` is called.
+        """Connect, and pass on what the source sends until the link is closed.
 
         Raises:
             HolderFailedError: the source refused the link, broke it, or fell silent.
@@ -84,6 +87,7 @@ class PeerLink:
             with self._scope:
                 response = await self._open()
                 self._sock = response.socket
+                self._is_single_use = self._is_follower and BACKGROUND_HEADER.lower() not in response.headers
                 self._heard()
                 if self._is_closing:
                     self.close()
@@ -133,8 +137,9 @@ class PeerLink:
 
     async def _open(self) -> PeerResponse:
         path = f"{PIECES_PATH}{self._digest}?size={self.window.layout.size}"
+        headers = {BACKGROUND_HEADER: "1"} if self._is_follower else {}
         return await send_request(
-            self._peers.client, self.peer, "GET", path, headers=self._headers, time_limit=math.inf
+            self._peers.client, self.peer, "GET", path, headers=headers, time_limit=math.inf
         )
 
     def _heard(self) -> None:
@@ -164,6 +169,8 @@ class PeerLink:
                 if offer.sent.length:
                     await self._read_run(offer, receiver)
                 self.window.receive(self.state, offer, trio.current_time())
+                if self._is_single_use and offer.sent.length and not self._is_closing:
+                    self.close()
                 if not self._is_closing:
                     receiver.send_wants()
                 if self.state.taking.length:

@@ -54,13 +54,14 @@ class Peers:
 
         self._downloads = downloads or Downloads()
         self._contention = contention or Contention()
+        self._judges_holders = True
         self._zone = zone
         self._zones: set[str] = set()
 
     def for_copies(self, downloads: Downloads) -> Peers:
-        """Return a view that counts its bytes in `downloads`, because no pull has requested them."""
+        """Return a view for the follower. It counts bytes in `downloads`, and its timeouts affect no pull."""
         view = copy.copy(self)
-        view._downloads = downloads
+        view._downloads, view._judges_holders = downloads, False
         return view
 
     def stretched(self, timeout: float) -> float:
@@ -106,7 +107,7 @@ class Peers:
         write("stopped downloading a blob from a peer", digest=str(digest), holder=name, reason=str(failure))
         if reason not in _ROUTINE:
             self._downloads.failed(digest, name, str(failure))
-        if reason.is_timeout:
+        if reason.is_timeout and self._judges_holders:
             self.router.report_holder(name, is_reachable=False)
         elif reason is StopReason.MISS:
             metrics.MISSES.inc()

@@ -157,6 +157,10 @@ class Reader:
                 del self._links[link.peer.name]
                 self.failed(link.peer, exc)
                 self.send_wants()
+        else:
+            if self._links.get(link.peer.name) is link and not self._is_closed:
+                del self._links[link.peer.name]
+                self.follow()
 
     def on_bytes(self, count: int) -> None:
         self._engine.received(self._fetch, count, is_streamed=False)

@@ -28,7 +28,10 @@ BUSY_HEADER = "Spegel-Gossip-Busy"
 """Marks a 503 response from a peer that has reached its limit of concurrent uploads."""
 
 BACKGROUND_HEADER = "Spegel-Gossip-Background"
-"""Marks a request as low priority: no pull is waiting for the blob. A follower sends it for its links."""
+"""Marks a request as low priority: no pull is waiting for the blob.
+
+A follower sends it for its links. The source repeats it, to show that the link will give way to pulls.
+"""
 
 BLOBS_PATH = "/blobs/"
 

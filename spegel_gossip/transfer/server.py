@@ -193,7 +193,8 @@ class TransferServer:
             size, stored = source.status.total, source.status.offset
         if request.method != "GET" or request.query.get("size") != str(size):
             raise _RefusedError(409, "refused")
-        sock = await exchange.start(200, NO_HEADERS, content_length=0)
+        headers = {BACKGROUND_HEADER: "1"} if _is_background(request) else NO_HEADERS
+        sock = await exchange.start(200, headers, content_length=0)
         writer = self._pump.writer(sock, self._throttle)
         supply = engine.supply(digest, size=size, stored=stored)
         upload = engine.upload_to(request.sender, is_follower=_is_background(request))
