@@ -47,6 +47,14 @@ def with_note(artifact: Artifact, note: str) -> Artifact:
     return _image(changed, layers)
 
 
+def with_layers(artifact: Artifact, layers: Sequence[tuple[Blob, str]]) -> Artifact:
+    """Return an image with further layers on top, each of which is given with its diff ID."""
+    config, *lower = artifact.blobs
+    changed = json.loads(config.head)
+    changed["rootfs"]["diff_ids"] += [diff_id for _, diff_id in layers]
+    return _image(changed, [*lower, *(blob for blob, _ in layers)])
+
+
 def _image(config: Mapping[str, Any], layers: Sequence[Blob]) -> Artifact:
     config_blob = Blob.of(CONFIG, json.dumps(config).encode())
     manifest = {

@@ -34,6 +34,16 @@ _ENVIRONMENT = {"KUBERNETES_SERVICE_HOST": API_SERVER_ADDRESS, "KUBERNETES_SERVI
 _AS_IN_A_CONTAINER = ("setpriv", "--bounding-set=-dac_override,-dac_read_search", "--")
 
 
+def metrics_in(namespace: Namespace) -> dict[str, float]:
+    """Return the metrics of a namespace's mirror by sample name, each summed over its labels."""
+    _, body = namespace.get("127.0.0.1", STATUS_PORT, "/metrics")
+    sums: dict[str, float] = {}
+    for family in text_string_to_metric_families(body.decode()):
+        for sample in family.samples:
+            sums[sample.name] = sums.get(sample.name, 0.0) + sample.value
+    return sums
+
+
 class Node:
     """A lab node. `start`, `stop`, `kill` and `cli` act on the mirror, not on containerd."""
 
@@ -251,13 +261,7 @@ class Node:
         )
 
     def metrics(self) -> dict[str, float]:
-        """Each metric's samples summed over their labels, by sample name."""
-        _, body = self.namespace.get("127.0.0.1", STATUS_PORT, "/metrics")
-        sums: dict[str, float] = {}
-        for family in text_string_to_metric_families(body.decode()):
-            for sample in family.samples:
-                sums[sample.name] = sums.get(sample.name, 0.0) + sample.value
-        return sums
+        return metrics_in(self.namespace)
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that the mirror has used since it started."""
