@@ -143,7 +143,7 @@ def costs_copies(name, reason):
         rarely("warm_holder_dies"),
         rarely("followers_share_a_holder"),
         costs_copies("frozen_warm_holders", "a trial for the manifest sends every layer to the registry"),
-        costs_copies("followers_share_an_old_holder", "0.10.0 gives a follower the bandwidth of a pull"),
+        costs_copies("followers_share_an_old_holder", "followers delay the pull enough for a timed probe"),
     ],
 )
 def test_a_short_pull_stays_with_its_peers(name):

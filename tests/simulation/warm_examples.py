@@ -1,4 +1,4 @@
-"""A second pull among warming nodes on a fast network, where the bound leaves only about 4 s.
+"""A short second pull among warming nodes, for which the bound leaves only about 4 s.
 
 `scripts/simulate --warming tests/simulation/warm_examples.py NAME` replays one.
 """
@@ -28,3 +28,11 @@ frozen_warm_holders = _second_pull(
 )
 followers_share_a_holder = _second_pull(2.2, (replace(FAST, up=30), FAST, *[replace(WARMING, up=2)] * 4))
 followers_share_an_old_holder = _second_pull(2.2, (replace(FAST, up=30, is_old=True), FAST, *[WARMING] * 4))
+
+followers_take_the_first_pieces = Scenario(
+    (replace(WARMING, down=10),) * 8,
+    (replace(APP, layers=layers("small", 1.5 * MB), has_index=True),),
+    (Pull(0, 0, APP.name), Pull(1, 1, APP.name)),
+    age=2,
+)
+"""The followers get the layer's first pieces just before the second pull begins, and relay none to it."""
