@@ -119,13 +119,13 @@ class BlobSink(Protocol):
 
 
 class CopySource(Protocol):
-    """What a copy of an image needs from the peers. It never involves the registry."""
+    """What a copy of an image needs from the peers. Implemented by `CopyFetcher`."""
 
     async def copy_blob(self, blob: Descriptor, sink: BlobSink, *, position: int) -> bool:
         """Write and commit a blob, even one that is still arriving at another node. This has no timeout.
 
-        Blobs with a lower `position` go first. Return False as soon as a pull or another copy has the blob's
-        download.
+        Blobs with a lower `position` go first. Return False as soon as a pull is downloading the blob, or
+        the store has it otherwise.
         """
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:

@@ -25,6 +25,7 @@ from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError, local_manifest
 from spegel_gossip.interfaces.pulling import ImagePuller
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.driver import Declarations
@@ -73,6 +74,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
+from spegel_gossip.transfer.fetcher import CopyFetcher
 from spegel_gossip.util.findings import Diagnosis, FindingSource
 from spegel_gossip.version import __version__
 
@@ -199,10 +201,11 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         platform = resolver.catalog.platform
         copier = ImageCopier(
             retention=retention,
-            source=fetcher.for_copies(),
+            source=CopyFetcher(swarm),
             platform=platform,
             wall_clock=machine.wall_clock,
             is_paused=declarations.is_paused,
+            share=partial(_share_parts, config, reach) if needs_reach else lambda _image: None,
             prepare=lambda image: resolver.catalog.expect_spare(image.name, image.root.digest),
         )
         preparation = replace(
@@ -281,6 +284,11 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         space_needed=space_needed,
         diagnosis=_make_diagnosis(failures, membership, readiness.findings, fetcher.findings),
     )
+
+
+def _share_parts(config: NodeConfig, reach: Reach, image: Image) -> None:
+    if config.content_filter.allows_image(name := image.name):
+        reach.add(name.registry, name.repository, (part.digest for part in image.parts))
 
 
 async def _make_membership(config: NodeConfig, machine: Machine, peers: PeerSockets) -> _Membership:

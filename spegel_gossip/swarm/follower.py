@@ -64,6 +64,8 @@ class SwarmFollower(Reading):
 
     def written(self, fetch: Fetch, offset: int, now: float) -> None:
         """Record how many bytes of a blob the store has written."""
+        if not fetch.is_open:  # A pull has taken over during the write.
+            return
         fetch.stored, self._written_at[fetch], self._retry_at[fetch] = offset, now, now + SILENCE_TIMEOUT
         fetch.owner.progressed(now)
         if (supply := self.supplies.get(fetch.digest)) is not None:
@@ -76,8 +78,8 @@ class SwarmFollower(Reading):
         self._pulled_at = now
 
     def end(self, fetch: Fetch, now: float) -> None:
-        """The owner learns of a complete copy from its advertisement, and serves it until then."""
-        fetch.ended_at = now
+        """The owner learns of a complete copy from its advertisement, so that needs no report."""
+        fetch.ended_at, fetch.sources = now, ()
         del self.fetches[fetch.digest], self._written_at[fetch], self._retry_at[fetch]
         self.changed.pop(fetch, None)
         self._drop_window(fetch)

@@ -47,7 +47,7 @@ class Failure(Enum):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Fetch:
-    """One request from containerd. `SwarmNode` writes it, and the driver acts on it."""
+    """One request, from containerd or for a copy. A `Reading` writes it, and the driver acts on it."""
 
     digest: Digest
     key: PackedKey

@@ -10,8 +10,6 @@ import structlog
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
-from spegel_gossip.interfaces.transfer import BlobSink
-from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.transfer import metrics
@@ -32,10 +30,6 @@ class PeerBlobFetcher:
         """Without `swarm`, only complete copies are read, and no lease is taken."""
         self._peers = peers
         self._swarm = swarm
-
-    def for_copies(self) -> PeerBlobFetcher:
-        """Return a fetcher whose bytes count for no pull."""
-        return self if self._swarm is None else PeerBlobFetcher(self._swarm.following.peers, self._swarm)
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerDownload:
         started_at = trio.current_time()
@@ -60,9 +54,6 @@ class PeerBlobFetcher:
         finally:
             await download.aclose(delivered=len(data))
         return data, download.size
-
-    async def copy_blob(self, blob: Descriptor, sink: BlobSink, *, position: int) -> bool:
-        return self._swarm is not None and await self._swarm.following.copy(blob, sink, position=position)
 
     async def size(self, digest: Digest) -> int:
         ask = partial(size_from, digest, self._peers.client, time_limit=self._peers.config.first_byte_timeout)
@@ -141,3 +132,11 @@ class PeerBlobFetcher:
             )
         else:
             yield Check.WRONG_BLOBS.ok("no corrupt blobs received recently")
+
+
+class CopyFetcher(PeerBlobFetcher):
+    """A `CopySource`. Its bytes count for no pull."""
+
+    def __init__(self, swarm: Swarm) -> None:
+        super().__init__(swarm.following.peers, swarm)
+        self.copy_blob = swarm.following.copy

@@ -79,6 +79,12 @@ class Following:
         self._end(digest, copy)
         return None if file is None else CopiedBytes(digest, file)
 
+    def blob_added(self, digest: Digest) -> None:
+        """End the copy of a blob that has arrived otherwise. Its reports would hide this node as a holder."""
+        if (copy := self._copies.get(digest)) is not None and copy.sink.offset < copy.reader.size:
+            copy.scope.cancel()
+            self._end(digest, copy)
+
     def _end(self, digest: Digest, copy: _Copy) -> None:
         if self._copies.get(digest) is copy:
             del self._copies[digest]

@@ -74,7 +74,7 @@ class PeerLink:
         self._scope = trio.CancelScope()
         self._heard_at = trio.current_time()
         self._low_watermark = 1
-        self._is_closing = self._is_single_use = False
+        self._is_closing = self._has_sent_end = self._is_single_use = False
 
     async def run(self, receiver: PieceReceiver) -> None:
         """Connect, and pass on what the source sends until the link is closed.
@@ -131,7 +131,8 @@ class PeerLink:
         self._unlink()
         if self.state.taking.length:
             self._scope.cancel()
-        else:
+        elif not self._has_sent_end:
+            self._has_sent_end = self._sock is not None
             self._scope.deadline = trio.current_time() + SILENCE_TIMEOUT
             self.send(Want(END, 0))
 

@@ -47,6 +47,7 @@ class Reader:
         self._retry_at: dict[str, float] = {}
         self._wakeup = trio.lowlevel.ParkingLot()
         self._has_begun = self._is_closed = False
+        self._is_follower = engine is driver.engine.follower
 
     # The request's task.
 
@@ -106,7 +107,7 @@ class Reader:
             return
         self._attempts[peer.name] = f"{peer.name}: {failure}"
         self._retry_at[peer.name] = now + BUSY_RETRY_INTERVAL
-        if not may_retry:
+        if not may_retry or self._is_follower:  # A follower looks elsewhere if its source is busy.
             self._engine.source_failed(self._fetch, peer.name, _kind_of(failure), now)
             self._driver.flush()
 
@@ -134,8 +135,7 @@ class Reader:
                 link.check(now)
         for name, peer in ready.items():
             if fetch.window is not None and name not in self._links:
-                is_follower = self._engine is self._driver.engine.follower
-                link = PeerLink(peer, self._digest, fetch.window, self._peers, is_follower=is_follower)
+                link = PeerLink(peer, self._digest, fetch.window, self._peers, is_follower=self._is_follower)
                 self._links[name] = link
                 self._driver.start_soon(self._read_link, link)
         self.send_wants()

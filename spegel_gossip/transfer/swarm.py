@@ -201,6 +201,7 @@ class Swarm:
             case PartialChanged(digest, status):
                 self.engine.ingest_changed(digest, status.offset, now)
             case BlobAdded(digest):
+                self.following.blob_added(digest)
                 self.engine.ingest_ended(digest, now, is_done=True)
                 self.peers.suspects.forget_senders(digest)
             case PartialRemoved(digest) | PartialInterrupted(digest) if digest not in self._store.blobs():

@@ -7,7 +7,7 @@ An image that is superseded while it is warmed is still finished, and its succes
 they share. Otherwise a series whose builds come faster than one warming would never be warm.
 
 An image is warmed as soon as its first pull has begun. That pull may fail, and its name is a guess, so it
-changes no other decision: the copy gets its name from a pull that has finished, or is discarded.
+displaces no warm image: the copy gets its name from a pull that has finished, or is discarded.
 """
 
 from __future__ import annotations

@@ -64,6 +64,9 @@ MAX_WRITES: Final = 2
 COPY_STALL_TIMEOUT: Final = 30.0
 """Seconds without a byte of any blob after which a copy fails, as it does if the first node's pull has."""
 
+PULL_SILENCE: Final = 5.0
+"""Seconds without progress of a pull that has taken over a blob, after which the copy tries it again."""
+
 HOLDER_DELAYS: Final = (0.05, 0.2, 0.5, 1.0, 2.0)
 """Seconds between attempts to find a manifest, which the first node may not have advertised yet."""
 
@@ -94,6 +97,9 @@ class ImageCopier:
     platform: Platform
     wall_clock: Callable[[], float]
     is_paused: Callable[[], bool]
+
+    share: Callable[[Image], None]
+    """Lets the filters pass an image's blobs before it has a record, so that other copies can read them."""
 
     prepare: Callable[[Image], Awaitable[None]]
     """Looks up when the original was pulled or imported, so that this node advertises its copy alike."""
@@ -131,6 +137,7 @@ class ImageCopier:
         Raises:
             SpegelGossipError: the mirror is paused, no peer sends a blob, or the store fails.
         """
+        self.share(image)
         self._jobs.append(job := _Job(image, kind))
         try:
             async with self._lease(kind):
@@ -164,18 +171,17 @@ class ImageCopier:
 
     async def hand_over(self, manifest: Digest) -> bool:
         """Let a pull that has requested a manifest take over its image. See `Unpacker.hand_over`."""
-        jobs = [job for job in self._jobs if manifest in {one.digest for one in job.image.manifests}]
-        for job in jobs:
-            if job.kind.is_unpacked and not await self.unpacker.hand_over(job.kind.lease):
-                return False
-        return True
+        jobs = (job for job in self._jobs if manifest in {one.digest for one in job.image.manifests})
+        leases = [job.kind.lease for job in jobs if job.kind.is_unpacked]
+        return not leases or await self.unpacker.hand_over(leases)
 
     def progress(self, blobs: Sequence[Descriptor]) -> int:
         """Return how many bytes of these blobs are stored, by a copy or by a pull."""
-        stored, partials = self._store.blobs(), self._store.partials()
-        writers = ((self._ingests.get(one.digest), partials.get(one.digest)) for one in blobs)
-        offsets = (max((one.offset for one in both if one), default=0) for both in writers)
-        return sum(stored.get(one.digest, offset) for one, offset in zip(blobs, offsets, strict=True))
+        return sum(self._written(blob.digest) for blob in blobs)
+
+    def _written(self, digest: Digest) -> int:
+        writer = self._ingests.get(digest) or self._store.partials().get(digest)
+        return self._store.blobs().get(digest, 0 if writer is None else writer.offset)
 
     async def read_manifest(self, digest: Digest) -> bytes:
         """Return a verified manifest from this node or from a peer."""
@@ -215,12 +221,11 @@ class ImageCopier:
             self._check_pause()
             check()
             before, progress = progress, self.progress(job.image.parts)
-            if progress != before or not job.awaited:
+            missing = [blob for blob in job.awaited if self._written(blob.digest) < blob.size]
+            if progress != before or not missing:
                 progressed_at = trio.current_time()
             elif trio.current_time() >= progressed_at + COPY_STALL_TIMEOUT:
-                raise CopyStalledError(
-                    f"no peer has sent {job.awaited[0].digest} for {COPY_STALL_TIMEOUT:g} s"
-                )
+                raise CopyStalledError(f"no peer has sent {missing[0].digest} for {COPY_STALL_TIMEOUT:g} s")
             await trio.sleep(FAST_CHECK_INTERVAL)
 
     async def _read_manifests(self, image: Image) -> dict[Descriptor, bytes]:
@@ -251,13 +256,22 @@ class ImageCopier:
             self._downloads[digest] = trio.Event()
             try:
                 while not await self._follow(job, blob):
-                    await trio.sleep(FAST_CHECK_INTERVAL)
-                    while digest in self._store.partials():  # noqa: ASYNC110 - `_watch` has the timeout
-                        await trio.sleep(FAST_CHECK_INTERVAL)
+                    await self._wait_for_pull(digest)
             finally:
                 self._downloads.pop(digest).set()
         finally:
             job.awaited.remove(blob)
+
+    async def _wait_for_pull(self, digest: Digest) -> None:
+        """Return once a pull's download has ended or stopped. A cancelled pull leaves its ingest."""
+        status, changed_at = None, trio.current_time()
+        while trio.current_time() < changed_at + PULL_SILENCE:
+            await trio.sleep(FAST_CHECK_INTERVAL)
+            before, status = status, self._store.partials().get(digest)
+            if status is None:
+                return
+            if status != before:
+                changed_at = trio.current_time()
 
     async def _follow(self, job: _Job, blob: Descriptor) -> bool:
         """Copy a blob from peers. Return False if a pull on this node is downloading it instead."""

@@ -135,10 +135,10 @@ class SnapshotService(ContainerdService):
         timeout = self._config.list_timeout
         return list(self._call(self._snapshots.Prepare, request, timeout=timeout, lease=lease).mounts)
 
-    def apply(self, layer: Descriptor, mounts: Sequence[bytes]) -> str:
+    def apply(self, layer: Descriptor, mounts: Sequence[bytes], *, sync_fs: bool) -> str:
         """Extract a layer, and return the digest of its uncompressed content."""
         blob = types_pb2.Descriptor(media_type=layer.media_type, digest=str(layer.digest), size=layer.size)
-        request = diff_pb2.ApplyRequest(diff=blob, mounts=mounts, sync_fs=True)
+        request = diff_pb2.ApplyRequest(diff=blob, mounts=mounts, sync_fs=sync_fs)
         return str(
             self._call(self._diff.Apply, request, timeout=LEASE_LIFETIME.total_seconds()).applied.digest
         )

@@ -150,10 +150,7 @@ class ContainerdSpares:
                 if local.image.manifest.digest not in remaining:
                     self._on_evicted(local.image)
             self.images = images
-            self._manifests = {
-                key: manifest for key, manifest in self._manifests.items() if key in self._store.blobs()
-            }
-            self._configs = {key: one for key, one in self._configs.items() if key in self._store.blobs()}
+            self._forget_deleted()
             self._stored_at = {key: at for key, at in self._stored_at.items() if key in remaining}
             self._unpacked = {key: usages for key, usages in self._unpacked.items() if key in images}
             SPARE_BYTES.set(self._cost(self._spares()).size)
@@ -168,6 +165,7 @@ class ContainerdSpares:
         return ImageDates(built_at=unix_time(config.created), stored_at=stored_at)
 
     async def describe(self, name: Reference, root: Digest) -> list[Image]:
+        self._forget_deleted()  # A node that keeps no copies never refreshes.
         if (manifest := await self._manifest(root)) is None:
             return []
         target = Descriptor(root, await self._store.size(root), manifest.media_type)
@@ -205,6 +203,11 @@ class ContainerdSpares:
             await self._delete(image)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
+
+    def _forget_deleted(self) -> None:
+        stored = self._store.blobs()
+        self._manifests = {key: one for key, one in self._manifests.items() if key in stored}
+        self._configs = {key: one for key, one in self._configs.items() if key in stored}
 
     async def _plan(self, manifest: bytes, config: ImageConfig | None) -> Sequence[Layer]:
         if self._unpacker is None or config is None or not self._is_native(config):

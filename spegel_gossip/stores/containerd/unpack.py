@@ -20,9 +20,9 @@ import json
 import math
 import re
 import uuid
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -169,21 +169,17 @@ class Unpacker:
                 del self._jobs[lease]
         return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": one.chain_id for one in layers[-1:]}
 
-    async def hand_over(self, lease: str) -> bool:
-        """Wait for a job's current layer, and keep the job from the next one for a moment.
+    async def hand_over(self, leases: Collection[str]) -> bool:
+        """Wait for the current layer of some jobs, and keep them from the next one for a moment.
 
-        Return False if the layer needs longer than one request can wait, so that the pull should ask again.
+        Return False if a layer needs longer than one request can wait, so that the pull should ask again.
         """
-        if (job := self._jobs.get(lease)) is None:
-            await trio.lowlevel.checkpoint()
+        jobs = [job for lease, job in self._jobs.items() if lease in leases]
+        with trio.move_on_after(HANDOVER_INTERVAL):
+            while sum(job.must_be_awaited() for job in jobs):  # noqa: ASYNC110 - the deadlines move
+                await trio.sleep(POLL_INTERVAL / 4)
             return True
-        now = trio.current_time()
-        job.awaited_until = until = min(job.awaited_until, now + HANDOVER_TIMEOUT)
-        with trio.move_on_at(min(until, now + HANDOVER_INTERVAL)) as wait:
-            await job.extracting.acquire()
-            job.extracting.release()
-        job.resume_at = trio.current_time() + QUIET_INTERVAL
-        return not wait.cancelled_caught or trio.current_time() >= until
+        return False
 
 
 @dataclass(eq=False, kw_only=True)
@@ -200,24 +196,34 @@ class _Unpacking:
     is_giving_way: bool = False
     waited: float = 0
     resume_at: float = -math.inf
-    awaited_until: float = math.inf
-    """When a pull of this image stops waiting for the current layer. Infinite unless one has asked."""
+    awaited_until: float = -math.inf
+    """Until when a pull of this image should wait for the current layer."""
 
-    extracting: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    def must_be_awaited(self) -> bool:
+        """Record that a pull of this image is about to unpack, and return whether it should wait."""
+        now = trio.current_time()
+        self.resume_at = now + QUIET_INTERVAL
+        self.awaited_until = min(self.awaited_until, now + HANDOVER_TIMEOUT)
+        return now < self.awaited_until
+
+    @property
+    def _is_awaited(self) -> bool:
+        return trio.current_time() < self.resume_at
 
     async def unpack(self, layer: Layer) -> None:
         """Return once the layer's snapshot exists. Pulls of other images restart the layer only once."""
         was_interrupted = False
         while await self._is_missing(layer):
             await self.fetch(layer.blob)
-            async with self.extracting:
-                is_resting = trio.current_time() < self.resume_at
-                self.is_giving_way = is_resting or await self._must_give_way(layer, to_others=True)
-                if not self.is_giving_way:
-                    self.awaited_until = math.inf
+            self.is_giving_way = await self._must_give_way(layer, to_others=True) or self._is_awaited
+            if not self.is_giving_way:
+                self.awaited_until = math.inf
+                try:
                     if await self._extract(layer, is_interruptible=not was_interrupted):
                         return
-                    was_interrupted = self.is_giving_way = True
+                finally:
+                    self.awaited_until = -math.inf
+                was_interrupted = self.is_giving_way = True
             self.waited += QUIET_INTERVAL
             await trio.sleep(QUIET_INTERVAL)
         self.is_giving_way = False
@@ -245,10 +251,14 @@ class _Unpacking:
             mounts = await run(service.prepare, key, layer.parent, layer.labels, self.lease)
         except AlreadyExistsError:
             return True
+        started_at = trio.current_time()
         result = await self._apply_watched(layer, mounts, is_interruptible=is_interruptible)
         if result == str(layer.diff_id):
             # containerd does not flush before 1.7.14, nor in a user namespace.
             if self.snapshotter.directory is not None:
+                # The flush also waits for other programs' data. A pull waits no longer than a repeat takes.
+                now = trio.current_time()
+                self.awaited_until = min(self.awaited_until, now + max(QUIET_INTERVAL, now - started_at))
                 await run(space.flush, self.snapshotter.directory)
             with suppress(AlreadyExistsError):
                 await run(service.commit, key, layer.chain_id, layer.labels, self.lease)
@@ -270,12 +280,12 @@ class _Unpacking:
         async def apply() -> str:
             # Closing a connection is what cancels its call.
             with closing(SnapshotService(self.link.config)) as applier:
-                return await self.link.run(applier.apply, layer.blob, mounts)
+                call = partial(applier.apply, layer.blob, mounts, sync_fs=self.snapshotter.directory is None)
+                return await self.link.run(call)
 
         async def watch() -> None:
             while True:
-                is_awaited = self.awaited_until < math.inf
-                if await self._must_give_way(layer, to_others=is_interruptible and not is_awaited):
+                if await self._must_give_way(layer, to_others=is_interruptible and not self._is_awaited):
                     return
                 await trio.sleep(POLL_INTERVAL)
 

@@ -17,7 +17,7 @@ SIZE = 3 * MIB + 5
 class Copy:
     """A `BlobSink` that the member's store does not report. Its writes wait at `pause_at` for `resume`."""
 
-    is_readable = True
+    is_readable, is_paused = True, False
 
     def __init__(self, nursery, member, data, *, pause_at=SIZE + 1):
         self.member, self.data, self.result, self.offset = member, b"", None, 0
@@ -27,7 +27,7 @@ class Copy:
 
     async def _run(self, blob):
         try:
-            self.result = await self.member.fetcher.copy_blob(blob, self, position=0)
+            self.result = await self.member.swarm.following.copy(blob, self, position=0)
         finally:
             self._ingest.abort()
 
@@ -36,6 +36,7 @@ class Copy:
 
     async def write(self, data):
         if self.offset >= self._pause_at:
+            self.is_paused = True
             await self.resume.wait()
         self._ingest.write(data)
         self.data += data
@@ -131,3 +132,25 @@ async def test_a_source_that_sends_to_a_pull_offers_a_copy_nothing(nodes, runnin
 
     await unread.aclose(delivered=0)
     await until_true(lambda: copy.result)
+
+
+async def test_a_copy_ends_cleanly_if_a_pull_takes_over_just_as_a_write_returns(nodes, running, blob):
+    holder, node = members = await join(nodes, running, "a", "b")
+    await hold(members, [holder], data := blob(SIZE))
+    copy = Copy(running, node, data, pause_at=MIB)
+    await until_true(lambda: copy.is_paused)
+
+    copy.resume.set()
+    node.swarm.following.hand_over(Digest.of(data), start=SIZE)
+
+    await until_true(lambda: copy.result is False)
+
+
+async def test_a_copy_ends_when_its_blob_is_imported(nodes, running, blob):
+    (node,) = await join(nodes, running, "a")
+    copy = Copy(running, node, data := blob(SIZE))
+    await until_true(lambda: node.swarm.engine.follower.fetches)
+
+    node.store.add_blob(data)
+
+    await until_true(lambda: copy.result is False)
