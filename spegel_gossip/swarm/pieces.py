@@ -367,6 +367,9 @@ class Supply:
         self._load: defaultdict[int, int] = defaultdict(int)
         """How often each piece was sent or is being suggested."""
 
+        self._pull_load: defaultdict[int, int] = defaultdict(int)
+        """The same for pulls alone. No follower relays to a pull, so its pieces say nothing about them."""
+
         self._first_copies: BoundedTable[int, tuple[PieceUpload, float]] = BoundedTable(WINDOW)
         """For each recent piece: the reader that got its first copy, and when."""
 
@@ -419,16 +422,17 @@ class Supply:
         self._withdraw_suggestion(upload)
         candidates = rest = have & upload.want.wanted
         first, least, length = -1, math.inf, 0
+        load = self._load if upload.is_follower else self._pull_load
         # A reader's set has at most `WINDOW` pieces, unless the reader is faulty.
         for _ in range(WINDOW):
             if not (rest and least):
                 break
             piece = _lowest(rest)
-            if self._load[piece] < least:
-                first, least = piece, self._load[piece]
+            if load[piece] < least:
+                first, least = piece, load[piece]
             rest &= rest - 1
         longest = candidates and min(upload.want.longest, _lowest(~(candidates >> first)))
-        while length < longest and self._load[first + length] <= least:
+        while length < longest and load[first + length] <= least:
             length += 1
         upload.suggested, upload.told = Run(first, length), have
         self._assign(upload, upload.suggested, now)
@@ -439,10 +443,12 @@ class Supply:
             if self.window is None and not self._load[piece]:
                 self._first_copies[piece] = upload, now
             self._load[piece] += 1
+            self._pull_load[piece] += not upload.is_follower
 
     def _withdraw_suggestion(self, upload: PieceUpload) -> None:
         for piece in range(upload.suggested.first, sum(upload.suggested)):
             self._load[piece] -= 1
+            self._pull_load[piece] -= not upload.is_follower
             if not self._load[piece]:
                 self._first_copies.pop(piece, None)
         upload.suggested = NONE
