@@ -218,6 +218,15 @@ def test_a_failed_first_pull_leaves_nothing_behind(events):
     assert not any(after.values())
 
 
+@pytest.mark.matrix
+def test_a_slow_follower_cleans_up_late():
+    verdict = judge_warming(warm_examples.slow_follower_outlasts_a_failed_pull)
+
+    _, last = (nodes[1] for nodes in verdict.mirrored.contents.values())
+    assert [one.rule for one in verdict.findings] == [LEFT]
+    assert not any(last.values())
+
+
 # Pods need their secret, and a warm snapshot survives a power cut.
 
 

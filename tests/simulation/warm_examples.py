@@ -1,4 +1,4 @@
-"""A short second pull among warming nodes, for which the bound leaves only about 4 s.
+"""Hard cases for warming. Most have a short second pull, for which the bound leaves only about 4 s.
 
 `scripts/simulate --warming tests/simulation/warm_examples.py NAME` replays one.
 """
@@ -6,7 +6,8 @@
 from dataclasses import replace
 
 from simulation.rollouts import SAMPLES
-from simulation.scenario import MB, Image, Node, NodeFault, Pull, Scenario, layers
+from simulation.scenario import MB, Image, Inspect, Node, NodeFault, Pull, Scenario, layers
+from simulation.warm_oracle import CLEANUP_SECONDS
 from simulation.warm_rollouts import WARM
 
 APP = Image("registry.test/app:v2", layers("app", 4 * MB, 3 * MB, 3 * MB))
@@ -36,3 +37,11 @@ followers_take_the_first_pieces = Scenario(
     age=2,
 )
 """The followers get the layer's first pieces just before the second pull begins, and relay none to it."""
+
+slow_follower_outlasts_a_failed_pull = Scenario(
+    (replace(FAST, unpack=1), replace(WARMING, unpack=1)),
+    (replace(APP, layers=layers("app", 4 * MB)),),
+    (Pull(0, 0, APP.name, cancel_after=1), Inspect(2 + CLEANUP_SECONDS), Inspect(130)),
+    age=1,
+)
+"""The follower unpacks for 32 s, and then waits that long again, and a minute, for the pull to end."""
