@@ -139,6 +139,7 @@ def costs_copies(name, reason):
 @pytest.mark.parametrize(
     "name",
     [
+        rarely("followers_take_the_first_pieces"),
         rarely("slow_warm_holders"),
         rarely("warm_holder_dies"),
         rarely("followers_share_a_holder"),
@@ -151,9 +152,9 @@ def test_a_short_pull_stays_with_its_peers(name):
 
 
 def test_a_pause_stops_the_warming():
-    verdict = judged(cluster(FIRST, Pause(2, 0), Inspect(10)))
+    verdict = judged(cluster(FIRST, Pause(3.5, 0), Inspect(10)))
 
-    assert 0 < max(verdict.mirrored.received[1:]) < APP.size / 2
+    assert APP.size / 20 < max(verdict.mirrored.received[1:]) < APP.size / 2
     assert copies_on(verdict, 1) == copies_on(verdict, 2) == []
 
 
