@@ -3,11 +3,11 @@
 import os
 
 import pytest
-from lab.pacing import PacedDecompressor
 
 from lab import images, kubelet
 from lab.containerd import BOTH
 from lab.images import MIB
+from lab.pacing import PacedDecompressor
 from lab.process import wait_until
 from lab.warming import ROOMY, boot, snapshots, wait_idle, wait_warm, warm
 from spegel_gossip.stores.containerd.unpack import HANDOVER_INTERVAL
