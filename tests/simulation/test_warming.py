@@ -25,7 +25,7 @@ from simulation.scenario import (
     Scenario,
     layers,
 )
-from simulation.verdict import LEFT, UNSAFE, WRONG
+from simulation.verdict import COSTLY, LEFT, UNSAFE, WRONG
 from simulation.warm_oracle import CLEANUP_SECONDS, judge_warming
 from simulation.warm_rollouts import START, WARM
 from spegel_gossip.replication.warming.warmer import Warmer
@@ -132,10 +132,6 @@ def test_a_faulty_node_that_only_warms_costs_no_pull_anything(limits, fault):
     assert verdict.copies_of(APP) <= 1.01
 
 
-def costs_copies(name, reason):
-    return pytest.param(name, marks=[pytest.mark.matrix, pytest.mark.xfail(reason=reason)])
-
-
 @pytest.mark.parametrize(
     "name",
     [
@@ -143,12 +139,20 @@ def costs_copies(name, reason):
         rarely("slow_warm_holders"),
         rarely("warm_holder_dies"),
         rarely("followers_share_a_holder"),
-        costs_copies("frozen_warm_holders", "a trial for the manifest sends every layer to the registry"),
-        costs_copies("followers_share_an_old_holder", "followers delay the pull enough for a timed probe"),
     ],
 )
 def test_a_short_pull_stays_with_its_peers(name):
     judged(getattr(warm_examples, name))
+
+
+@pytest.mark.parametrize(
+    ("name", "copies"), [rarely("frozen_warm_holders", 2.01), rarely("followers_share_an_old_holder", 1.11)]
+)
+def test_a_listed_limit_costs_copies_but_no_time(name, copies):
+    verdict = judge_warming(getattr(warm_examples, name))
+
+    assert [one.rule for one in verdict.findings] == [COSTLY]
+    assert verdict.copies_of(warm_examples.APP) <= copies
 
 
 def test_a_pause_stops_the_warming():
