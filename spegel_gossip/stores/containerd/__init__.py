@@ -10,9 +10,13 @@ image_use     which images containers use
 ballast       makes the kubelet remove unused images
 prefetch_room stops a prefetch that does not fit
 pull_journal  remembers a private prefetch's pull until its names are deleted
-spares        stores the extra image copies made for `--min-copies`
-spare_label   the label that marks those copies
-unpack        unpacks warm images into the snapshotter
+prefetched    keeps a privately prefetched image without its name
+spares        lists the images, and accounts for the spares and warm images among them
+copier        brings an image from peers, as any kind of copy
+copy_kind     the names and leases of those kinds
+ingest        writes one blob of a copy
+spare_label   the label that marks a copy
+unpack        unpacks a copy into the snapshotter
 snapshots     the calls to the snapshotter
 placeholder   the image that CRI lists in place of a warm image
 hidden        keeps a warm image's manifests out of containerd's sight
