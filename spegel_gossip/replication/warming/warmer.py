@@ -353,7 +353,8 @@ class Warmer:
                 log.info("warmed an image", image=str(image.name), digest=str(image.root.digest))
             WARMINGS.labels("abandoned" if scope.cancelled_caught else "stored").inc()
         except SpegelGossipError as exc:
-            if is_early and self._pulled_as(image) is None:  # It is tried again if its pull ends.
+            will_retry = not self.room.is_refused(image.manifest.digest)  # once its pull has ended
+            if is_early and will_retry and self._pulled_as(image) is None:
                 WARMINGS.labels("abandoned").inc()
                 log.info("stopped warming an image that no node has", image=str(image.name), reason=str(exc))
             else:
