@@ -6,6 +6,7 @@ Each one runs in its own namespace behind Traefik, which terminates TLS and logs
 import json
 import shutil
 import signal
+import ssl
 from contextlib import ExitStack, closing, contextmanager
 
 from integration.net.wire.certificates import Authority
@@ -143,6 +144,19 @@ class Server:
             port=80,
         )
         self._route(is_routed=True)
+        wait_until(self._has_certificate, what="Traefik's certificate", logs=[self.directory / "traefik.log"])
+
+    def _has_certificate(self):
+        """Traefik may keep its default certificate although it has the route, so a failure reloads both."""
+        context = ssl.create_default_context(cafile=self.authority)
+        try:
+            with self.namespace.connect("127.0.0.1", 443, timeout=30) as plain:
+                context.wrap_socket(plain, server_hostname=HOST).close()
+        except ssl.SSLError:
+            self._route(is_routed=False)
+            self._route(is_routed=True)
+            return False
+        return True
 
     def _route(self, *, is_routed):
         backend = {"loadBalancer": {"servers": [{"url": f"http://127.0.0.1:{self._routed_port}"}]}}
