@@ -1,6 +1,7 @@
 """The chart against a real API server: validation, key retention and ServiceAccount permissions."""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,10 +18,12 @@ ACCOUNT = "mirror-spegel-gossip"
 
 
 @pytest.fixture
-def namespace(cluster: KubeCluster, request: pytest.FixtureRequest) -> str:
+def namespace(cluster: KubeCluster, request: pytest.FixtureRequest) -> Iterator[str]:
     name = re.sub(r"[^a-z0-9]+", "-", request.node.name)[:60].strip("-")
     cluster.kubectl("create", "namespace", name)
-    return name
+    yield name
+    # Later tests share the cluster, and the plugin would ask them which release they mean.
+    cluster.helm("uninstall", "mirror", "--namespace", name, "--no-hooks", "--ignore-not-found")
 
 
 def key_of(cluster: KubeCluster, namespace: str) -> str:
