@@ -34,7 +34,7 @@ from spegel_gossip.node import lifecycle
 from spegel_gossip.node.assembly import build
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.machine import Machine
-from spegel_gossip.stores.containerd import space
+from spegel_gossip.stores.containerd import writeback
 
 EPOCH = 1_800_000_000
 MIRROR = (LOOPBACK, 29500)
@@ -157,7 +157,7 @@ class Cluster:
         trio.socket.set_custom_hostname_resolver(self.network)
         with ExitStack() as stack:
             stack.enter_context(mock.patch.object(os, "statvfs", self._statvfs))
-            stack.enter_context(mock.patch.object(space, "flush", self._flush))
+            stack.enter_context(mock.patch.object(writeback, "flush", self._flush))
             async with trio.open_nursery() as self.nursery:
                 self._set_up(stack)
                 await trio.sleep_until(self.began_at)

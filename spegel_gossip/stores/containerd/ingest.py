@@ -11,7 +11,7 @@ import trio
 
 from spegel_gossip.interfaces.content import ContentStoreError, PartialBlob
 from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.stores.containerd import space
+from spegel_gossip.stores.containerd import writeback
 from spegel_gossip.stores.containerd.service import BlobWriter
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
@@ -51,7 +51,7 @@ class CopyIngest:
     def _write(self, data: bytes) -> None:
         self.writer.write(data)
         if self.file is not None:  # Otherwise the disk would idle until the commit, which waits for it.
-            space.start_writeback(self.file.fileno())
+            writeback.start_writeback(self.file.fileno())
 
     async def commit(self) -> None:
         async with self.turns:

@@ -6,10 +6,8 @@ minutes it removes unused images if 85 % are used. It rounds that figure up, so 
 
 from __future__ import annotations
 
-import ctypes
 import os
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -32,8 +30,6 @@ FAST_CHECK_INTERVAL: Final = 0.1
 """Seconds between checks of a disk that is close to its floor."""
 
 DEFAULT_SPARE_BUDGET: Final = 50 << 30
-
-_SYNC_FILE_RANGE_WRITE: Final = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,24 +115,3 @@ def measure(directory: Path) -> DiskSpace | None:
         free_inodes=stats.f_ffree,
         device=device,
     )
-
-
-@cache
-def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None, use_errno=True)
-
-
-def start_writeback(descriptor: int) -> None:
-    """Ask the kernel to begin writing a file to disk. This call may block, and its failure does no harm."""
-    whole = ctypes.c_int64(0)
-    _libc().sync_file_range(descriptor, whole, whole, _SYNC_FILE_RANGE_WRITE)
-
-
-def flush(directory: Path) -> None:
-    """Write a directory's whole file system to disk (`syncfs`). This call blocks, and raises `OSError`."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if _libc().syncfs(descriptor) != 0:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(directory))
-    finally:
-        os.close(descriptor)

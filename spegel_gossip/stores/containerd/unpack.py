@@ -33,7 +33,7 @@ from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
-from spegel_gossip.stores.containerd import space
+from spegel_gossip.stores.containerd import writeback
 from spegel_gossip.stores.containerd.service import AlreadyExistsError, ContainerdLink
 from spegel_gossip.stores.containerd.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 
@@ -259,7 +259,7 @@ class _Unpacking:
                 # The flush also waits for other programs' data. A pull waits no longer than a repeat takes.
                 now = trio.current_time()
                 self.awaited_until = min(self.awaited_until, now + max(QUIET_INTERVAL, now - started_at))
-                await run(space.flush, self.snapshotter.directory)
+                await run(writeback.flush, self.snapshotter.directory)
             with suppress(AlreadyExistsError):
                 await run(service.commit, key, layer.chain_id, layer.labels, self.lease)
                 await run(service.set_labels, layer.blob.digest, {"containerd.io/uncompressed": result})
@@ -292,7 +292,7 @@ class _Unpacking:
         async def flush(directory: Path) -> None:
             while True:
                 await trio.sleep(FLUSH_INTERVAL)
-                await self.link.run(space.flush, directory)
+                await self.link.run(writeback.flush, directory)
 
         async def race(task: Callable[[], Awaitable[str | None]]) -> None:
             try:
