@@ -54,7 +54,7 @@ class Registry(Enum):
 
 WORKING = {Registry.HEALTHY, Registry.HESITANT, Registry.SLOW, Registry.LIMITS_STRANGERS}
 OUTAGES = [one for one in Registry if one not in WORKING]
-SLOW_FAILURES = {Registry.SLOW_ERROR, Registry.SILENT}
+SLOW_FAILURES = (Registry.SLOW_ERROR, Registry.SILENT)
 
 
 class Path(Enum):
@@ -343,7 +343,7 @@ def test_only_the_first_pod_waits_for_the_proof_and_none_fails(outage, after, ha
     assert max(one.seconds for one in history[2:]) <= 1.01
 
 
-@pytest.mark.parametrize("outage", sorted(SLOW_FAILURES, key=str))
+@pytest.mark.parametrize("outage", SLOW_FAILURES)
 def test_a_queue_of_slow_failures_is_covered_before_any_pod_retries(outage):
     history, _ = run([Pull(Registry.HEALTHY), Pull(outage), *queue(outage)])
 
