@@ -7,11 +7,10 @@ import pytest
 import trio
 from hypothesis import example, given
 from hypothesis import strategies as st
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
-from spegel_gossip.endpoint.resolve.decision import Origin, Situation
+from fakes.lone_resolver import LoneResolver
 from spegel_gossip.endpoint.resolve.dial import CONNECT_TIMEOUT
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN
 from spegel_gossip.endpoint.resolve.outage import IDLE_TIMEOUT, MEMORY, RUN_LENGTH, TEST_INTERVAL
 from spegel_gossip.endpoint.resolve.probe import (
     PROBE_PATIENCE,
@@ -23,16 +22,11 @@ from spegel_gossip.endpoint.resolve.probe import (
     ProbeResult,
     ResolveStep,
 )
-from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
-from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT, Upstreams
-from spegel_gossip.ledger.attempts import Attempts, AttemptState, Cover, Probed, PullAttempt
-from spegel_gossip.oci.digest import Digest
+from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
 SERVER = RegistryEndpoint("https://registry.test/v2")
-DIGEST = Digest.of(b"image")
 KUBELET_BACKOFF = (10, 20)
 ROUND_TRIP = 0.005
 BROKEN = "broken"
@@ -91,28 +85,6 @@ class Pull:
         return self.registry in SLOW_FAILURES or is_delayed
 
 
-class Facts(dict):
-    own, known, publish = dict.get, dict.get, dict.__setitem__
-
-    def withdraw(self, key):
-        self.pop(key, None)
-
-    async def lookup(self, key):
-        return self.get(key)
-
-
-def now_ms():
-    return int((trio.current_time() + 1e9) * 1000)
-
-
-async def yes():
-    return True
-
-
-async def no_login():
-    return NO_LOGIN
-
-
 def alone(result):
     return replace(result, server=result, hosts=(result,))
 
@@ -120,9 +92,12 @@ def alone(result):
 class Node:
     def __init__(self, *, is_public, has_cri):
         self.is_public, self.current, self.faults, self.first_test = is_public, None, 0, None
-        self.probes = ProbeRunner(self.probe, self.endpoints_of, Facts(), now_ms)
-        self.upstreams = Upstreams(self.probes, lambda _: False, self.test_pull if has_cri else None)
-        self.pulls, self.requests, self.tests = Attempts(), [], []
+        self.mirror = LoneResolver(
+            probe=self.probe,
+            endpoints_of=self.endpoints_of,
+            second_opinion=self.test_pull if has_cri else None,
+        )
+        self.requests, self.tests = [], []
 
     async def endpoints_of(self, _registry):
         return [SERVER]
@@ -190,45 +165,26 @@ class Node:
         await trio.sleep(pull.after)
         self.faults, self.first_test = 2, pull.first_test
         name = Reference.parse(f"registry.test/{pull.repository}:v1")
-        await self.upstreams.refresh(name.registry)
-        failed = self.pulls.take_failed(name, now_ms())
-        situation = Situation(
-            policy=ResolvePolicy.FALLBACK,
-            origin=Origin.IMPORTED if pull.is_imported else Origin.PULLED,
-            failed_ago=(now_ms() - failed.decided_at_ms) / 1000
-            if failed and failed.probed is not Probed.ANSWER
-            else None,
-            may_hang=not pull.has_timeout,
-            is_suspect=self.pulls.has_latest_failed(name.registry, now_ms()),
-        )
-        found, verdict = await self.upstreams.assess(
-            name,
-            self.upstreams.recall(name, situation),
-            began_at=trio.current_time(),
-            has_grant=yes,
-            has_manifest=yes,
-            login_to_test=no_login,
-        )
-        if verdict.action.is_served:
-            self.pulls.add(PullAttempt(name, now_ms(), AttemptState.SERVED))
-            return "cluster"
         if pull.is_imported:
-            return "registry"
-        self.pulls.add(deferred := PullAttempt(name, now_ms(), cover=Cover.HELD, probed=found.probed))
+            await self.mirror.import_image(name)
+        else:
+            self.mirror.hold(name)
+        if await self.mirror.is_resolved_by_cluster(name, may_hang=not pull.has_timeout):
+            resolver = "cluster"
+        elif await self._is_resolved_by_registry(pull):
+            resolver = "registry"
+        else:
+            return None
+        await self.mirror.fetch_manifest(name)
+        await self.mirror.finish_pull(name)
+        await wait_all_tasks_blocked()  # so that the survey has begun
+        return resolver
+
+    async def _is_resolved_by_registry(self, pull):
         is_slow = pull.registry in {Registry.SLOW, Registry.DROPS, *SLOW_FAILURES}
         await trio.sleep(PROBE_PATIENCE if is_slow else 0.1)
         is_allowed = pull.has_login or (self.is_public and pull.registry is not Registry.LIMITS_STRANGERS)
-        if pull.registry not in WORKING or pull.repository == BROKEN or not is_allowed:
-            return None
-        self.pulls.manifest_requested(name, DIGEST, now_ms())
-        self.pulls.finish_deferred(name, DIGEST, now_ms())
-        self.upstreams.pull_succeeded(
-            name,
-            resolved_at_ms=deferred.decided_at_ms,
-            could_connect=found.probed is not Probed.NO_CONNECTION,
-        )
-        await trio.sleep(0.001)  # in which the survey begins
-        return "registry"
+        return pull.registry in WORKING and pull.repository != BROKEN and is_allowed
 
 
 @dataclass(frozen=True)
@@ -245,24 +201,25 @@ class Record:
 
 def run(steps, *, is_public=False, has_cri=True, then_wait=0):
     """Each step is a pull, or a list of pulls that run at once."""
-    node, history = Node(is_public=is_public, has_cri=has_cri), []
+    history = []
 
-    async def record(pull):
+    async def record(node, pull):
         began_at = trio.current_time() + pull.after
         history.append(Record(pull, await node.pull(pull), began_at, trio.current_time()))
 
     async def main():
+        node = Node(is_public=is_public, has_cri=has_cri)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.probes.run)
+            nursery.start_soon(node.mirror.resolver.run)
             for step in steps:
                 async with trio.open_nursery() as pods:
                     for pull in step if isinstance(step, list) else [step]:
-                        pods.start_soon(record, pull)
+                        pods.start_soon(record, node, pull)
             await trio.sleep(then_wait)
             nursery.cancel_scope.cancel()
+        return history, node
 
-    trio.run(main, clock=MockClock(autojump_threshold=0))
-    return history, node
+    return trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
 def resolvers(history):
@@ -491,7 +448,8 @@ def test_a_retry_that_a_probe_may_have_starved_is_followed_by_one_without_a_prob
 
 def test_an_import_does_not_replace_the_image_of_a_registry_that_is_back_but_slow():
     steps = [Pull(Registry.HEALTHY), Pull(Registry.SILENT, has_timeout=False)]
-    history, _ = run([*steps, Pull(Registry.HESITANT, is_imported=True, after=1)], is_public=True)
+    imported = Pull(Registry.HESITANT, repository="imported", is_imported=True, after=1)
+    history, _ = run([*steps, imported], is_public=True)
 
     assert resolvers(history) == ["registry", "cluster", "registry"]
 
@@ -505,7 +463,7 @@ def test_only_the_first_import_waits_for_dropped_packets():
 def test_a_failed_probe_does_not_change_the_distance_of_the_registry():
     _, node = run([Pull(Registry.HEALTHY), Pull(Registry.REFUSES)])
 
-    assert node.upstreams.distance("registry.test") == ROUND_TRIP
+    assert node.mirror.resolver.upstreams.distance("registry.test") == ROUND_TRIP
 
 
 @pytest.mark.parametrize("outage", [Registry.REFUSES, Registry.SERVER_ERROR])
