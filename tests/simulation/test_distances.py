@@ -7,12 +7,19 @@ from simulation.oracle import judge
 from simulation.scenario import Pull
 
 
-def outcome(name):
-    """Return the verdict, and the copies of the image from the registry and between the sites."""
+def play(name):
+    """Return the verdict on a scenario, which must break no rule."""
     verdict = judge(getattr(distances, name))
     assert verdict.findings + verdict.exceptions == []
-    image = verdict.scenario.images[-1]
-    return verdict, verdict.copies_of(image), verdict.mirrored.bytes_between_sites / image.size
+    return verdict
+
+
+def copies_from_registry(verdict):
+    return verdict.copies_of(verdict.scenario.images[-1])
+
+
+def copies_between_sites(verdict):
+    return verdict.mirrored.bytes_between_sites / verdict.scenario.images[-1].size
 
 
 def rare(*values):
@@ -20,7 +27,7 @@ def rare(*values):
 
 
 @pytest.mark.parametrize(
-    ("name", "regions"),
+    ("name", "regions_without_it"),
     [
         ("far_zones", 2),
         ("neighbour_unknown_to_near_owners", 0),
@@ -30,30 +37,41 @@ def rare(*values):
         rare("rolling_through_far_sites", 2),
     ],
 )
-def test_a_far_region_gets_its_own_copy_at_once(name, regions):
-    verdict, copies, _ = outcome(name)
-    assert copies == regions
+def test_a_far_region_gets_its_own_copy_at_once(name, regions_without_it):
+    verdict = play(name)
+
+    assert copies_from_registry(verdict) == regions_without_it
     events = enumerate(verdict.scenario.events)
     for position in (at for at, one in events if isinstance(one, Pull) and one.name == distances.APP):
-        without, actual = verdict.seconds(position)
-        assert actual <= without + 1
+        without_mirror, with_mirror = verdict.seconds(position)
+        assert with_mirror <= without_mirror + 1
 
 
 @pytest.mark.parametrize("name", [rare("near_zones"), "farther_registry"])
 def test_sites_that_are_not_much_farther_than_the_registry_share_a_copy(name):
-    assert outcome(name)[1:] == (1, pytest.approx(1, abs=0.1))
+    verdict = play(name)
+
+    assert copies_from_registry(verdict) == 1
+    assert copies_between_sites(verdict) == pytest.approx(1, abs=0.1)
 
 
 def test_a_neighbour_goes_before_a_holder_behind_a_tunnel():
-    assert outcome("neighbour_and_tunnel")[1:] == (0, pytest.approx(0, abs=0.02))
+    verdict = play("neighbour_and_tunnel")
+
+    assert copies_from_registry(verdict) == 0
+    assert copies_between_sites(verdict) == pytest.approx(0, abs=0.02)
 
 
 @pytest.mark.parametrize("name", ["slow_neighbour", rare("dead_neighbour")])
 def test_the_farther_holder_replaces_a_neighbour_that_fails(name):
-    assert outcome(name)[1] == 0
+    assert copies_from_registry(play(name)) == 0
 
 
-@pytest.mark.parametrize(("name", "attempts"), [rare("outage", 1), ("outage_of_blobs", 2)])
-def test_a_far_holder_serves_in_an_outage(name, attempts):
-    pulls = outcome(name)[0].mirrored.pulls
-    assert [bool(one.digest) for one in pulls[max(pulls)]] == [False] * (attempts - 1) + [True]
+@pytest.mark.parametrize(("name", "failed_attempts"), [rare("outage", 0), ("outage_of_blobs", 1)])
+def test_a_far_holder_serves_in_an_outage(name, failed_attempts):
+    pulls = play(name).mirrored.pulls
+
+    *failed, last = pulls[max(pulls)]  # the attempts of the far node, which pulls last
+
+    assert [one.digest for one in failed] == [None] * failed_attempts
+    assert last.digest

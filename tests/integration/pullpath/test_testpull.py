@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from http import HTTPStatus
 
 import pytest
 import trio
@@ -28,7 +29,7 @@ STATUS = (
 
 
 class Containerd:
-    """Sends the mirror a test pull's requests, and then fails."""
+    """Sends the mirror a test pull's requests, and fails with `error`. Without one, it begins to download."""
 
     def __init__(self, error, methods=("HEAD", "GET"), **headers):
         self.error, self.methods = error, methods
@@ -129,14 +130,25 @@ async def test_a_test_pull_needs_no_download_slot(route, result, autojump_clock)
     assert await Containerd(None).test(route) is result
 
 
-@pytest.mark.parametrize(("release", "status"), [("2.1.5", 307), ("2.4.3", 200)])
-async def test_an_older_containerd_reports_the_only_hosts_status_in_one_pull(release, status):
+async def first_response(release):
+    """Return what a containerd gets for the `HEAD` of a test pull, after a 503 from the only host."""
     host = FailedHost(REGISTRY, replace(HOST.failure, status=503), others=[])
     containerd = Containerd(STATUS.format("registry.test"), **{"user-agent": f"containerd/v{release}"})
-
     await containerd.test(Route.ALONE, host)
+    return containerd.responses[0]
 
-    assert containerd.responses[0].status == status
+
+async def test_the_mirror_answers_the_head_itself_so_that_containerd_resolves_with_a_get():
+    head = await first_response("2.4.3")
+
+    assert (head.status, head.has_length) == (HTTPStatus.OK, False)
+
+
+async def test_the_head_is_redirected_for_a_containerd_that_ignores_the_status_of_that_get():
+    head = await first_response("2.1.5")
+
+    assert head.status == HTTPStatus.TEMPORARY_REDIRECT
+    assert head.headers["Location"].startswith(REGISTRY.url)
 
 
 async def test_an_error_that_has_bypassed_the_mirror_may_be_from_any_host():
@@ -150,7 +162,7 @@ async def test_a_finished_pull_leaves_no_download_and_sends_no_late_request_on()
     await containerd.test(Route.ALONE)
     head, get = containerd.responses
 
-    assert (head.status, head.has_length) == (200, False)
+    assert (head.status, head.has_length) == (HTTPStatus.OK, False)
     assert get.headers["Location"] == f"{REGISTRY.url}/app/manifests/{containerd.image.digest}"
     assert containerd.discarded == [containerd.image.digest]
     assert (await containerd.send("HEAD")).headers["Location"] == "registry-error:test"

@@ -9,6 +9,7 @@ AMD, ARM = held_image(1), held_image(1, platform="linux/arm64")
 
 
 def rows(*inventories, wanted=1, filters=()):
+    """Return the catalog of a cluster. Each inventory lists the images of one node."""
     catalog = ClusterCatalog()
     for number, images in enumerate(inventories):
         catalog.add(images, node=f"n{number}", zone="")
@@ -43,7 +44,7 @@ def test_a_tag_with_two_digests_has_two_rows():
         ([held_image(1, is_complete=False)], 1, "no complete copy"),
     ],
 )
-def test_risk(copies, wanted, risk):
+def test_the_risk_says_which_copies_an_image_lacks(copies, wanted, risk):
     assert [row["risk"] for row in rows(*([copy] for copy in copies), wanted=wanted)] == [risk]
 
 
@@ -51,19 +52,25 @@ def test_filtered_and_invalid_names_from_other_nodes_are_not_listed():
     assert rows([AMD, held_image(2, "not a tag")], filters=["app-1"]) == []
 
 
+TAGGED, UNTAGGED = held_image(1, "v1"), held_image(2, "")
+
+
 @pytest.mark.parametrize(
-    ("pattern", "total"),
+    ("pattern", "found"),
     [
-        ("", 2),
-        ("team/*:V1", 1),
-        ("docker://registry.example", 2),
-        ("000", 0),
-        ("[", 0),
-        (f"app-1@{AMD.digest}", 1),
+        pytest.param("", [TAGGED, UNTAGGED], id="no pattern"),
+        pytest.param("team/*:V1", [TAGGED], id="a wildcard, in any case"),
+        pytest.param("docker://registry.example", [TAGGED, UNTAGGED], id="a transport is ignored"),
+        pytest.param("000", [], id="a digest is not searched for plain text"),
+        pytest.param(f"app-1@{TAGGED.digest}", [TAGGED], id="a digest is searched on request"),
+        pytest.param("[", [], id="a broken wildcard is plain text"),
     ],
 )
-def test_patterns(pattern, total):
-    assert select({"images": rows([AMD, held_image(2, "")])}, pattern)["total"] == total
+def test_a_pattern_selects_the_images_whose_name_contains_it(pattern, found):
+    selected = select({"images": rows([TAGGED, UNTAGGED])}, pattern)
+
+    assert [row["digest"] for row in selected["images"]] == [image.digest for image in found]
+    assert selected["total"] == len(found)
 
 
 NEW = held_image(2).digest
