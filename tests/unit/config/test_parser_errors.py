@@ -7,12 +7,14 @@ from hypothesis import strategies as st
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.errors import ConfigError
 
-TEXTS = sorted(name for name, setting in SETTINGS.items() if not setting.is_switch)
+ONE_FOR_EACH_PARSER = sorted(
+    {setting.parse: name for name, setting in SETTINGS.items() if not setting.is_switch}.values()
+)
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")  # `re` warns about possible nested sets
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("name", TEXTS)
+@pytest.mark.parametrize("name", ONE_FOR_EACH_PARSER)
 @given(text=st.text() | st.from_regex(r"[\[\]0-9a-f:.%/=()?*-]+", fullmatch=True))
 @example(text="\0")
 @example(text="https://[")

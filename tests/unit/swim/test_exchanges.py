@@ -101,12 +101,12 @@ def test_seeds_that_fail_are_tried_again_while_we_are_alone() -> None:
     assert gaps[-1] > 3 * gaps[0]
 
 
-def test_a_seed_that_is_down_for_a_day_is_still_retried() -> None:
+def test_a_seed_is_still_retried_after_its_backoff_would_overflow() -> None:
     solo = SoloEngine()
     solo.start()
     solo.engine.join([address_of("n1")], solo.now)
     tries = 0
-    while tries < 5_000:
+    while tries < 1_100:  # 2.0 ** 1024 is too large for a float
         solo.run_until(solo.now + 19.0)
         solo.drain()
         assert solo.streams, f"after {tries} tries none was made"

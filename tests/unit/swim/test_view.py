@@ -388,16 +388,17 @@ def address_in_use(solo: SoloEngine, name: str) -> Address:
     return detail.address
 
 
-def test_tables_stay_bounded_when_ten_thousand_members_join_and_leave() -> None:
+def test_tables_stay_bounded_when_far_more_members_join_and_leave_than_fit() -> None:
     # memberlist#253: members that had left were never forgotten, until nobody could join.
-    solo = SoloEngine("n1", config=SwimConfig(max_members=256))
-    for number in range(10_000):
+    limit = 64
+    solo = SoloEngine("n1", config=SwimConfig(max_members=limit))
+    for number in range(40 * limit):
         name = f"x{number}"
         solo.receive("n1", make_claim(name), make_claim(name, (DEAD, LEFT)[number % 2]))
-        assert len(solo.engine.members()) <= 256
-        assert solo.engine.queue_length <= 256
+        assert len(solo.engine.members()) <= limit
+        assert solo.engine.queue_length <= limit
     assert solo.engine.n == 2
-    assert len(solo.engine.push_pull_hashes(solo.now)) < 1024
+    assert len(solo.engine.push_pull_hashes(solo.now)) < 4 * limit
 
 
 def test_all_tombstones_are_dropped_after_a_day() -> None:

@@ -1,10 +1,11 @@
+import json
 import os
 import resource
 import stat
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -283,16 +284,14 @@ def test_an_unwritable_folder_does_not_block_the_others(config: HostsConfig) -> 
     }
 
 
-# An audit hook sees each file operation before it runs, and exits the process at a chosen one.
+# For each line of input, a child runs the operation. An audit hook sees each of its file operations before it
+# runs, and exits the child at the chosen one. Forking saves an import of the product for each step.
 CRASHING = """
-import os, sys
+import json, os, sys
 from pathlib import Path
-from spegel_gossip.pullpath.hosts.disk import ConcurrentChangeError, apply
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.swim.address import Address
-directory, what, left = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-config = HostsConfig(hosts_dir=ConfigPath((directory,)), mirror=Address("127.0.0.1", 29500))
 def hook(event, arguments):
     global left
     changes = event in {"os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.chmod", "shutil.rmtree"}
@@ -300,19 +299,34 @@ def hook(event, arguments):
         left -= 1
         if left < 0:
             os._exit(9)
-sys.addaudithook(hook)
-write_hosts(config) if what == "write" else remove_hosts(config)
+for directory, what, left in map(json.loads, sys.stdin):
+    config = HostsConfig(hosts_dir=ConfigPath((Path(directory),)), mirror=Address("127.0.0.1", 29500))
+    if not (child := os.fork()):
+        sys.addaudithook(hook)
+        write_hosts(config) if what == "write" else remove_hosts(config)
+        os._exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), file=sys.stderr, flush=True)
 """
 CRASH_SHAPE = {"docker.io/hosts.toml": THEIRS, "ghcr.io/ca.crt": b"ca"}
 MAX_STEPS = 40
 
 
-def crash(root: Path, what: str, after: int) -> bool:
-    """Run an operation in a subprocess, and return whether it crashed before finishing."""
-    argv = [sys.executable, "-c", CRASHING, str(root), what, str(after)]
-    status = subprocess.run(argv, check=False, timeout=30).returncode
-    assert status in {0, 9}
-    return status == 9
+Crash = Callable[[Path, str, int], bool]
+
+
+@pytest.fixture
+def crash() -> Iterator[Crash]:
+    """Returns a function that runs an operation in a process, and returns whether that has crashed."""
+    argv = [sys.executable, "-c", CRASHING]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as parent:
+
+        def run(root: Path, what: str, after: int) -> bool:
+            print(json.dumps([str(root), what, after]), file=parent.stdin, flush=True)
+            status = parent.stderr.readline().strip()
+            assert status in {"0", "9"}, status + parent.communicate()[1]
+            return status == "9"
+
+        yield run
 
 
 def seen_by_containerd(root: Path) -> dict[str, bytes | None]:
@@ -320,7 +334,9 @@ def seen_by_containerd(root: Path) -> dict[str, bytes | None]:
 
 
 @pytest.mark.parametrize("what", ["write", "remove"])
-def test_a_crash_at_any_step_leaves_valid_files_and_is_recoverable(what: str, tmp_path: Path) -> None:
+def test_a_crash_at_any_step_leaves_valid_files_and_is_recoverable(
+    what: str, tmp_path: Path, crash: Crash
+) -> None:
     def fresh(name: str) -> HostsConfig:
         config = HostsConfig(hosts_dir=ConfigPath((tmp_path / name,)), mirror=MIRROR)
         make(config.hosts_dir.first, CRASH_SHAPE)
