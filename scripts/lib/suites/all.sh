@@ -27,7 +27,7 @@ sh scripts/test twin 117-120 --containerd 2.3.7
 sh scripts/test deploy
 sh scripts/test browser
 sh scripts/make trivy
-sh scripts/test kubernetes -m ""
+sh scripts/test k3s -m ""
 sh scripts/make flux
 sh scripts/make argocd
 sh scripts/test kubeadm -m ""

@@ -31,4 +31,4 @@ run sh scripts/test deploy
 run sh scripts/test browser
 run sh scripts/test image
 run sh scripts/test kubeadm tests/kube/test_tutorial.py tests/kube/test_taint_remover.py -m "not matrix"
-say "all passed. Not run: the rest of tests/kube (scripts/test kubeadm, scripts/test kubernetes), and the booted guest (scripts/test guest)"
+say "all passed. Not run: the rest of tests/kube (scripts/test kubeadm, scripts/test k3s), and the booted guest (scripts/test guest)"
