@@ -22,7 +22,7 @@ Render = Callable[..., Objects]
 @pytest.fixture(scope="session")
 def helm() -> Callable[..., subprocess.CompletedProcess[str]]:
     """Run helm with some arguments."""
-    found = sorted(ROOT.glob(".tools/helm-*/helm"))
+    found = sorted(ROOT.glob(".tools/helm3-*/helm"))
     if not found:
         not_run("helm is not here: scripts/make helm")
 

@@ -289,7 +289,7 @@ def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None
     assert not [text for text in strings_in(objects) if "<nil>" in text]
     for resource in objects:
         kubernetes_validate.validate(resource, "1.34.0", strict=True)
-    with pytest.raises(ValueError, match="port is required"):
+    with pytest.raises(ValueError, match="missing property 'port'"):
         render("--set", "service.registry.port=null")
 
 

@@ -1,7 +1,7 @@
 # The chart, the manifests, the alerts and the installer, without a cluster.
 #
-# Tests deploy/ with the real tools: helm (built from its Go module), the Kubernetes JSON schemas, promtool.
-# Needs Go 1.26 for helm, and Debian's prometheus package for promtool.
+# Tests deploy/ with the real tools: helm, the Kubernetes JSON schemas, promtool.
+# Needs micromamba for helm, and Debian's prometheus package for promtool.
 need_packages promtool=prometheus
 ensure_venv
 sh scripts/make helm

@@ -1,15 +1,17 @@
-# Helm, for the tests of the chart.
+# Helm 3, for the tests of the chart.
 #
-# Builds helm from its Go module into .tools/helm-VERSION, for the tests of deploy/ (a minute; needs Go 1.26 and the
-# Go module proxy), unless it exists. HELM_VERSION selects another version.
-. scripts/lib/go.sh
-version=${HELM_VERSION:-3.18.4}
-target="$root/.tools/helm-$version"
-if missing "$target/helm"; then
-    say "building helm $version (a minute)"
-    # Set the Kubernetes version that helm assumes without a cluster, as its release builds do.
-    kubernetes="-X helm.sh/helm/v3/pkg/chartutil.k8sVersionMajor=1 -X helm.sh/helm/v3/pkg/chartutil.k8sVersionMinor=33"
-    lint="-X helm.sh/helm/v3/pkg/lint/rules.k8sVersionMajor=1 -X helm.sh/helm/v3/pkg/lint/rules.k8sVersionMinor=33"
-    go_build "$target" "-X helm.sh/helm/v3/internal/version.version=v$version $kubernetes $lint" "helm.sh/helm/v3/cmd/helm@v$version"
+# Installs conda-forge's build as .tools/helm3-VERSION/helm, unless it exists. Needs micromamba. HELM_VERSION selects
+# another version.
+version=${HELM_VERSION:-3.18.5}
+target="$root/.tools/helm3-$version"
+if [ ! -x "$target/helm" ]; then
+    say "installing helm $version"
+    mkdir -p "$target"
+    # The program is static, and appears in one step, so a concurrent script needs no lock.
+    work=$(mktemp -d "$target/XXXXXX")
+    trap 'rm -rf "$work"' EXIT
+    conda_install "$work/env" "kubernetes-helm=$version"
+    cp "$work/env/bin/helm" "$work/helm"
+    mv "$work/helm" "$target/helm"
 fi
-say "helm $version is in .tools/helm-$version"
+say "helm $version is in .tools/helm3-$version"

@@ -4,7 +4,7 @@
 # scripts/test deploy checks that they are up to date.
 #   scripts/make manifests [DIRECTORY]
 sh scripts/make helm >/dev/null || fail "helm is needed to render the chart."
-helm=$(echo "$root"/.tools/helm-*/helm)
+helm=$(printf '%s\n' "$root"/.tools/helm3-*/helm | tail -n 1)
 target=${1:-deploy/manifests}
 mkdir -p "$target"
 [ $# -gt 0 ] || { ensure_venv run; "$venv/bin/python" scripts/lib/render_sections.py >deploy/chart/sections.json; }

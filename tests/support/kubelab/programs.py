@@ -8,7 +8,7 @@ from lab.containerd import NEWEST, TOOLS
 K3S = "1.35.1"
 KUBERNETES = "1.34.3"
 COREDNS = "1.12.3"
-HELM = "3.18.4"
+HELM = "3.18.5"
 SPEGEL = "0.8.1"
 HELM_CONTROLLER = "1.6.1"
 ARGO_CD = "3.4.3"
@@ -24,7 +24,7 @@ _PLATFORMS_OWN = {
 }
 """For each platform, the directories in .tools/ of the programs that its target of scripts/make provides."""
 
-_TARGETS = {"helm": f"helm-{HELM}", "pause": "pause", "spegel": f"spegel-{SPEGEL}"}
+_TARGETS = {"helm": f"helm3-{HELM}", "pause": "pause", "spegel": f"spegel-{SPEGEL}"}
 """The directories of the programs that have a target of their own."""
 
 _DEBIAN = {"ctr": "containerd", "etcd": "etcd-server"}

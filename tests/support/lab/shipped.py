@@ -52,7 +52,7 @@ def _under(top, path):
 
 @cache
 def _pod_spec(values, seeds):
-    if not (helm := sorted(TOOLS.glob("helm-*/helm"))):
+    if not (helm := sorted(TOOLS.glob("helm3-*/helm"))):
         not_run("helm is not here: scripts/make helm")
     settings = f"cluster.key.existingSecret=key,discovery.kind=static,discovery.seeds={{{','.join(seeds)}}}"
     flags = ["--kube-version=1.34.1", "--show-only=templates/daemonset.yaml", f"--set={settings}"]
