@@ -1,12 +1,20 @@
 import pytest
 import trio
 from prometheus_client import REGISTRY
+from structlog.testing import capture_logs
 
 from spegel_gossip.endpoint.resolve.probe import ProbeOutcome
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.resolution import contain
 from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor, TaskFailures
 from spegel_gossip.util.findings import Check, Diagnosis
+
+
+@pytest.fixture(autouse=True)
+def unrendered_logs():
+    """structlog's default renderer takes half a second for each traceback."""
+    with capture_logs():
+        yield
 
 
 async def test_an_optional_task_restarts_with_backoff_and_is_reported_for_a_while(nursery, autojump_clock):

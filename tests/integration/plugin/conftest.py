@@ -4,12 +4,14 @@ import json
 import shlex
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from fakes import kubectl
 from fakes.kube_objects import mirror_pod, node
-from lab.laptop import Laptop
+from fakes.kubectl_server import serving_kubectl
+from kubectl_spegel_gossip.main import run_cli
+from lab.laptop import Laptop, Result
 from lab.ports import free_ports
 from lab.process import Process, wait_until
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
@@ -54,7 +56,6 @@ def real_mirror(tmp_path_factory):
 class FakeCluster:
     def __init__(self, directory, state, port):
         self.directory, self.port = directory, port
-        write_program(directory / "kubectl", "-IS", kubectl.__file__)
         self.replace_command(MIRROR_PROGRAM)
         self._facts = {"environment": {"PATH": str(directory), "SPEGEL_GOSSIP_STATE_DIR": str(state)}}
         self._facts["pid_file"] = str(directory / "session.pid")
@@ -64,6 +65,9 @@ class FakeCluster:
         self._facts |= facts
         (self.directory / "next.json").write_text(json.dumps(self._facts))
         (self.directory / "next.json").replace(self.directory / "cluster.json")
+
+    def describe(self):
+        return json.loads((self.directory / "cluster.json").read_text())
 
     def replace_command(self, source):
         """Make `spegel-gossip` in the pods run this Python source."""
@@ -83,9 +87,20 @@ class FakeCluster:
 
 @pytest.fixture
 def cluster(tmp_path, real_mirror):
-    return FakeCluster(tmp_path, *real_mirror)
+    cluster = FakeCluster(tmp_path, *real_mirror)
+    with serving_kubectl(tmp_path / "kubectl", cluster.describe):
+        yield cluster
 
 
 @pytest.fixture
 def laptop(cluster):
     return cluster.laptop()
+
+
+@pytest.fixture
+def plugin(cluster, monkeypatch, capfd):
+    """Runs the plugin in this process, which is quicker than `laptop` but has no terminal and no signals."""
+    monkeypatch.setenv("PATH", str(cluster.directory))
+    monkeypatch.setenv("HOME", str(cluster.directory))
+    monkeypatch.setenv("FAKE_CLUSTER", str(cluster.directory / "cluster.json"))
+    return SimpleNamespace(run=lambda *arguments: Result(run_cli(arguments), *capfd.readouterr(), screen=""))

@@ -1,25 +1,17 @@
-from types import SimpleNamespace
-
 import pytest
 
 from fakes.kube_objects import event, mirror_pod, node, workload
-from kubectl_spegel_gossip.main import run_cli
-from lab.laptop import Result
 
 PENDING = {"waiting": {"reason": "ContainerCreating"}}
 ONE_NAMESPACE = [["pods", "spegel-gossip"], ["pods/exec", "spegel-gossip"]]
 
 
-@pytest.fixture
-def laptop(cluster, monkeypatch, capfd):
-    """Runs the plugin in this process, which is quicker. Every command prints the name of its pod."""
-    monkeypatch.setenv("PATH", str(cluster.directory))
-    monkeypatch.setenv("FAKE_CLUSTER", str(cluster.directory / "cluster.json"))
+@pytest.fixture(autouse=True)
+def commands_print_their_pod(cluster):
     cluster.replace_command("import os; print(os.environ['POD'], end='')")
-    return SimpleNamespace(run=lambda *arguments: Result(run_cli(arguments), *capfd.readouterr(), screen=""))
 
 
-def test_a_ready_mirror_is_found_in_any_namespace_among_other_programs_pods(cluster, laptop):
+def test_a_ready_mirror_is_found_in_any_namespace_among_other_programs_pods(cluster, plugin):
     foreign = mirror_pod("n0", release="other")
     foreign["spec"]["containers"][0]["env"] = []
     cluster.set(
@@ -30,13 +22,13 @@ def test_a_ready_mirror_is_found_in_any_namespace_among_other_programs_pods(clus
         ]
     )
 
-    assert laptop.run("status").stdout == "mirror-n2"
+    assert plugin.run("status").stdout == "mirror-n2"
 
 
-def test_rights_in_the_mirrors_namespace_are_enough(cluster, laptop):
+def test_rights_in_the_mirrors_namespace_are_enough(cluster, plugin):
     cluster.set(rights=ONE_NAMESPACE)
 
-    assert laptop.run("--node", "n2", "status").stdout == "mirror-n2"
+    assert plugin.run("--node", "n2", "status").stdout == "mirror-n2"
 
 
 OWN = [["pods", "shop"], ["events", "shop"]]
@@ -52,11 +44,11 @@ MIRROR_RIGHT = "the right to list and exec into the mirror's pods would add wher
         (OWN[:1], "unknown", "the right to list events would add the waits"),
     ],
 )
-def test_why_tells_a_developer_what_their_rights_allow(cluster, laptop, rights, waited, note):
+def test_why_tells_a_developer_what_their_rights_allow(cluster, plugin, rights, waited, note):
     pulled = event(40, "Pulled", 'Successfully pulled image "app:v1" in 40s (40s including waiting)')
     cluster.set(rights=rights, pods=[mirror_pod("n1"), workload("app:v1")], events=[pulled])
 
-    result = laptop.run("why", "api", "-n", "shop")
+    result = plugin.run("why", "api", "-n", "shop")
 
     assert (result.code, result.stderr) == (0, "")
     assert f"waited: {waited}\n" in result.stdout
@@ -64,36 +56,36 @@ def test_why_tells_a_developer_what_their_rights_allow(cluster, laptop, rights, 
     assert "mirror" not in result.stdout.rpartition("note:")[0]
 
 
-def test_why_names_a_missing_pull_secret_of_a_running_pod(cluster, laptop):
+def test_why_names_a_missing_pull_secret_of_a_running_pod(cluster, plugin):
     missing = event(0, "FailedToRetrieveImagePullSecret", "Unable to retrieve some image pull secrets (a, b)")
     cluster.set(rights=OWN, pods=[workload("app:v1")], events=[missing])
 
-    result = laptop.run("why", "api", "-n", "shop")
+    result = plugin.run("why", "api", "-n", "shop")
 
     assert result.code == 0
     assert "warn  the kubelet did not find the pull secrets a and b\n" in result.stdout
 
 
-def test_with_two_releases_it_asks_which_unless_a_flag_decides(cluster, laptop):
+def test_with_two_releases_it_asks_which_unless_a_flag_decides(cluster, plugin):
     cluster.set(
         pods=[mirror_pod("n1", namespace="a", release="old"), mirror_pod("n2", namespace="b", release="new")]
     )
 
-    assert laptop.run("pause").sentence.endswith("add --release a/old or --release b/new")
+    assert plugin.run("pause").sentence.endswith("add --release a/old or --release b/new")
     for flag in ("-nb", "--release=new", "--release=b/new", "--node=n2"):
-        assert laptop.run("status", flag).stdout == "new-n2"
+        assert plugin.run("status", flag).stdout == "new-n2"
 
 
-def test_a_release_without_pods_counts_too(cluster, laptop):
+def test_a_release_without_pods_counts_too(cluster, plugin):
     template = mirror_pod("", release="new")
     cluster.set(daemonsets=[{"metadata": template["metadata"], "spec": {"template": template}}])
 
-    assert laptop.run("pause").sentence.startswith("there are 2 releases")
+    assert plugin.run("pause").sentence.startswith("there are 2 releases")
 
 
 @pytest.mark.parametrize("command", ["pause", "resume", "purge app:v1", "outage start ghcr.io"])
-def test_a_command_that_changes_the_cluster_prints_its_context(laptop, command):
-    assert laptop.run(*command.split(), "--json").stderr == "context prod, release spegel-gossip/mirror\n"
+def test_a_command_that_changes_the_cluster_prints_its_context(plugin, command):
+    assert plugin.run(*command.split(), "--json").stderr == "context prod, release spegel-gossip/mirror\n"
 
 
 @pytest.mark.parametrize(
@@ -129,10 +121,10 @@ def test_a_command_that_changes_the_cluster_prints_its_context(laptop, command):
         ({}, "why deploy/api", "'deploy/api' is not the name of a pod"),
     ],
 )
-def test_a_failure_is_one_sentence_with_the_next_step(cluster, laptop, facts, command, start):
+def test_a_failure_is_one_sentence_with_the_next_step(cluster, plugin, facts, command, start):
     cluster.set(**facts)
 
-    assert laptop.run(*command.split()).sentence.startswith(start)
+    assert plugin.run(*command.split()).sentence.startswith(start)
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,10 @@ def regcred(cluster):
     cluster.set(secrets=[{"metadata": metadata, "type": "kubernetes.io/dockerconfigjson", "data": data}])
 
 
-def test_the_login_is_in_no_argument(cluster, laptop):
+def test_the_login_is_in_no_argument(cluster, plugin):
     cluster.replace_command(ECHO)
 
-    result = laptop.run("prefetch", "r.io/app:v2", "--secret", "team/regcred", "--nodes=2", "--force")
+    result = plugin.run("prefetch", "r.io/app:v2", "--secret", "team/regcred", "--nodes=2", "--force")
 
     assert json.loads(result.stdout) == [
         ["prefetch", "--nodes=2", "--stdin-secret=team/regcred", "--force", "--", "r.io/app:v2"],
@@ -27,11 +27,11 @@ def test_the_login_is_in_no_argument(cluster, laptop):
     ]
 
 
-def test_a_secret_without_a_namespace_is_in_that_of_the_context(cluster, laptop):
+def test_a_secret_without_a_namespace_is_in_that_of_the_context(cluster, plugin):
     cluster.replace_command(ECHO)
     cluster.set(context={"namespace": "team"})
 
-    result = laptop.run("prefetch", "r.io/app:v2", "--secret=regcred", "-n", "spegel-gossip")
+    result = plugin.run("prefetch", "r.io/app:v2", "--secret=regcred", "-n", "spegel-gossip")
 
     assert json.loads(result.stdout)[1] == [{"username": "ada", "password": "for r.io"}]
 
@@ -50,17 +50,17 @@ def test_a_secret_without_a_namespace_is_in_that_of_the_context(cluster, laptop)
         ("/regcred", None, 2, "NAMESPACE/NAME"),
     ],
 )
-def test_an_unreadable_secret_fails_before_any_node_is_asked(cluster, laptop, name, rights, code, said):
+def test_an_unreadable_secret_fails_before_any_node_is_asked(cluster, plugin, name, rights, code, said):
     cluster.set(rights=rights)
 
-    result = laptop.run("prefetch", "r.io/app:v2", f"--secret={name}")
+    result = plugin.run("prefetch", "r.io/app:v2", f"--secret={name}")
 
     assert (result.code, result.stderr.count("\n"), said in result.stderr) == (code, 1, True), result.stderr
     assert not (cluster.directory / "session.pid").exists()
 
 
-def test_a_node_that_serves_a_layout_says_where_its_login_belongs(laptop):
-    result = laptop.run("prefetch", "r.io/app:v2", "--secret=team/regcred")
+def test_a_node_that_serves_a_layout_says_where_its_login_belongs(plugin):
+    result = plugin.run("prefetch", "r.io/app:v2", "--secret=team/regcred")
 
     assert (result.code, "Docker config" in result.stderr) == (1, True), result.stderr
     assert "could not pull r.io/app:v2 with the Secret team/regcred" in result.stderr

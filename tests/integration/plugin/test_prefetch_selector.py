@@ -13,19 +13,19 @@ def pools(cluster):
     cluster.set(nodes=[node(name, labels={"pool": pool}) for name, pool in pool_of.items()])
 
 
-def test_a_selected_node_gets_the_names_of_all_selected_nodes(cluster, laptop):
+def test_a_selected_node_gets_the_names_of_all_selected_nodes(cluster, plugin):
     cluster.replace_command("import os, sys; print(os.environ['POD'], sys.argv[2])")
 
-    pod, flag = laptop.run("prefetch", "r.io/app:v2", "-l", "pool=gpu").stdout.split()
+    pod, flag = plugin.run("prefetch", "r.io/app:v2", "-l", "pool=gpu").stdout.split()
 
     assert ("n2" in pod, flag) == (True, "--selected-nodes=n2,n3")
 
 
 @pytest.mark.parametrize(("pool", "asked"), [("web", ["n1"]), ("gpu", [])])
-def test_the_mirror_asks_only_selected_members(cluster, laptop, pool, asked):
+def test_the_mirror_asks_only_selected_members(cluster, plugin, pool, asked):
     image = f"127.0.0.1:{cluster.port}/app:v2"
 
-    result = laptop.run("prefetch", image, f"--selector=pool={pool}", "--nodes=2", "--json")
+    result = plugin.run("prefetch", image, f"--selector=pool={pool}", "--nodes=2", "--json")
 
     assert [one["name"] for one in json.loads(result.stdout)["nodes"]] == asked
 
@@ -40,10 +40,10 @@ def test_the_mirror_asks_only_selected_members(cluster, laptop, pool, asked):
         (["-l", "pool=gpu"], [], 1, "you may not list nodes"),
     ],
 )
-def test_a_useless_selector_fails_before_any_node_is_asked(cluster, laptop, flags, rights, code, said):
+def test_a_useless_selector_fails_before_any_node_is_asked(cluster, plugin, flags, rights, code, said):
     cluster.set(rights=rights)
 
-    result = laptop.run("prefetch", "r.io/app:v2", *flags)
+    result = plugin.run("prefetch", "r.io/app:v2", *flags)
 
     assert (result.code, said in result.stderr) == (code, True), result.stderr
     assert not (cluster.directory / "session.pid").exists()

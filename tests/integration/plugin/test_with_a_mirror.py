@@ -14,16 +14,17 @@ from fakes.kube_objects import at, event, mirror_pod, node, workload
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.cli.untaint import DEFAULT_TAINT
 
+WHY = ("why", "api", "-n", "shop")
 CRASHING = {
     "state": {"waiting": {"reason": "CrashLoopBackOff"}},
     "last": {"terminated": {"exitCode": 1, "message": "starting\nport 29501 is in use\n"}},
 }
 
 
-def test_doctor_adds_the_pods_to_the_report_and_gives_one_verdict(cluster, laptop):
+def test_doctor_adds_the_pods_to_the_report_and_gives_one_verdict(cluster, plugin):
     cluster.set(pods=[mirror_pod("n1"), mirror_pod("n2", **CRASHING)])
 
-    result = laptop.run("doctor")
+    result = plugin.run("doctor")
 
     assert result.code == 1
     assert "1 of 1 member checked" in result.stdout
@@ -34,12 +35,12 @@ def test_doctor_adds_the_pods_to_the_report_and_gives_one_verdict(cluster, lapto
     ]
 
 
-def test_doctors_json_has_the_pods_in_the_format_of_the_other_checks(cluster, laptop):
+def test_doctors_json_has_the_pods_in_the_format_of_the_other_checks(cluster, plugin):
     cluster.set(
         pods=[mirror_pod("n1"), mirror_pod("n2", **CRASHING)], nodes=[node("n1"), node("n2"), node("n3")]
     )
 
-    health = json.loads(laptop.run("doctor", "--json").stdout)
+    health = json.loads(plugin.run("doctor", "--json").stdout)
 
     assert health["level"] == "fail"
     assert {"check": "pods", "ok": 1, "warn": 1, "fail": 1} in health["checks"]
@@ -47,12 +48,12 @@ def test_doctors_json_has_the_pods_in_the_format_of_the_other_checks(cluster, la
     assert len({frozenset(one) for one in health["findings"]}) == 1
 
 
-def test_doctor_reports_pods_when_no_mirror_can_be_asked(cluster, laptop):
+def test_doctor_reports_pods_when_no_mirror_can_be_asked(cluster, plugin):
     cluster.set(pods=[mirror_pod(name, **CRASHING) for name in ("n1", "n2")])
 
-    assert "crashing on n1 and n2" in laptop.run("doctor").stdout
-    assert "crashing on n2\n" in laptop.run("doctor", "--node", "n2").stdout
-    assert json.loads(laptop.run("doctor", "--json").stdout)["level"] == "fail"
+    assert "crashing on n1 and n2" in plugin.run("doctor").stdout
+    assert "crashing on n2\n" in plugin.run("doctor", "--node", "n2").stdout
+    assert json.loads(plugin.run("doctor", "--json").stdout)["level"] == "fail"
 
 
 def test_the_bundle_is_a_new_private_file_on_the_laptop(laptop, tmp_path):
@@ -69,27 +70,27 @@ def test_the_bundle_is_a_new_private_file_on_the_laptop(laptop, tmp_path):
 
 
 @pytest.mark.parametrize("taints", [[], [{"key": DEFAULT_TAINT, "effect": "NoSchedule"}]])
-def test_a_bundles_json_report_leaves_the_pods_warnings_to_standard_error(cluster, laptop, tmp_path, taints):
+def test_a_bundles_json_report_leaves_the_pods_warnings_to_standard_error(cluster, plugin, tmp_path, taints):
     cluster.set(nodes=[node("n1", taints=taints)])
     cluster.replace_command(
         "import atexit, sys; from spegel_gossip.cli.main import main; "
         "print('{early}', file=sys.stderr); atexit.register(print, 'late', file=sys.stderr); main()"
     )
 
-    result = laptop.run("doctor", "--node=n1", "--json", f"--bundle={tmp_path}/report.tar.gz")
+    result = plugin.run("doctor", "--node=n1", "--json", f"--bundle={tmp_path}/report.tar.gz")
 
     checks = [one["check"] for one in json.loads(result.stdout)["findings"]]
     assert checks.count("startup-taint") == len(taints)
     assert result.stderr.startswith(f"{{early}}\nlate\nwrote {tmp_path}")
 
 
-def test_why_says_that_a_pull_came_before_the_mirror(cluster, laptop):
+def test_why_says_that_a_pull_came_before_the_mirror(cluster, plugin):
     image = "localhost:1/app@sha256:" + "ab" * 32
     mirror = mirror_pod("n1", state={"running": {"startedAt": at(30)}})
     pulled = event(3, "Pulled", f'Successfully pulled image "{image}" in 3s (3s including waiting)')
     cluster.set(pods=[mirror, workload(image)], events=[pulled])
 
-    result = laptop.run("why", "pod/api", "-n", "shop")
+    result = plugin.run("why", "pod/api", "-n", "shop")
 
     assert result.code == 0
     assert result.stdout.startswith(f"pod shop/api on node n1\n\nok    {image} (app)\n      waited: 3.0 s\n")
@@ -106,49 +107,58 @@ def hold_pod(cluster, seconds):
     cluster.set(pods=[mirror_pod("n2"), pod], events=[removal])
 
 
-def test_why_has_no_advice_for_a_taint_that_ended_before_its_timeout(cluster, laptop):
+def test_why_has_no_advice_for_a_taint_that_ended_before_its_timeout(cluster, plugin):
     hold_pod(cluster, 14)
 
-    output = laptop.run("why", "api", "-n", "shop").stdout
+    output = plugin.run(*WHY).stdout
 
     assert "ok    the pod waited 14.0 s for the startup taint" in output
     assert "timeoutSeconds" not in output
 
 
-def test_why_says_that_a_pod_waited_for_the_startup_taint(cluster, laptop):
+def test_why_says_that_a_pod_waited_for_the_startup_taint(cluster, plugin):
     hold_pod(cluster, 120)
 
-    assert (
-        "warn  the pod waited 2m0s for the startup taint of n1"
-        in laptop.run("why", "api", "-n", "shop").stdout
-    )
-    screen = laptop.run("why", "api", "-n", "shop", terminals=["stdout"]).screen
-    assert "\n              less, lower the chart's" in screen
-    assert json.loads(laptop.run("why", "api", "-n", "shop", "--json").stdout)["startup_taint_s"] == 120
+    text, document = plugin.run(*WHY), plugin.run(*WHY, "--json")
+
+    assert "warn  the pod waited 2m0s for the startup taint of n1" in text.stdout
+    assert json.loads(document.stdout)["startup_taint_s"] == 120
+
+
+def test_why_wraps_its_advice_at_a_terminal(cluster, laptop):
+    hold_pod(cluster, 120)
+
+    assert "\n              less, lower the chart's" in laptop.run(*WHY, terminals=["stdout"]).screen
+
+
+def test_why_shows_only_the_wait_to_a_user_who_may_not_read_the_nodes_events(cluster, plugin):
+    hold_pod(cluster, 120)
     cluster.set(rights=[["pods", "shop"], ["events", "shop"]])
-    unexplained = laptop.run("why", "api", "-n", "shop").stdout
-    assert "it waited 2m1s to be scheduled" in unexplained
-    assert "would add any wait for the startup taint" in unexplained
+
+    output = plugin.run(*WHY).stdout
+
+    assert "it waited 2m1s to be scheduled" in output
+    assert "would add any wait for the startup taint" in output
 
 
-def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster, laptop):
+def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster, plugin):
     pending = workload("app", node="")
     pending["status"]["conditions"] = [{"message": "1 node(s) had untolerated taint(s)."}]
     nodes = [node("n1"), node("n2", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}])]
     cluster.set(nodes=nodes)
-    installed = laptop.run("doctor")
+    installed = plugin.run("doctor")
     cluster.set(pods=[pending])
 
-    for result in (installed, laptop.run("doctor"), laptop.run("doctor", "--json")):
+    for result in (installed, plugin.run("doctor"), plugin.run("doctor", "--json")):
         assert result.code == 1
         assert f"`kubectl taint nodes n2 {DEFAULT_TAINT}-`" in result.stdout
     assert installed.stdout.endswith("unhealthy: the startup taint needs attention\n")
-    assert "the startup taint is on n2" in laptop.run("why", "api", "-n", "shop").sentence
+    assert "the startup taint is on n2" in plugin.run(*WHY).sentence
 
 
 @pytest.mark.parametrize("mirrors", [["n1"], ["n2"], []], ids=["running", "no pod", "not installed"])
 @pytest.mark.parametrize("form", ["plain", "image", "bundle"])
-def test_doctor_for_one_node_names_its_taint(cluster, laptop, tmp_path, mirrors, form):
+def test_doctor_for_one_node_names_its_taint(cluster, plugin, tmp_path, mirrors, form):
     nodes = [node("n1", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}]), node("n2")]
     cluster.set(pods=[mirror_pod(name) for name in mirrors], nodes=nodes)
     command = f"`kubectl taint nodes n1 {DEFAULT_TAINT}-`"
@@ -156,7 +166,7 @@ def test_doctor_for_one_node_names_its_taint(cluster, laptop, tmp_path, mirrors,
     def doctor(*flags):
         path = tmp_path / f"{len(flags)}.tar.gz"
         more = {"plain": [], "image": ["localhost:1/app:v1"], "bundle": [f"--bundle={path}"]}[form]
-        result = laptop.run("doctor", "--node=n1", *more, *flags)
+        result = plugin.run("doctor", "--node=n1", *more, *flags)
         assert path.exists() == (form == "bundle" and mirrors == ["n1"])
         return result
 
@@ -198,8 +208,8 @@ def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster,
         assert job.wait().code == 130
 
 
-def test_a_busy_port_is_reported(laptop):
+def test_a_busy_port_is_reported(plugin):
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        result = laptop.run("dashboard", "--port", str(taken.getsockname()[1]))
+        result = plugin.run("dashboard", "--port", str(taken.getsockname()[1]))
 
     assert result.sentence.endswith("(Address already in use): give another --port")

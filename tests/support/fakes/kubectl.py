@@ -84,9 +84,13 @@ def authenticate(user, flags):
         sys.exit("error: You must be logged in to the server (Unauthorized)")
 
 
-def main(arguments):
-    with open(os.environ["FAKE_CLUSTER"]) as file:
-        cluster = json.load(file)
+def needs_process(cluster, arguments):
+    """Return whether a call uses its own streams, signals or environment."""
+    return "exec" in arguments or any(fact in cluster for fact in ("kuberc", "user", "says_and_waits"))
+
+
+def respond(cluster, arguments):
+    """Return the standard output, or exit with an error."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
     own, rest = arguments[:end], arguments[end + 1 :]
     flags = dict(one[2:].partition("=")[::2] for one in own if one.startswith("--"))
@@ -120,4 +124,5 @@ def main(arguments):
 
 
 if __name__ == "__main__":
-    sys.stdout.write(main(sys.argv[1:]))
+    with open(os.environ["FAKE_CLUSTER"]) as description:
+        sys.stdout.write(respond(json.load(description), sys.argv[1:]))
