@@ -46,7 +46,7 @@ def values_of(text: Callable[[int, str], str]) -> tuple[dict[str, Any], list[str
     used = []
     for number, (path, pattern, collection) in enumerate(texts(SCHEMA)):
         made = text(number, pattern)
-        if not made:
+        if not made or path[-1] in {"interval", "scrapeTimeout"}:  # These must be durations.
             continue
         at = values
         for name in path[:-1]:

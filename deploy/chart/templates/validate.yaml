@@ -39,6 +39,33 @@
 {{- $problems = append $problems (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." $pattern) }}
 {{- end }}
 {{- end }}
+{{- $amounts := list }}
+{{- range $name, $kind := dict "keepLayersBudget" "Size" "minFreeSpace" "Floor" "spareBudget" "Size" "spareDelay" "Duration" "spareTtl" "Duration" }}
+{{- $value := index $settings $name }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $amounts = append $amounts (list (print "spegelGossip." $name) $kind (kindIs "string" $value | ternary $value (toJson $value) | trim)) }}
+{{- end }}
+{{- end }}
+{{- range $settings.tagPolicies }}
+{{- with regexFind "=fresh:[^=]*$" . }}
+{{- $amounts = append $amounts (list "spegelGossip.tagPolicies" "Duration" (trimPrefix "=fresh:" .)) }}
+{{- end }}
+{{- end }}
+{{- range $name, $isUsed := dict "startupTaint" (include "spegel-gossip.startupTaint" .) "cleanup" .Values.cleanup.enabled }}
+{{- with and $isUsed (index $values $name).timeoutSeconds }}
+{{- $amounts = append $amounts (list (print $name ".timeoutSeconds") "Duration" (toJson .)) }}
+{{- end }}
+{{- end }}
+{{- range $name := list "interval" "scrapeTimeout" }}
+{{- with and $values.serviceMonitor.enabled (index $values.serviceMonitor $name) }}
+{{- $amounts = append $amounts (list (print "serviceMonitor." $name) "ScrapeDuration" .) }}
+{{- end }}
+{{- end }}
+{{- range $amount := $amounts }}
+{{- with include (print "spegel-gossip.check" (index $amount 1)) (last $amount) }}
+{{- $problems = append $problems (printf "%s: %q is not valid. Write %s." (first $amount) (last $amount) .) }}
+{{- end }}
+{{- end }}
 {{- $surge := ((.Values.updateStrategy).rollingUpdate).maxSurge | default 0 | toString }}
 {{- if not (has $surge (list "0" "0%")) }}
 {{- $problems = append $problems "updateStrategy.rollingUpdate.maxSurge must be 0: a new pod needs the host ports of the old one, so it would never start. Raise maxUnavailable for a faster rollout." }}
