@@ -12,6 +12,7 @@ import click
 from installer import CHART, RELEASE, step
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
+from installer.disk import floor_options, without_raised_floor
 from installer.image import build_image, parse_repository, push_image
 from installer.naming import name_options
 from installer.new_nodes import check_new_nodes, check_node_pools, print_new_nodes
@@ -68,7 +69,8 @@ def install(
 
     with tempfile.TemporaryDirectory() as directory:
         installed, suggested = Path(directory, "installed.yaml"), Path(directory, "suggested.yaml")
-        installed.write_text(json.dumps(without_trial(kept_values or {}), ensure_ascii=False), "utf-8")
+        kept = without_trial(kept_values or {})
+        installed.write_text(json.dumps(kept, ensure_ascii=False), "utf-8")
         suggested.write_text(json.dumps(detect_values(all_nodes)))
         given = [
             without_empty_sections(Path(file), Path(directory, f"{number}.yaml"))
@@ -79,8 +81,9 @@ def install(
             files = (f"--values={file}" for file in [suggested, *base, *given])
             return [RELEASE, str(CHART), *files, *(f"--set={setting}" for setting in settings)]
 
-        selector = render_mirror(cluster, chart_with(installed))["spec"]["nodeSelector"]
-        selected = selected_nodes(all_nodes, selector)
+        with_raised = render_mirror(cluster, chart_with(installed))
+        installed.write_text(json.dumps(without_raised_floor(kept), ensure_ascii=False), "utf-8")
+        selected = selected_nodes(all_nodes, selector := with_raised["spec"]["nodeSelector"])
         if not selected:
             print_line(f"warning: no node has the labels {json.dumps(selector)}: label some", err=True)
         nodes = supported_nodes(selected or all_nodes)
@@ -100,6 +103,7 @@ def install(
         architectures = sorted({*arch, *present} & ARCHITECTURES)
         step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
         chart += name_options(cluster, mirror, all_nodes, kept_values or {}, is_first=is_first)
+        chart += floor_options(cluster, nodes if selected else [], mirror=mirror, with_raised=with_raised)
         if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:

@@ -15,6 +15,7 @@ from installer.cluster import Cluster, run
 from installer.pods import MIRROR_SELECTOR, doctor, run_pod
 from installer.release import deletion_argv, earlier_revisions, render_mirror, values_of
 from installer.rollout import roll_out
+from kubectl_spegel_gossip.pod_checks import exclusion
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.util.findings import Check, Level
 
@@ -56,29 +57,13 @@ def without_trial(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def trial_node(nodes: Sequence[Node], mirror: Pod) -> Node | None:
-    """Return the last of `nodes` that the mirror's affinity admits, preferring one without taints."""
-    required = mirror["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    """Return the last of `nodes` that will get a mirror, preferring one without taints."""
     admitted = [
         node
         for node in reversed(nodes)
-        if HOSTNAME_LABEL in node["metadata"]["labels"]
-        if any(_matches(node, term) for term in required["nodeSelectorTerms"])
+        if HOSTNAME_LABEL in node["metadata"]["labels"] and not exclusion(dict(node), mirror["spec"])
     ]
     return min(admitted, key=lambda node: bool(node["spec"].get("taints")), default=None)
-
-
-def _matches(node: Node, term: Mapping[str, Any]) -> bool:
-    known = {**node["metadata"]["labels"], "metadata.name": node["metadata"]["name"]}
-
-    def holds(key: str, operator: str, values: Sequence[str] = ()) -> bool:
-        value = known.get(key)
-        if operator in {"Gt", "Lt"}:
-            difference = int(value) - int(values[0]) if value and value.isdecimal() else 0
-            return difference > 0 if operator == "Gt" else difference < 0
-        is_found = value in values if operator in {"In", "NotIn"} else value is not None
-        return is_found == (operator in {"In", "Exists"})
-
-    return all(holds(**one) for one in [*term["matchExpressions"], *term.get("matchFields", [])])
 
 
 def confinement(node: Node, mirror: Pod, *, is_only_node: bool) -> list[str]:

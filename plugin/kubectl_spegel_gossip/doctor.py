@@ -1,4 +1,4 @@
-"""`doctor`: the mirrors' own checks, the state of their pods, and the startup taint."""
+"""`doctor`: the mirrors' own checks, and those that need the API server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from kubectl_spegel_gossip import session
+from kubectl_spegel_gossip import eviction, session
 from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
 from kubectl_spegel_gossip.kubectl import ClusterError, ForbiddenError, Json, Kubectl, field_selector
 from kubectl_spegel_gossip.output import (
@@ -29,12 +29,14 @@ from kubectl_spegel_gossip.output import (
     write_new_file,
 )
 from kubectl_spegel_gossip.pod_checks import PodProblem, check_nodes_without_pod, check_pod
-from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, Release, find_releases
+from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, Release, find_releases, is_ready
 from kubectl_spegel_gossip.startup_taint import Policy, TaintProblem, check_taints, our_policies
 from kubectl_spegel_gossip.target import Target
 
 CHECK: Final = "pods"
 TAINT_CHECK: Final = "startup-taint"
+EVICTION_CHECK: Final = "eviction"
+_SUBJECTS: Final = {TAINT_CHECK: "the startup taint", EVICTION_CHECK: "minFreeSpace"}
 LINK: Final = (
     "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
 )
@@ -82,7 +84,7 @@ def _check_pods(target: Target, nodes: Sequence[Json] | None) -> _PodReport:
         print_line("note: you may not list nodes, so those without a mirror pod are not shown", err=True)
     served = {mirror.node for other in target.releases for mirror in other.mirrors}
     bare = [node for node in nodes or [] if node["metadata"]["name"] not in served]
-    down = {node["metadata"]["name"] for node in nodes or [] if not _is_ready(node)}
+    down = {node["metadata"]["name"] for node in nodes or [] if not is_ready(node)}
     warnings: list[Json] = []
     if bare or not all(mirror.is_ready for mirror in release.mirrors):
         only_warnings = "--field-selector=type=Warning"
@@ -101,12 +103,6 @@ def _check_pods(target: Target, nodes: Sequence[Json] | None) -> _PodReport:
         )
         problems += check_nodes_without_pod(bare, pod_spec=spec, daemonset=daemonset, warnings=warnings)
     return _PodReport(problems, len({*best, *(problem.node for problem in problems)}))
-
-
-def _is_ready(node: Json) -> bool:
-    return any(
-        one["type"] == "Ready" and one["status"] == "True" for one in node["status"].get("conditions", [])
-    )
 
 
 def _worst(levels: Iterable[str]) -> str:
@@ -177,6 +173,27 @@ def _taint_findings(problems: Sequence[TaintProblem]) -> list[Json]:
     return [{"check": TAINT_CHECK, **asdict(problem), "about": [], "link": LINK} for problem in problems]
 
 
+def _check_eviction(target: Target, nodes: Sequence[Json], only: str | None = None) -> list[Json]:
+    """Check the node `only`, or all nodes."""
+    specs = {
+        one.node: one.pod["spec"] for one in reversed(target.release.mirrors) if only in {None, one.node}
+    }
+    found = eviction.survey(target.kubectl, specs, {node["metadata"]["name"]: node for node in nodes})
+    for assumption in found.assumptions():
+        print_line(f"note: {assumption}", err=True)
+    value = f"the chart value {eviction.VALUE}"
+    if found.endangered:
+        title = f"what the mirror stores can cause evictions on {format_names(found.endangered)}"
+        finding = {"check": EVICTION_CHECK, "level": "fail", "title": title, "nodes": found.endangered}
+        remedy = f"set {value} to {found.safe_floor}%"
+        return [finding | {"about": [], "summary": found.cause, "remedy": remedy, "link": LINK}]
+    is_default = all(eviction.floor_of(spec) == "" for spec in specs.values())
+    if only is None and is_default and found.thresholds and found.safe_floor < eviction.DEFAULT_FLOOR:
+        advice = f"if running images lose their layers, these kubelets let you lower {value}"
+        print_line(f"note: {advice} to {found.safe_floor}%", err=True)
+    return []
+
+
 def _require_release(target: Target, *, as_json: bool) -> None:
     """If nothing is installed, report what is left of the startup taint before the error."""
     try:
@@ -194,15 +211,16 @@ def _require_release(target: Target, *, as_json: bool) -> None:
 def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> int:
     nodes = target.kubectl.items_if_allowed("nodes")
     pods = _check_pods(target, nodes)
-    taints = _taint_findings(_check_taints(target.kubectl, nodes or [], target.releases))
+    added = _taint_findings(_check_taints(target.kubectl, nodes or [], target.releases))
+    added += _check_eviction(target, nodes or [])
     if as_json:
-        health = _cluster_json(target, flags, pods, taints)
+        health = _cluster_json(target, flags, pods, added)
         print_json(health)
         return int(health["level"] == "fail")
     arguments = ["doctor", "--cluster", *flags]
-    if not (pods.problems or taints):
+    if not (pods.problems or added):
         return session.run(target.kubectl, target.mirrors, arguments).code
-    has_failed = _worst([pods.level, *(one["level"] for one in taints)]) == "fail"
+    has_failed = _worst([pods.level, *(one["level"] for one in added)]) == "fail"
     try:
         terminals = [STDOUT] if sys.stdout.isatty() else []
         outcome = session.run(
@@ -216,12 +234,12 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
         report = outcome.stdout.rstrip().rpartition(b"\n")[0]
         session.write(sys.stdout.buffer, session.local_hints(report) + b"\n\n" * bool(report))
         has_failed |= outcome.code != 0
-    _print_findings(taints)
+    _print_findings(added)
     _print_problems(pods.problems)
     print_line()
     count = f"{len(pods.problems):,} of {format_count(pods.nodes, 'node')}"
     verdict, colour = ("unhealthy", "red") if has_failed else ("working, with warnings", "yellow")
-    subjects = ["the startup taint needs attention"] * bool(taints)
+    subjects = [f"{name} needs attention" for name in dict.fromkeys(_SUBJECTS[one["check"]] for one in added)]
     subjects += [f"the mirror's pod needs attention on {count}"] * bool(pods.problems)
     print_line(f"{verdict}: {', and '.join(subjects)}", colour=colour)
     return int(has_failed)
@@ -237,20 +255,20 @@ def _no_health() -> Json:
     return {"level": "fail", "nodes": 0, "failing": 0, "checks": [], "findings": []}
 
 
-def _cluster_json(target: Target, flags: Sequence[str], pods: _PodReport, taints: Sequence[Json]) -> Json:
+def _cluster_json(target: Target, flags: Sequence[str], pods: _PodReport, added: Sequence[Json]) -> Json:
     try:
         health, _ = session.query(target.kubectl, _askable(target), "doctor", "--cluster", *flags)
     except session.SessionError as exc:
-        if not (pods.problems or taints):
+        if not (pods.problems or added):
             raise
         print_line(f"warning: {exc.message}", err=True)
         health = _no_health()
     levels = Counter(problem.level for problem in pods.problems)
     passed = pods.nodes - levels.total()
     health["checks"].append({"check": CHECK, "ok": passed, "warn": levels["warn"], "fail": levels["fail"]})
-    findings = [*taints, *_findings(pods.problems), *health["findings"]]
+    findings = [*added, *_findings(pods.problems), *health["findings"]]
     health["findings"] = sorted(findings, key=lambda finding: -_LEVELS.index(finding["level"]))
-    health["level"] = _worst([health["level"], pods.level, *(one["level"] for one in taints)])
+    health["level"] = _worst([health["level"], pods.level, *(one["level"] for one in added)])
     return health
 
 
@@ -262,22 +280,28 @@ def _check_node(target: Target, arguments: Sequence[str], *, as_json: bool) -> i
     if _is_stopped(target):
         return _check_stopped_node(target, as_json=as_json)
     kubectl, mirrors = target.kubectl, target.one_mirror()
-    taints = _check_node_taints(target, mirrors[0].node)
-    if taints and as_json:
-        _print_json_with_taints(session.query(kubectl, mirrors, "doctor", *arguments)[0], taints)
+    added = _added_findings(target, mirrors[0].node)
+    if added and as_json:
+        _print_json_with(session.query(kubectl, mirrors, "doctor", *arguments)[0], added)
         return 1
     code = session.run(kubectl, mirrors, ["doctor", *["--json"] * as_json, *arguments]).code
-    _print_findings(_taint_findings(taints))
-    return 1 if taints else code
+    _print_findings(added)
+    return 1 if added else code
 
 
-def _check_node_taints(target: Target, node: str) -> list[TaintProblem]:
+def _added_findings(target: Target, node: str) -> list[Json]:
+    """Return the failures of one node that its mirror cannot see."""
     nodes = target.kubectl.items_if_allowed("nodes", field_selector("metadata.name", node)) or []
-    return [problem for problem in _check_taints(target.kubectl, nodes, target.releases) if problem.nodes]
+    taints = [problem for problem in _check_taints(target.kubectl, nodes, target.releases) if problem.nodes]
+    return [*_taint_findings(taints), *_check_eviction(target, nodes, node)]
 
 
-def _print_json_with_taints(report: Json, taints: Sequence[TaintProblem]) -> None:
-    print_json(report | {"findings": [*report["findings"], *map(_taint_of_node, taints)]})
+def _print_json_with(report: Json, added: Sequence[Json]) -> None:
+    more = (
+        _node_finding(one["check"], one["level"], f"{one['title']}: {one['summary']}", one["remedy"])
+        for one in added
+    )
+    print_json(report | {"findings": [*report["findings"], *more]})
 
 
 def _node_finding(check: str, level: str, summary: str, remedy: str) -> Json:
@@ -285,24 +309,20 @@ def _node_finding(check: str, level: str, summary: str, remedy: str) -> Json:
     return {"check": check, "level": level, "summary": summary, "remedy": remedy, "age_s": None}
 
 
-def _taint_of_node(problem: TaintProblem) -> Json:
-    return _node_finding(TAINT_CHECK, problem.level, f"{problem.title}: {problem.summary}", problem.remedy)
-
-
 def _check_stopped_node(target: Target, *, as_json: bool) -> int:
-    taints = _check_node_taints(target, target.node or "")
+    added = _added_findings(target, target.node or "")
     pods = _check_pods(target, target.kubectl.items_if_allowed("nodes"))
     problems = [problem for problem in pods.problems if problem.node == target.node]
-    if not (problems or taints):
+    if not (problems or added):
         _ = target.mirrors  # raises the error for an unknown node
     if as_json:
         findings = [
             _node_finding(CHECK, one.level, f"the mirror's pod is {one.state}: {one.reason}", one.remedy)
             for one in problems
         ]
-        _print_json_with_taints({"node": target.node, "findings": findings}, taints)
+        _print_json_with({"node": target.node, "findings": findings}, added)
     else:
-        _print_findings(_taint_findings(taints))
+        _print_findings(added)
         _print_problems(problems)
     return 1
 
@@ -333,24 +353,24 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str], *, as_jso
         session.write(sys.stdout.buffer, outcome.stdout)
     else:
         write_new_file(name, outcome.stdout)
-    taints = _check_node_taints(target, outcome.node)
+    added = _added_findings(target, outcome.node)
     with redirect_stdout(report_stream):
-        _print_bundle_report(outcome.stderr, taints, as_json=as_json)
+        _print_bundle_report(outcome.stderr, added, as_json=as_json)
     written = "the bundle" if is_piped else name
     print_line(f"wrote {written} for node {outcome.node}; review its contents before you share it", err=True)
-    return 1 if taints else outcome.code
+    return 1 if added else outcome.code
 
 
-def _print_bundle_report(stderr: bytes, taints: Sequence[TaintProblem], *, as_json: bool) -> None:
+def _print_bundle_report(stderr: bytes, added: Sequence[Json], *, as_json: bool) -> None:
     """Print the report from the pod's standard error, which may have warnings too."""
     report = _WROTE_BUNDLE.sub(b"", stderr)
     if not as_json:
         session.write(sys.stdout.buffer, session.local_hints(report))
-        _print_findings(_taint_findings(taints))
+        _print_findings(added)
         return
     session.write(sys.stderr.buffer, _JSON_REPORT.sub(b"", report))
     try:
         (document,) = map(json.loads, _JSON_REPORT.findall(report))
     except ValueError as exc:
         raise click.ClickException("the mirror printed no report: see findings.json in the bundle") from exc
-    _print_json_with_taints(document, taints)
+    _print_json_with(document, added)

@@ -121,6 +121,9 @@ class Kubectl:
         found = self._get("secret", *flags, "--", name)
         return dict(json.loads(found)) if found.strip() else None
 
+    def raw(self, path: str) -> Json:
+        return dict(json.loads(self._get(f"--raw={path}")))
+
     def _get(self, *arguments: str) -> str:
         # With this flag, kubectl would ignore the service account of the pod that it runs in.
         timeout = [f"--request-timeout={REQUEST_TIMEOUT}s"] if self.server else []

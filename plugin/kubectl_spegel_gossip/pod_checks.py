@@ -134,7 +134,7 @@ def check_nodes_without_pod(
         name, labels = node["metadata"]["name"], node["metadata"].get("labels", {})
         if labels.items() & NO_POD_LABELS.items():
             continue
-        if excluded := _exclusion(node, pod_spec):
+        if excluded := exclusion(node, pod_spec):
             reason, value = excluded
             remedy = f"such nodes pull from the registry; if that is not intended, change the chart's {value}"
             yield PodProblem(name, "warn", "missing", reason, remedy)
@@ -148,7 +148,7 @@ def check_nodes_without_pod(
             yield PodProblem(name, "fail", "missing", reason, remedy)
 
 
-def _exclusion(node: Json, pod_spec: Json) -> tuple[str, str] | None:
+def exclusion(node: Json, pod_spec: Json) -> tuple[str, str] | None:
     """Return why the pod does not belong on the node, and the chart value that says so."""
     labels = node["metadata"].get("labels", {})
     for key, value in pod_spec.get("nodeSelector", {}).items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 import click
@@ -48,9 +49,7 @@ class Mirror:
 
     @property
     def is_ready(self) -> bool:
-        conditions = self.pod["status"].get("conditions", [])
-        is_ready = any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
-        return is_ready and "deletionTimestamp" not in self.pod["metadata"]
+        return is_ready(self.pod) and "deletionTimestamp" not in self.pod["metadata"]
 
     @property
     def started_at(self) -> float | None:
@@ -65,6 +64,29 @@ class Mirror:
         container = next(one for one in self.pod["spec"]["containers"] if one["name"] == CONTAINER)
         port = next(one["containerPort"] for one in container["ports"] if one["name"] == "status")
         return self.pod["status"]["podIP"], port
+
+
+def is_ready(node_or_pod: Json) -> bool:
+    conditions = node_or_pod["status"].get("conditions", [])
+    return any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
+
+
+def mirror_settings(pod_spec: Json) -> dict[str, list[str]]:
+    """Return the values that a pod gives each of the mirror's flags, or else its environment variable."""
+    container = next(one for one in pod_spec["containers"] if one["name"] == CONTAINER)
+    variables = {
+        one["name"].removeprefix("SPEGEL_GOSSIP_").lower().replace("_", "-"): [str(one.get("value", "?"))]
+        for one in container.get("env", [])
+        if one["name"].startswith("SPEGEL_GOSSIP_") and (one.get("value") or "valueFrom" in one)
+    }
+    flags: dict[str, list[str]] = {}
+    for word, following in pairwise([*map(str, container.get("args", [])), "--"]):
+        if word.startswith("--"):
+            name, has_value, value = word[2:].partition("=")
+            if not has_value:
+                value = str(not name.startswith("no-")) if following.startswith("--") else following
+            flags.setdefault(name.removeprefix("no-"), []).append(value)
+    return variables | flags
 
 
 def node_selector_terms(pod_spec: Json) -> list[Json]:

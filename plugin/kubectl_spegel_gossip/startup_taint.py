@@ -8,13 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Final
 
 from kubectl_spegel_gossip.kubectl import Json, unix_time
 from kubectl_spegel_gossip.output import format_names
 from kubectl_spegel_gossip.pod_checks import tolerates
-from kubectl_spegel_gossip.releases import Release
+from kubectl_spegel_gossip.releases import Release, mirror_settings
 
 POLICY_ANNOTATION: Final = "spegel-gossip/taint-policy"
 REMOVED_EVENT: Final = "StartupTaintRemoved"
@@ -97,14 +96,7 @@ def _removed_taint(release: Release) -> tuple[str, float] | None:
 def _setting(release: Release, flag: str) -> str:
     """Return the last value that a release's pods give a flag, or else its environment variable."""
     pod = release.daemonset["spec"]["template"] if release.daemonset else release.mirrors[0].pod
-    containers, variable = pod["spec"]["containers"], f"SPEGEL_GOSSIP_{flag.upper().replace('-', '_')}"
-    variables = (one for container in containers for one in container.get("env", []))
-    words = (
-        word for container in containers for one in container.get("args", []) for word in one.split("=", 1)
-    )
-    values = [one.get("value", "") for one in variables if one["name"] == variable]
-    values += (value for name, value in pairwise(words) if name == f"--{flag}")
-    return str(values[-1]) if values else ""
+    return mirror_settings(pod["spec"]).get(flag, [""])[-1]
 
 
 def parse_timeout(text: str) -> float:

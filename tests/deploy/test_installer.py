@@ -187,7 +187,7 @@ def test_only_selected_real_nodes_get_a_mirror():
 
 def member(number, labels=(), taints=(), ready="True"):
     name = f"n{number}"
-    labels = {"kubernetes.io/hostname": name, **dict(labels)}
+    labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", **dict(labels)}
     made = node(metadata={"name": name, "labels": labels, "creationTimestamp": f"202{number}"}, ready=ready)
     made["status"]["addresses"] = [{"type": "InternalIP", "address": f"10.0.0.{number}"}]
     return {**made, "spec": {"taints": taints}}
@@ -270,7 +270,9 @@ import installer.__main__, spegel_gossip.cli.main, spegel_gossip.cli.pull_push
 
 
 def test_the_installer_loads_without_the_system_calls_of_linux():
-    subprocess.run([sys.executable, "-c", WITHOUT_LINUX], cwd=ROOT / "deploy", check=True)
+    subprocess.run(
+        [sys.executable, "-c", WITHOUT_LINUX], env={"PYTHONPATH": f"{ROOT}/deploy:{ROOT}/plugin"}, check=True
+    )
 
 
 @pytest.mark.parametrize(
@@ -278,7 +280,8 @@ def test_the_installer_loads_without_the_system_calls_of_linux():
     [("In", ["1"], "n1"), ("Exists", [], "n2"), ("DoesNotExist", [], "n3"), ("Gt", ["2"], "n4")],
 )
 def test_the_trial_takes_a_node_that_will_get_a_mirror(render, operator, values, chosen):
-    nodes = [member(1, {"gpus": "1"}), member(2, {"gpus": "2"}), member(3), member(4, {"gpus": "4"}, [{}])]
+    taint = {"key": "gpu", "effect": "NoSchedule"}
+    nodes = [member(1, {"gpus": "1"}), member(2, {"gpus": "2"}), member(3), member(4, {"gpus": "4"}, [taint])]
     terms = [{"matchExpressions": [{"key": "gpus", "operator": operator, "values": values}]}]
     key = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
     mirror = named(render("--set-json", f"{key}={json.dumps(terms)}"), "DaemonSet")["spec"]["template"]

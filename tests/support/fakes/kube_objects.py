@@ -70,3 +70,13 @@ def event(seconds, reason, message, *, uid="api", count=1):
         "lastTimestamp": at(seconds),
         "count": count,
     }
+
+
+def kubelet(hard, *, soft=None, reclaim=None, size=100 << 30, image_size=None, inodes=1_000_000):
+    """A kubelet's responses by path, for the `kubelets` of the fake kubectl."""
+    config = {"evictionHard": hard, "evictionSoft": soft, "evictionMinimumReclaim": reclaim}
+    disk, images = ({"capacityBytes": one, "inodes": inodes} for one in (size, image_size or size))
+    return {
+        "configz": {"kubeletconfig": {key: value for key, value in config.items() if value}},
+        "stats/summary": {"node": {"fs": disk, "runtime": {"imageFs": images}}},
+    }

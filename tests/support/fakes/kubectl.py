@@ -46,6 +46,18 @@ def get(cluster, flags, kind, names):
     return json.dumps({"items": found})
 
 
+def get_raw(cluster, path):
+    """`kubelets` has each node's responses by path. Other nodes have the usual thresholds."""
+    node, is_proxied, rest = path.removeprefix("/api/v1/nodes/").partition("/proxy/")
+    if not is_proxied:
+        return "{}"
+    forbid(cluster, "get", "nodes/proxy", "")
+    usual = {"configz": {"kubeletconfig": {"evictionHard": {"imagefs.available": "15%"}}}}
+    if rest not in (responses := cluster.get("kubelets", {}).get(node, usual)):
+        sys.exit("Error from server (ServiceUnavailable): error trying to reach service: no route to host")
+    return json.dumps(responses[rest])
+
+
 def execute(cluster, flags, pod, argv):
     forbid(cluster, "create", "pods/exec", flags["namespace"])
     if pod in cluster.get("unreachable", []):
@@ -120,6 +132,8 @@ def respond(cluster, arguments):
             'E1229 02:00:00.000000 1 memcache.go:265] "Unhandled Error"\nThe connection to the server '
             "staging.test:6443 was refused - did you specify the right host or port?"
         )
+    if "raw" in flags:
+        return get_raw(cluster, flags["raw"])
     return get(cluster, flags, subject, rest) if verb == "get" else execute(cluster, flags, subject, rest)
 
 

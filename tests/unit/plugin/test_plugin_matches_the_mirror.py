@@ -8,10 +8,10 @@ import click
 import pytest
 
 import imagebuild
-from kubectl_spegel_gossip import diagnosis, main, pull_secrets, session, startup_taint
+from kubectl_spegel_gossip import diagnosis, eviction, main, pull_secrets, session, startup_taint
 from spegel_gossip.cli import prefetch
 from spegel_gossip.cli.main import cli
-from spegel_gossip.config import SETTINGS, STARTUP_TAINT_TIMEOUT
+from spegel_gossip.config import SETTINGS, STARTUP_TAINT_TIMEOUT, default_of
 from spegel_gossip.config.values import parse_interval
 from spegel_gossip.diagnostics.doctor import image
 from spegel_gossip.kube import taint_lease, taints
@@ -49,6 +49,7 @@ def test_the_help_lists_every_command():
 
 
 def test_shared_constants_agree():
+    assert default_of("min_free_space").percent == eviction.DEFAULT_FLOOR
     assert session.PYTHON == imagebuild.PYTHON
     assert diagnosis.SLOW_SECONDS == image.SLOW_SECONDS
     assert pull_secrets.MAX_LOGINS_BYTES == prefetch.MAX_LOGINS_BYTES

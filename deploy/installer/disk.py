@@ -1,0 +1,54 @@
+"""Keeps what the mirror stores clear of the kubelets' eviction thresholds."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+from installer import Node, Pod, step
+from installer.cluster import Cluster
+from kubectl_spegel_gossip.eviction import VALUE, floor_of, survey
+from kubectl_spegel_gossip.kubectl import Kubectl
+from kubectl_spegel_gossip.pod_checks import exclusion
+from spegel_gossip.cli.output import print_line
+from spegel_gossip.util.findings import format_names
+
+RAISED_FLOOR = "spegel-gossip/raised-min-free-space"
+"""An annotation with the floor that the installer set. Any other floor is the user's."""
+
+
+def without_raised_floor(values: dict[str, Any]) -> dict[str, Any]:
+    values = copy.deepcopy(values)
+    raised = (values.get("daemonsetAnnotations") or {}).pop(RAISED_FLOOR, None)
+    if raised and (values.get("spegelGossip") or {}).get("minFreeSpace") == raised:
+        del values["spegelGossip"]["minFreeSpace"]
+    return values
+
+
+def floor_options(cluster: Cluster, nodes: Sequence[Node], *, mirror: Pod, with_raised: Pod) -> list[str]:
+    """Return the Helm options that raise the floor, or warn if the user's own floor is too low.
+
+    `mirror` has only the user's values, and `with_raised` also the floor of an earlier run. That floor is
+    never lowered, because the node pool that needs it may have no nodes just now.
+    """
+    is_users = floor_of(mirror["spec"]) != ""
+    spec: dict[str, Any] = (mirror if is_users else with_raised)["spec"]
+    floor = floor_of(spec)
+    by_name = {node["metadata"]["name"]: dict(node) for node in nodes if not exclusion(dict(node), spec)}
+    kubectl = Kubectl(("kubectl", f"--context={cluster.context}"), cluster.context, cluster.server, "")
+    found = survey(kubectl, dict.fromkeys(by_name, spec), by_name)
+    for assumption in found.assumptions():
+        print_line(f"warning: {assumption}", err=True)
+    if found.endangered and is_users:
+        print_line(
+            f"warning: with your {VALUE} of {floor}, the mirror can cause evictions on "
+            f"{format_names(found.endangered)}, because {found.cause}: set it to {found.safe_floor}%",
+            err=True,
+        )
+    elif found.endangered:
+        floor = f"{found.safe_floor}%"
+        step(f"raising {VALUE} to {floor}, because {found.cause}")
+    if is_users or not floor:
+        return []
+    return [f"--set-string={VALUE}={floor},daemonsetAnnotations.{RAISED_FLOOR}={floor}"]
