@@ -632,6 +632,17 @@ class NodeConfig:
         )
         return is_update or any(_selects(pattern, name) for pattern in self._warm_patterns(labels))
 
+    def why_not_warmed(self, name: Reference, is_used: bool, labels: Mapping[str, str]) -> str:
+        """Return which setting keeps this node from warming an image, or "" if none does."""
+        if self.warms(name, is_used, labels):
+            return ""
+        selectors = (one.labels for one in self.warm_on if _selects(one.pattern, name))
+        if wanted := [",".join(sorted(map("=".join, selector))) for selector in selectors]:
+            return f"this node does not match the selector {' or '.join(wanted)}"
+        if self.warms(name, is_used=True, labels=labels):
+            return "--warm-updates needs another version of it in use on this node"
+        return "no pattern of this node's warm settings matches it"
+
     def unmatched_warm_patterns(self, names: Sequence[Reference], labels: Mapping[str, str]) -> list[str]:
         patterns = self._warm_patterns(labels)
         return [one.pattern for one in patterns if not any(_selects(one, name) for name in names)]

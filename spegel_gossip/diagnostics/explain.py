@@ -6,10 +6,10 @@ The prediction uses the same routing and tag resolution code as a real pull, but
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -70,15 +70,19 @@ class _ImagePart:
     platform: str = ""
 
 
+class _WarmImages(Protocol):
+    """Gives the values of `ExplainShape.warm` and `not_warmed`, or empty strings."""
+
+    def state(self, root: Digest) -> str: ...
+    def why_not(self, name: Reference) -> str: ...
+
+
 class Explainer:
-    def __init__(
-        self, parts: InspectedParts, use: MirrorUse | None, warm_state: Callable[[Digest], str] | None = None
-    ) -> None:
-        """`warm_state` returns the value of `ExplainShape.warm` for an image, or an empty string."""
+    def __init__(self, parts: InspectedParts, use: MirrorUse | None, warm: _WarmImages | None = None) -> None:
         self._parts = parts
         self._ledger = parts.ledger
         self._use = use
-        self._warm_state = warm_state
+        self._warm = warm
         self._tags = Tags(store=parts.store, router=parts.lookup)
 
     async def explain(self, query: Mapping[str, str]) -> ExplainShape:
@@ -110,8 +114,10 @@ class Explainer:
                 if self._use is not None:
                     shape["containerd"] = self._parts.store.availability().version
                     shape["discards_layers"] = self._use.may_discard()
-            if self._warm_state and (warm := self._warm_state(root)):
+            if self._warm and (warm := self._warm.state(root)):
                 shape["warm"] = warm
+        if self._warm and name and not shape.get("stored") and (why := self._warm.why_not(name)):
+            shape["not_warmed"] = why
         shape["summary"] = summarize(shape)
         return shape
 

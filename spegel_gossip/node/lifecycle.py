@@ -108,7 +108,7 @@ async def start(
     spares = None if parts.copier is None else Spares(parts, parts.copier)
     reporter = Reporter(parts, tuple if spares is None else spares.images)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
-    explainer = Explainer(parts, use, None if spares is None else spares.warming.state)
+    explainer = Explainer(parts, use, None if spares is None else spares.warming)
     cluster = make_cluster_view(parts, reporter)
     snapshots = views.by_name() | {"explain": explainer.explain}
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}

@@ -12,6 +12,7 @@ from spegel_gossip.node.labels import NodeLabels
 from spegel_gossip.node.signals import Signal
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.replication.warming.begun import BegunPulls
 from spegel_gossip.replication.warming.latest import BEGUN_PATH, LATEST_PATH, ImageReport, LatestImages
@@ -53,6 +54,14 @@ class Warming:
     def state(self, root: Digest) -> str:
         """Return how far an image has been warmed, or an empty string."""
         return "" if self._warmer is None else self._warmer.state(root)
+
+    def why_not(self, name: Reference) -> str:
+        """Return which setting excludes an image. Unknown labels are a finding of their own."""
+        if self._warmer is None or self._warmer.labels is None:
+            return ""
+        repositories = {one.image.repository for one in self._warmer.store.images.values() if one.is_used}
+        is_used = f"{name.registry}/{name.repository}" in repositories
+        return self._parts.config.why_not_warmed(name, is_used, self._warmer.labels)
 
     def start(self, tasks: Supervisor) -> None:
         parts, latest = self._parts, self._latest

@@ -657,6 +657,9 @@ class ExplainShape(TypedDict):
     warm: NotRequired[str]
     """`ready` if this node has unpacked the image ahead of a pull, and `used` once a pull has found it so."""
 
+    not_warmed: NotRequired[str]
+    """The setting that excludes the image, on a node that warms images and does not have this one."""
+
     containerd: NotRequired[str]
     """containerd's version. Present with `pull`, on a node that uses containerd."""
 

@@ -161,6 +161,8 @@ def image_findings(
         yield _last_pull(explained, explained["pull"], check_registry)
     elif not causes:
         yield _next_pull(explained, check_registry)
+    if "not_warmed" in explained:
+        yield Check.IMAGE.ok(f"{image} is not warmed here: {explained['not_warmed']}")
     for holder in _complete_holders(explained):
         if "trouble" in holder:
             summary = f"{holder['name']} has {image} but is unreachable over TCP: {holder['trouble']}"
