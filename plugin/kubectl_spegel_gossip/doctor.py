@@ -94,14 +94,9 @@ def _check_pods(target: Target, nodes: Sequence[Json] | None) -> _PodReport:
     found = (check_pod(one, warnings=warnings, down_nodes=down, now=time.time()) for one in best.values())
     problems = [problem for problem in found if problem]
     if bare:
-        daemonset = release.daemonset
-        # A pod has the template's selector and tolerations, but an affinity for its own node.
-        spec = (
-            daemonset["spec"]["template"]["spec"]
-            if daemonset
-            else release.mirrors[0].pod["spec"] | {"affinity": {}}
+        problems += check_nodes_without_pod(
+            bare, pod_spec=release.pod_spec, daemonset=release.daemonset, warnings=warnings
         )
-        problems += check_nodes_without_pod(bare, pod_spec=spec, daemonset=daemonset, warnings=warnings)
     return _PodReport(problems, len({*best, *(problem.node for problem in problems)}))
 
 

@@ -31,7 +31,9 @@ _FIRST_TIMEOUT = re.compile(r"server API group list.*(i/o timeout|Client\.Timeou
 _ASKS_FOR_USER: Final = "Please enter Username"
 """What kubectl prints if the context has no credentials. API servers accept no passwords."""
 
-_FORBIDDEN = re.compile(r'cannot (\w+) resource "([^"]+)"(?:.* in the namespace "([^"]+)")?')
+_FORBIDDEN = re.compile(
+    r'cannot (\w+) resource "([^"]+)"(?: in API group "([^"]*)")?(?: in the namespace "([^"]+)")?'
+)
 _UNREACHABLE = re.compile(r"Unable to connect to the server|The connection to the server|Client\.Timeout")
 _LOG_LINE = re.compile(r"[EWI]\d{4} ")
 _NO_PROMPT = re.compile(rf"{_LOG_LINE.pattern}|[Ee]rror|{_UNREACHABLE.pattern}")
@@ -134,8 +136,7 @@ class Kubectl:
             # A proxy in front of the API server has its own words for a refusal.
             error = ForbiddenError if "(Forbidden)" in done.stderr else click.ClickException
             raise self.explain(done.stderr) or error(
-                f"kubectl failed ({error_line(done.stderr)}): check `kubectl get pods` in context "
-                f"{self.context}"
+                f"`kubectl get {arguments[0]}` failed in context {self.context}: {error_line(done.stderr)}"
             )
         return done.stdout
 
@@ -143,11 +144,12 @@ class Kubectl:
         """Return the error that kubectl's output describes, if it is about access to the cluster."""
         message = error_line(stderr)
         if denied := _FORBIDDEN.search(stderr):
-            verb, resource, namespace = denied.groups()
-            where = f"in namespace {namespace}" if namespace else "in all namespaces"
+            verb, resource, group, namespace = denied.groups("")
+            where, role = (f"namespace {namespace} of ", "Role") if namespace else ("", "ClusterRole")
+            rule = f'{{apiGroups: ["{group}"], resources: [{resource}], verbs: [{verb}]}}'
             return ForbiddenError(
-                f"you may not {verb} {resource} {where} of context {self.context}: ask an administrator for "
-                "that right, or choose another --context"
+                f"you may not {verb} {resource} in {where}context {self.context}: ask an administrator for a "
+                f"{role} with the rule `{rule}`, or choose another --context"
             )
         if "You must be logged in" in message or "getting credentials" in message:
             return self._no_credentials(message)

@@ -19,8 +19,9 @@ START_GRACE: Final = 60.0
 RECENT_CRASH: Final = 600.0
 """Seconds for which a crash is reported after the mirror is ready again."""
 
+UNIT_LABEL: Final = "spegel-gossip/systemd"
 NO_POD_LABELS: Final = {
-    "spegel-gossip/systemd": "true",
+    UNIT_LABEL: "true",
     "kubernetes.io/os": "windows",
     "eks.amazonaws.com/compute-type": "fargate",
     "type": "virtual-kubelet",

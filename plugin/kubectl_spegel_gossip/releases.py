@@ -113,6 +113,13 @@ class Release:
     def running(self) -> list[Mirror]:
         return [mirror for mirror in self.mirrors if mirror.started_at is not None]
 
+    @property
+    def pod_spec(self) -> Json:
+        """The DaemonSet's template. A pod has its selector and tolerations, but an affinity for one node."""
+        if self.daemonset:
+            return dict(self.daemonset["spec"]["template"]["spec"])
+        return dict(self.mirrors[0].pod["spec"]) | {"affinity": {}}
+
     def mirror_on(self, node: str) -> Mirror | None:
         return next((mirror for mirror in self.mirrors if mirror.node == node), None)
 

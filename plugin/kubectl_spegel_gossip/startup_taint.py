@@ -94,9 +94,7 @@ def _removed_taint(release: Release) -> tuple[str, float] | None:
 
 
 def _setting(release: Release, flag: str) -> str:
-    """Return the last value that a release's pods give a flag, or else its environment variable."""
-    pod = release.daemonset["spec"]["template"] if release.daemonset else release.mirrors[0].pod
-    return mirror_settings(pod["spec"]).get(flag, [""])[-1]
+    return mirror_settings(release.pod_spec).get(flag, [""])[-1]
 
 
 def parse_timeout(text: str) -> float:

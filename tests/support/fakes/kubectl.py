@@ -35,6 +35,8 @@ def get(cluster, flags, kind, names):
     found = [one for one in cluster.get(resource, []) if namespace in {"", one["metadata"].get("namespace")}]
     if "selector" in flags:
         key, _, value = flags["selector"].partition("=")
+        if "(" in key:
+            sys.exit(f"error: unable to parse requirement: found '(' in {key}")
         found = [one for one in found if one["metadata"].get("labels", {}).get(key) == value]
     if "field-selector" in flags:
         path, _, value = flags["field-selector"].partition("=")
