@@ -38,7 +38,11 @@ from spegel_gossip.cli.output import Duration, print_line
 @click.option("--context")
 @click.option("-n", "--namespace", default=RELEASE)
 @click.option("-f", "--values", type=click.Path(exists=True, dir_okay=False), multiple=True)
-@click.option("--set", "settings", multiple=True)
+@click.option("--set", multiple=True)
+@click.option("--set-string", multiple=True)
+@click.option("--set-json", multiple=True)
+@click.option("--set-file", multiple=True)
+@click.option("--set-literal", multiple=True)
 @click.option("--platform", type=click.Choice(list(PLATFORMS)))
 @click.option("--arch", type=click.Choice(sorted(ARCHITECTURES)), multiple=True)
 @click.option("--plain-http", is_flag=True)
@@ -51,12 +55,12 @@ def install(
     context: str | None,
     namespace: str,
     values: Sequence[str],
-    settings: Sequence[str],
     platform: str | None,
     arch: Sequence[str],
     plain_http: bool,
     force_conflicts: bool,
     timeout: float,
+    **settings: Sequence[str],
 ) -> None:
     """Install or upgrade spegel-gossip. scripts/install has the help for the options."""
     cluster = Cluster.from_kubeconfig(context, namespace, overwrites_edits=force_conflicts)
@@ -79,7 +83,8 @@ def install(
 
         def chart_with(*base: str | Path) -> list[str]:
             files = (f"--values={file}" for file in [suggested, *base, *given])
-            return [RELEASE, str(CHART), *files, *(f"--set={setting}" for setting in settings)]
+            flags = (f"--{name.replace('_', '-')}={one}" for name in settings for one in settings[name])
+            return [RELEASE, str(CHART), *files, *flags]
 
         with_raised = render_mirror(cluster, chart_with(installed))
         installed.write_text(json.dumps(without_raised_floor(kept), ensure_ascii=False), "utf-8")

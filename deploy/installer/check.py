@@ -5,14 +5,14 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import click
 
 from installer import RELEASE, ROOT, Node, Pod, step
 from installer.cluster import Cluster
-from installer.nodes import is_ready, unready_names
+from installer.nodes import is_ready
 from installer.pods import MIRROR_SELECTOR, doctor, node_of
 from spegel_gossip.cli.output import print_line
 
@@ -27,9 +27,10 @@ def check_release(cluster: Cluster) -> None:
     """Run `helm test` until it passes or the timeout expires, and print the last report."""
     argv = cluster.helm_argv("test", RELEASE)
     deadline = time.monotonic() + CHECK_TIMEOUT
+    established = {node["metadata"]["name"] for node in cluster.items("nodes") if is_ready(node)}
     while True:
         done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
-        has_passed = done.returncode == 0 or _is_excused(cluster)
+        has_passed = done.returncode == 0 or _is_excused(cluster, established)
         if has_passed or time.monotonic() > deadline:
             break
     if not has_passed:
@@ -40,7 +41,7 @@ def check_release(cluster: Cluster) -> None:
     if not has_passed:
         raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")
     if done.returncode:
-        step("the checks fail only for nodes that are not ready")
+        step("the checks fail only for nodes that are not ready, or have only just joined")
 
 
 def print_next_steps(context: str | None) -> None:
@@ -58,31 +59,32 @@ def print_next_steps(context: str | None) -> None:
         print_line(f"  kubectl spegel-gossip {command + flag:<{len('dashboard' + flag)}}    # {purpose}")
 
 
-def _is_excused(cluster: Cluster) -> bool:
-    nodes, pods = cluster.items("nodes"), cluster.items("pods", MIRROR_SELECTOR)
+def _is_excused(cluster: Cluster, established: Collection[str]) -> bool:
+    """`established` are the nodes that were ready when the check began. Only they must pass it."""
+    pods = [pod for pod in cluster.items("pods", MIRROR_SELECTOR) if node_of(pod) in established]
     asked = next(filter(is_ready, pods), None)
-    if asked is None or not unready_names(nodes):
-        return False
-    report = doctor(cluster, asked, "--cluster", "--pull")
-    return bool(report) and fails_only_on_unready_nodes(report, nodes, pods)
+    report = doctor(cluster, asked, "--cluster", "--pull") if asked else {}
+    # Listed after the report, which can name a node that has joined in the meantime.
+    nodes = cluster.items("nodes")
+    left_out = [node for node in nodes if not (is_ready(node) and node["metadata"]["name"] in established)]
+    return bool(report and left_out) and fails_only_on(
+        report, left_out, cluster.items("pods", MIRROR_SELECTOR)
+    )
 
 
-def fails_only_on_unready_nodes(
-    report: Mapping[str, Any], nodes: Sequence[Node], pods: Sequence[Pod]
-) -> bool:
+def fails_only_on(report: Mapping[str, Any], nodes: Sequence[Node], pods: Sequence[Pod]) -> bool:
     """Judge a report of `doctor --cluster`, which knows a node that never joined only by its address."""
-    unready = unready_names(nodes)
-    down = [pod for pod in pods if node_of(pod) in unready]
-    excused = unready | {one["ip"] for pod in down for one in pod["status"].get("podIPs", [])}
+    names = {node["metadata"]["name"] for node in nodes}
+    down = [pod for pod in pods if node_of(pod) in names]
+    excused = names | {one["ip"] for pod in down for one in pod["status"].get("podIPs", [])}
     # A pod that never started has no address, but an earlier mirror may have saved its node's.
-    excused |= {
-        one["address"] for node in nodes if not is_ready(node) for one in node["status"].get("addresses", [])
-    }
+    excused |= {one["address"] for node in nodes for one in node["status"].get("addresses", [])}
     # The only mirror that is left takes itself to be cut off.
     is_alone = len(pods) - len(down) == 1
     return all(
         name in excused or name.rpartition(":")[0].strip("[]") in excused
         for finding in report["findings"]
         if finding["level"] == "fail" and not (is_alone and finding["check"] in {"members", "seeds"})
+        if not names.issuperset(finding["nodes"])
         for name in finding["about"] or finding["nodes"]
     )

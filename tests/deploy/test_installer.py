@@ -6,6 +6,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
@@ -14,8 +15,9 @@ from click.testing import CliRunner
 
 from deploy.test_chart import named
 from deploy.variants import VARIANTS
+from installer import check
 from installer.__main__ import install
-from installer.check import fails_only_on_unready_nodes, print_next_steps
+from installer.check import fails_only_on, print_next_steps
 from installer.cluster import Cluster
 from installer.image import merge_archives, parse_repository
 from installer.nodes import (
@@ -237,14 +239,14 @@ def test_a_misspelt_value_does_not_hide_the_charts_advice(helm, monkeypatch):
         ("joined", ["10.0.0.2:29501", "n3"], [], False),
         ("members", ["n1"], [], False),
         ("pull", ["n1"], [], False),
+        ("peer-tcp", ["n3"], ["n1"], True),
     ],
 )
 def test_a_dead_node_excuses_only_its_own_failures(check, where, about, is_excused):
-    nodes = [member(1), member(2), member(3, ready="Unknown")]
     pods = [{"spec": {"nodeName": f"n{n}"}, "status": {"podIPs": [{"ip": f"10.0.0.{n}"}]}} for n in (1, 2, 3)]
     report = {"findings": [{"check": check, "level": "fail", "nodes": where, "about": about}]}
 
-    assert fails_only_on_unready_nodes(report, nodes, pods) == is_excused
+    assert fails_only_on(report, [member(3)], pods) == is_excused
 
 
 def test_a_dead_node_is_excused_although_its_pod_was_never_scheduled():
@@ -256,7 +258,29 @@ def test_a_dead_node_is_excused_although_its_pod_was_never_scheduled():
         {"check": check, "level": "fail", "nodes": [at], "about": []} for check, at in failures.items()
     ]
 
-    assert fails_only_on_unready_nodes({"findings": findings}, [member(1), member(2, ready="Unknown")], pods)
+    assert fails_only_on({"findings": findings}, [member(2)], pods)
+
+
+@pytest.mark.parametrize(("failing", "passes"), [(["n3", "10.0.0.4:29501"], True), (["n2", "n3"], False)])
+def test_nodes_that_join_during_the_last_check_are_left_out(monkeypatch, failing, passes):
+    nodes = [member(1), member(2)]
+
+    def items(_, kind, *__):
+        pods = [node() | {"spec": {"nodeName": one["metadata"]["name"]}} for one in nodes]
+        return list(nodes) if kind == "nodes" else pods
+
+    def doctor(*_):
+        nodes.extend([member(3), member(4)])
+        return {"findings": [{"check": "joined", "level": "fail", "nodes": failing, "about": []}]}
+
+    monkeypatch.setattr(Cluster, "items", items)
+    monkeypatch.setattr(Cluster, "helm_argv", lambda *_: ["false"])
+    monkeypatch.setattr(Cluster, "kubectl", lambda *_, **__: "")
+    monkeypatch.setattr(check, "doctor", doctor)
+    monkeypatch.setattr(check, "CHECK_TIMEOUT", 0)
+
+    with nullcontext() if passes else pytest.raises(click.ClickException, match="a check failed"):
+        check.check_release(Cluster("", "", ""))
 
 
 WITHOUT_LINUX = """

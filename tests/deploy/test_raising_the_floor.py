@@ -46,7 +46,7 @@ def upgrade(helm, tmp_path, monkeypatch):
         monkeypatch.setattr(main, "installed_values", lambda _: installed)
         facts |= {
             "nodes": [member(1), member(2)],
-            "kubelets": {"n2": kubelet({"nodefs.available": threshold})},
+            "kubelets": {"n1": kubelet({}), "n2": kubelet({"nodefs.available": threshold})},
         }
         (tmp_path / "cluster.json").write_text(json.dumps(facts))
         environment = {"PATH": str(tmp_path), "FAKE_CLUSTER": str(tmp_path / "cluster.json"), "KUBERC": "off"}
@@ -95,3 +95,14 @@ def test_without_the_right_the_installer_says_what_it_assumed(upgrade):
     assert floor is None
     assert "below 15% free disk space on n1 and n2" in output
     assert "get nodes/proxy" in output
+
+
+@pytest.mark.parametrize(
+    "flag", ["--set-string={}=30%", '--set-json={}="30%"', "--set-literal={}=30%", "--set-file={}={}"]
+)
+def test_helms_other_flags_set_values_too(upgrade, tmp_path, flag):
+    (tmp_path / "floor").write_text("30%")
+
+    given = flag.format("spegelGossip.minFreeSpace", tmp_path / "floor")
+
+    assert upgrade("20%", NAMED, given)[:2] == ("30%", None)
