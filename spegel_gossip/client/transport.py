@@ -17,6 +17,7 @@ from spegel_gossip.client.endpoint import is_loopback
 from spegel_gossip.client.errors import ClientError, RegistryProtocolError, TransientError
 from spegel_gossip.client.trust import checked_tls_context, folders_of, unchecked_tls_context
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.handshakes import HandshakeGuard
 from spegel_gossip.net.proxies import Proxies
 from spegel_gossip.oci.reference import MAX_PORT
 from spegel_gossip.version import __version__
@@ -62,6 +63,7 @@ class Clients:
             ConfigError: the proxy or certificates in the environment are unusable.
         """
         _check_port(request.url)
+        request.extensions["trace"] = HandshakeGuard().trace
         return await self._client_of(request.url).send(request, stream=True)
 
     def way_to(self, url: httpx.URL) -> str:

@@ -14,6 +14,7 @@ import platform
 import re
 import socket
 import ssl
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -40,6 +41,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     query_for,
 )
 from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES, time_sample
+from spegel_gossip.net.handshakes import HandshakeGuard
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.errors import InvalidManifestError
@@ -187,6 +189,7 @@ class _Exchange:
         self._is_hurried = kind.is_check and repeats is None
         lookup_timeout = CHECK_PATIENCE if self._is_hurried else PROBE_PATIENCE
         self._dialer = Dialer(view.root, lookup_timeout, self._connected)
+        self._handshakes = HandshakeGuard()
         self._deadline = trio.CancelScope()
         self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
         self._url = endpoint.url
@@ -422,7 +425,8 @@ class _Exchange:
             fields[field] = f"{fields[field]}, {text}" if field in fields else text
         return _Response(response.status, fields, bytes(body), url)
 
-    async def _trace(self, event: str, _info: object) -> None:
+    async def _trace(self, event: str, info: Mapping[str, object]) -> None:
+        await self._handshakes.trace(event, info)
         if event.endswith("connect_tcp.started"):
             self._deadline.deadline = math.inf  # the dialer has timeouts of its own
         elif event.endswith("send_request_headers.started"):

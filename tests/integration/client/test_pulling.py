@@ -20,6 +20,8 @@ from integration.client.scripted import (
     serving,
 )
 from lab import images
+from lab.process import WAIT_TIMEOUT
+from spegel_gossip.client import transport
 from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.errors import (
     DeniedError,
@@ -543,6 +545,28 @@ class TestMirrors:
         await harness.pull(f"{registry.host}/team/app:v1", mirrors=(mirror.url,))
 
         assert [request.headers["range"] for request in registry.requests] == ["bytes=600000-"]
+
+
+@pytest.mark.parametrize("proxy", [None, "http", "socks5"])
+async def test_a_request_that_is_cancelled_during_a_handshake_closes_its_connection(monkeypatch, proxy):
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    host = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+    monkeypatch.setenv("HTTPS_PROXY", f"{proxy}://{host}" if proxy else "")
+    url = "https://registry.example/" if proxy else f"https://{host}/"
+    clients = transport.Clients(ClientConfig())
+
+    async with listener, trio.open_nursery() as nursery:
+        nursery.start_soon(transport.send, clients, clients.build_request("GET", url, headers={}))
+        server = await listener.accept()
+        if (await server.receive_some()).startswith(b"CONNECT"):
+            await server.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
+            await server.receive_some()
+        nursery.cancel_scope.cancel()
+    await clients.aclose()
+
+    async with server:
+        with trio.fail_after(WAIT_TIMEOUT):
+            assert await server.receive_some() == b""
 
 
 class TestProxies:

@@ -10,6 +10,7 @@ import trio.testing
 
 from integration.net.wire.certificates import Authority
 from lab.ports import free_port
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.endpoint.resolve.dial import OWN_ROOT, RuntimeView
 from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind, ProbeOutcome, ResolveStep
 from spegel_gossip.endpoint.resolve.prober import RegistryProber
@@ -341,6 +342,20 @@ async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve,
     url, _ = await serve("")
 
     assert (await probe(url.replace("http", "https"))).outcome is ProbeOutcome.FAILED
+
+
+async def test_a_probe_that_is_cancelled_during_a_handshake_closes_its_connection(mock_clock):
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with listener, trio.open_nursery() as nursery:
+        nursery.start_soon(probe, f"https://127.0.0.1:{listener.socket.getsockname()[1]}")
+        server = await listener.accept()
+        await server.receive_some()
+        nursery.cancel_scope.cancel()
+
+    async with server:
+        mock_clock.rate = 1
+        with trio.fail_after(WAIT_TIMEOUT):
+            assert await server.receive_some() == b""
 
 
 async def test_probes_and_checks_wait_for_slow_responses(serve, mock_clock):
