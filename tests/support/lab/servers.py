@@ -6,7 +6,6 @@ Each one runs in its own namespace behind Traefik, which terminates TLS and logs
 import json
 import shutil
 import signal
-import ssl
 from contextlib import ExitStack, closing, contextmanager
 
 from integration.net.wire.certificates import Authority
@@ -128,6 +127,9 @@ class Server:
 
     def _start_traefik(self):
         (self.directory / "routes").mkdir()
+        # Traefik listens and watches the directory before it has finished reading it. If the file came later,
+        # the empty result of that first read could arrive last, and remove the route and the certificate.
+        self._write_routes(is_routed=True)
         self._spawn(
             "traefik",
             _conda("traefik"),
@@ -143,22 +145,13 @@ class Server:
             "--accessLog.fields.headers.names.User-Agent=keep",
             port=80,
         )
-        self._route(is_routed=True)
-        wait_until(self._has_certificate, what="Traefik's certificate", logs=[self.directory / "traefik.log"])
-
-    def _has_certificate(self):
-        """Traefik may keep its default certificate although it has the route, so a failure reloads both."""
-        context = ssl.create_default_context(cafile=self.authority)
-        try:
-            with self.namespace.connect("127.0.0.1", 443, timeout=30) as plain:
-                context.wrap_socket(plain, server_hostname=HOST).close()
-        except ssl.SSLError:
-            self._route(is_routed=False)
-            self._route(is_routed=True)
-            return False
-        return True
+        self._wait_for_routes(is_routed=True)
 
     def _route(self, *, is_routed):
+        self._write_routes(is_routed=is_routed)
+        self._wait_for_routes(is_routed=is_routed)
+
+    def _write_routes(self, *, is_routed):
         backend = {"loadBalancer": {"servers": [{"url": f"http://127.0.0.1:{self._routed_port}"}]}}
         routers = {"routers": {"registry": {"rule": "PathPrefix(`/`)", "service": "registry"}}}
         config = {
@@ -166,6 +159,8 @@ class Server:
             "http": {"services": {"registry": backend}} | (routers if is_routed else {}),
         }
         self._write_json("routes.new", config).rename(self.directory / "routes/routes.yml")
+
+    def _wait_for_routes(self, *, is_routed):
         wait_until(
             lambda: (self.namespace.get("127.0.0.1", 80, "/v2/")[0] != 404) == is_routed,
             what="Traefik to load its routes",
