@@ -1,19 +1,18 @@
 """Mirrors on a real directory, with a scripted registry probe."""
 
 import hashlib
-import itertools
 import json
 import time
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import ExitStack, aclosing
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
 from fakes.http_client import HttpClient
 from fakes.memory_store import MemoryStore
+from fakes.virtual_time import settle
 from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
@@ -22,6 +21,7 @@ from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.resolve import grants, probe_runner, upstreams
 from spegel_gossip.endpoint.resolve.access import Access
 from spegel_gossip.endpoint.resolve.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
+from spegel_gossip.endpoint.resolve.outage import MEMORY
 from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind, ProbeOutcome, ProbeResult, ResolveStep
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
@@ -62,12 +62,19 @@ def result_of(outcome, kind, endpoint=SERVER):
     return ProbeResult(outcome, "test", contact, endpoint, ResolveStep.DONE, status=200)
 
 
+async def let_pass(seconds):
+    """Move trio's clock and the wall clocks together, without waking the nodes for each timer on the way."""
+    await settle()
+    trio.lowlevel.current_clock().jump(seconds)
+    await settle()
+
+
 class Mirror:
     def __init__(self, node, fetcher, clock, config):
         self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
         self.outcome, self.server_outcome, self.probes = ProbeOutcome.DENIED, None, 0
         self.is_declared, self.clock_offset, self.signatures = False, 0, set()
-        self.is_banned, self.login = False, NO_LOGIN
+        self.is_banned, self.login, self.connection = False, NO_LOGIN, None
         self.sources, self.correction, self.may_redirect = {}, 0, True
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
@@ -122,12 +129,19 @@ class Mirror:
     async def _pull_sources(self, digest):
         return self.sources[digest]
 
+    async def ask(self, target, **options):
+        """Send a request on a connection of its own, unless the test keeps one open."""
+        if self.connection:
+            return await self.connection.ask(target, **options)
+        async with aclosing(await HttpClient.connect(self.port)) as client:
+            return await client.ask(target, **options)
+
     async def request(
         self, method, path, *, repository="team/app", agent="docker/28.0", registry=NAME.registry
     ):
         """Ask as Docker does, for which a decline keeps its plain status."""
         target = f"/v2/{repository}/{path}?ns={registry}"
-        return await self.client.ask(target, method=method, headers=[("User-Agent", agent)])
+        return await self.ask(target, method=method, headers=[("User-Agent", agent)])
 
     async def resolve(self, reference="v1", **options):
         """Return the digest with which the mirror responds, or else the status."""
@@ -135,13 +149,13 @@ class Mirror:
         return reply.headers.get("docker-content-digest", reply.status)
 
     async def retry(self, reference="v1", **options):
-        self.clock_offset += RETRY_AFTER
+        await let_pass(RETRY_AFTER)
         return await self.resolve(reference, **options)
 
     async def eventually_resolves(self, expected, reference="v1"):
-        with trio.fail_after(20):
-            while await self.retry(reference) != expected:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+        with trio.fail_after(50 * RETRY_AFTER):
+            while await self.retry(reference) != expected:
+                pass
 
     async def add(self, image, *sources):
         root = Digest.parse(image.root.digest)
@@ -164,7 +178,7 @@ class Mirror:
         await self.resolve()
         await self.request("GET", f"manifests/{image.root.digest}")
         await self.add(image, SOURCE)
-        await wait_all_tasks_blocked()
+        await settle()
 
     async def reach(self):
         """Let a check reach the registry."""
@@ -172,20 +186,23 @@ class Mirror:
 
 
 @pytest.fixture
-async def start(fetcher):
-    ticks, mirrors = itertools.count(time.time() - 3600, 0.01), []
+async def start(fetcher, virtual_time):
+    began_at, mirrors = time.time() - 3600, []
+
+    def wall_clock():
+        virtual_time.jump(0.002)  # No two events share a millisecond.
+        return began_at + trio.current_time()
+
     with ExitStack() as stack:
-        async with AsyncExitStack() as clients, trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery:
             nodes = Nodes(nursery, stack, make_keyring())
 
             async def start(name="a", *, state_dir=None, **config):
                 node = await nodes.make(name, state_dir=state_dir)
                 node.meets(*(one.node for one in mirrors if not one.node.scope.cancel_called))
-                mirror = Mirror(node, fetcher, ticks.__next__, RegistryConfig(**config))
+                mirror = Mirror(node, fetcher, wall_clock, RegistryConfig(**config))
                 nursery.start_soon(mirror.resolver.run)
                 await nursery.start(mirror.server.run)
-                mirror.client = await HttpClient.connect(mirror.port)
-                clients.push_async_callback(mirror.client.aclose)
                 mirrors.append(mirror)
                 return mirror
 
@@ -211,7 +228,7 @@ async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
         await mirror.pull(OLD)
         mirror.outcome = ProbeOutcome.THROTTLED
         assert [await mirror.resolve(), await mirror.retry()] == [404, expected]
-        mirror.clock_offset += 3601
+        await let_pass(3601)
 
 
 @pytest.mark.parametrize(
@@ -234,7 +251,7 @@ async def test_a_ban_of_one_node_does_not_make_a_repository_private(start):
     await banned.eventually_resolves(404)
     for _ in range(3):
         await banned.retry()
-    await wait_all_tasks_blocked()
+    await settle()
 
     first.outcome = banned.outcome = ProbeOutcome.THROTTLED
     await banned.eventually_resolves(OLD.root.digest)
@@ -458,7 +475,7 @@ async def test_new_and_restarted_nodes_know_that_probes_are_blocked(start, tmp_p
 
     new.outcome = ProbeOutcome.DENIED
     await new.reach()
-    await wait_all_tasks_blocked()
+    await settle()
     new.outcome = ProbeOutcome.FAILED
     await new.eventually_resolves(OLD.root.digest)
 
@@ -508,8 +525,8 @@ async def test_newly_blocked_probes_are_no_outage_until_the_evidence_expires(sta
     await mirror.pull(OLD)
     assert [await mirror.resolve() for _ in range(3)] == [404] * 3
 
-    mirror.clock_offset = 601
-    assert OLD.root.digest in [await mirror.resolve(), await mirror.retry()]
+    await let_pass(MEMORY + 1)
+    assert [await mirror.resolve(), await mirror.retry()] == [404, OLD.root.digest]
 
 
 async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired(start, tmp_path):
@@ -521,7 +538,7 @@ async def test_the_facts_of_release_0_3_open_and_its_blocked_probes_have_expired
     mirror = await start(state_dir=tmp_path)
     mirror.outcome = ProbeOutcome.FAILED
     await mirror.add(OLD, SOURCE)
-    await wait_all_tasks_blocked()
+    await settle()
 
     assert [await mirror.resolve(), await mirror.retry()] == [404, OLD.root.digest]
 
@@ -547,7 +564,7 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
     for expected in (False, False, True):
         await mirror.resolve()
         await mirror.resolve("missing")
-        mirror.clock_offset += RETRY_AFTER
+        await let_pass(RETRY_AFTER)
         assert is_suggested() == expected
     await mirror.pull(OLD)
     assert not is_suggested()
@@ -559,7 +576,7 @@ async def test_doctor_says_what_a_probe_saw_if_a_ban_fails_the_pulls(start):
     mirror.is_banned = True
     for _ in range(3):
         await mirror.resolve()
-        mirror.clock_offset += RETRY_AFTER
+        await let_pass(RETRY_AFTER)
 
     [warning] = (one for one in mirror.resolver.report.findings() if one.remedy)
 
@@ -682,14 +699,14 @@ async def test_scripts_still_get_the_range_that_lazy_snapshotters_probe_with(sta
     await mirror.add(OLD)
     headers = [("User-Agent", agent), ("Range", "bytes=0-1")]
 
-    assert (await mirror.client.ask(f"/v2/app/blobs/{OLD.blobs[1].digest}", headers=headers)).status == status
+    assert (await mirror.ask(f"/v2/app/blobs/{OLD.blobs[1].digest}", headers=headers)).status == status
 
 
 async def test_a_dotted_repository_of_the_default_registry_is_not_taken_for_a_location(start):
     mirror = await start(default_registry="registry.test")
     await mirror.add(OLD)
 
-    reply = await mirror.client.ask(f"/v2/my.team/app/manifests/{OLD.root.digest}")
+    reply = await mirror.ask(f"/v2/my.team/app/manifests/{OLD.root.digest}")
 
     assert (reply.status, mirror.probes) == (200, 0)
 
@@ -701,7 +718,7 @@ MESSAGE = "registry-error"
 async def declined(mirror, method, path, *, release="2.4.3", wanted=None):
     """Return the host to which containerd is redirected, `MESSAGE`, or else the status."""
     headers = [("User-Agent", f"containerd/v{release}"), *([("Range", wanted)] if wanted else [])]
-    reply = await mirror.client.ask(f"/v2/team/app/{path}?ns={NAME.registry}", method=method, headers=headers)
+    reply = await mirror.ask(f"/v2/team/app/{path}?ns={NAME.registry}", method=method, headers=headers)
     hosts = {
         f"{SERVER.url}/team/app/{path}": SERVER,
         f"{CACHE.url}/team/app/{path}?ns=registry.test%3A5000": CACHE,
@@ -749,10 +766,13 @@ async def test_downloads_are_not_redirected_once_five_in_a_row_have_brought_noth
 @pytest.mark.parametrize("reference", ["v1", OLD.root.digest])
 async def test_a_redirected_name_stays_with_the_registry_when_another_pull_finishes(start, reference):
     mirror, path = await start(), f"manifests/{reference}"
-    assert await declined(mirror, "HEAD", path) == SERVER
-    await mirror.add(OLD, SOURCE)
+    async with aclosing(await HttpClient.connect(mirror.port)) as mirror.connection:
+        assert await declined(mirror, "HEAD", path) == SERVER
+        await mirror.add(OLD, SOURCE)
 
-    assert [await declined(mirror, one, path) for one in ("HEAD", "GET", "HEAD")] == [SERVER, SERVER, MESSAGE]
+        replies = [await declined(mirror, one, path) for one in ("HEAD", "GET", "HEAD")]
+
+    assert replies == [SERVER, SERVER, MESSAGE]
 
 
 async def test_a_download_that_containerd_may_split_into_ranges_is_not_redirected(start):
@@ -770,7 +790,7 @@ async def test_a_download_that_containerd_may_split_into_ranges_is_not_redirecte
 async def test_a_redirect_keeps_the_spelling_of_the_request(start, query, location):
     mirror = await start()
 
-    reply = await mirror.client.ask(f"/v2/app/{LAYER}{query}", headers=[("User-Agent", "containerd/v2.4.3")])
+    reply = await mirror.ask(f"/v2/app/{LAYER}{query}", headers=[("User-Agent", "containerd/v2.4.3")])
 
     assert reply.headers.get("location") == location
 
@@ -782,15 +802,17 @@ class Pod:
         self.mirror, self._password, self._token = mirror, password, []
 
     async def _ask(self, method, path, accept="a/b, c/d, */*"):
-        client, headers = self.mirror.client, [("User-Agent", "containerd/v1.7.27"), ("Accept", accept)]
+        headers = [("User-Agent", "containerd/v1.7.27"), ("Accept", accept)]
         target = f"/v2/team/app/manifests/{path}?ns={NAME.registry}"
         if not self._token:
-            challenge = (await client.ask(target, method=method, headers=headers)).headers["www-authenticate"]
+            challenge = (await self.mirror.ask(target, method=method, headers=headers)).headers[
+                "www-authenticate"
+            ]
             realm = challenge.split('"')[1].removeprefix("http://registry.test")
             form = {"method": "POST", "body": f"username=u&password={self._password}".encode()}
-            granted = await client.ask(realm, **(form if self._password else {}))
+            granted = await self.mirror.ask(realm, **(form if self._password else {}))
             self._token = [("Authorization", f"Bearer {granted.json()['access_token']}")]
-        return await client.ask(target, method=method, headers=headers + self._token)
+        return await self.mirror.ask(target, method=method, headers=headers + self._token)
 
     async def download(self, image, accept=f"{images.MANIFEST}, */*"):
         await self._ask("GET", image.root.digest, accept)
@@ -871,7 +893,7 @@ async def test_only_the_registrys_response_to_a_guest_opens_an_image(guarded, lo
     guarded.outcome, guarded.server_outcome, guarded.login = first, server, login
     await Pod(guarded).download(OLD)
     await guarded.add(OLD, SOURCE)
-    await wait_all_tasks_blocked()
+    await settle()
 
     assert [await Pod(guarded, one).is_served() for one in (None, "wrong")] == [is_open] * 2
     assert guarded.resolver.lacks_login(NAME, IMAGE.digest) != is_open
@@ -892,7 +914,7 @@ async def test_a_warm_copy_that_arrives_after_a_request_earns_it_neither_a_grant
     await Pod(guarded, "unchecked").download(OLD)
 
     await guarded.resolver.on_content(BlobAdded(IMAGE.digest, OLD.root.size, is_hidden=True))
-    await wait_all_tasks_blocked()
+    await settle()
 
     assert not await guarded.resolver.scope.allows(NAME, IMAGE.digest)
     assert not await guarded.resolver.grants.has_grant(IMAGE, own_login("unchecked"))
@@ -936,7 +958,7 @@ async def test_the_grants_of_release_0_10_count_only_for_a_secret(
     mirror = await start(state_dir=tmp_path, resolve_policies=ResolvePolicies.parse(["team/=login"]))
     mirror.outcome, mirror.is_declared = guests_get, True
     await mirror.add(OLD, SOURCE)
-    await wait_all_tasks_blocked()
+    await settle()
 
     assert [await Pod(mirror, one).is_served() for one in (None, "right")] == served
     assert await mirror.resolver.grants.has_any(IMAGE) == any(served)
@@ -1036,6 +1058,6 @@ async def test_explain_takes_the_next_pull_for_the_retry_of_a_login_that_has_fai
     await guarded.add(OLD, SOURCE)
     guarded.is_declared = False
     await Pod(guarded, "right").is_served()
-    guarded.clock_offset += RETRY_AFTER
+    await let_pass(RETRY_AFTER)
 
     assert (await guarded.resolver.preview(NAME)).situation.is_retry
