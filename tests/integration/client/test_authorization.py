@@ -275,6 +275,7 @@ async def test_a_placeholder_entry_for_a_helper_causes_no_warning(tmp_path: Path
     assert (found.username, found.troubles) == ("ann", ())
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_slow_token_server_is_reported_and_times_out(harness: Harness, start: Start) -> None:
     tokens = await start(lambda request: replace(token_server(request), pause=0.05))
     registry = await start(behind_tokens(f"{tokens.url}/token"))

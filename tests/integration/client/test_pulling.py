@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from dataclasses import replace
 
 import pytest
@@ -20,7 +19,7 @@ from integration.client.scripted import (
     serving,
 )
 from lab import images
-from lab.process import WAIT_TIMEOUT
+from lab.process import WAIT_TIMEOUT, wait_until
 from spegel_gossip.client import transport
 from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.errors import (
@@ -97,7 +96,8 @@ async def test_a_resumed_pull_reports_that_it_is_verifying_existing_data(
     rehash = IngestFile.rehash
 
     def rehash_slowly(file: IngestFile) -> bool:
-        time.sleep(0.05)  # noqa: TID251 - in a worker thread
+        notice = f"{file.digest} is being verified"
+        wait_until(lambda: any(notice in one for one in harness.notices), what="the notice")
         return rehash(file)
 
     monkeypatch.setattr(IngestFile, "rehash", rehash_slowly)
@@ -324,7 +324,7 @@ async def test_a_redirect_to_an_invalid_address_is_a_client_error(
         await harness.pull(f"{registry.host}/team/app:v1")
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_very_slow_body_counts_as_stalled(harness: Harness, start: Start) -> None:
     registry = await start(lambda request: replace(SERVE(request), pause=0.02 if is_layer(request) else 0.0))
     harness.config = replace(harness.config, stall_timeout=1.0, attempts=2)
@@ -336,6 +336,7 @@ async def test_a_very_slow_body_counts_as_stalled(harness: Harness, start: Start
 
 
 @pytest.mark.parametrize("before", ["delay", "body_delay"])
+@pytest.mark.usefixtures("virtual_time")
 async def test_the_first_byte_has_a_longer_timeout_than_later_bytes(
     harness: Harness, start: Start, before: str
 ) -> None:
@@ -351,6 +352,7 @@ async def test_the_first_byte_has_a_longer_timeout_than_later_bytes(
     assert len(registry.requests_for(LAYER.digest)) == 1
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_an_unresponsive_mirror_times_out_only_once(harness: Harness, start: Start) -> None:
     mirror = await start(lambda request: Response(delay=60.0))
     registry = await start(SERVE)

@@ -12,6 +12,7 @@ from fakes.blob_sources import Ending, ScriptedSource, ScriptedStream
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
+from integration.routing.lookup.nodes import until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.net.splice.delivery import EndReason
@@ -88,9 +89,7 @@ class TestAClientThatClosesEarly:
         await client.begin(f"/v2/x/blobs/{digest}")
         await client.aclose()
 
-        with trio.fail_after(WAIT_TIMEOUT):
-            while store.opened[0].fileno() is not None:
-                await trio.lowlevel.checkpoint()
+        await until_true(lambda: store.opened[0].fileno() is None)
         assert counted("blob_deliveries_total", ending=EndReason.CLIENT_GONE.value) == gone_before + 1
         assert (await (await connect()).ask("/v2/")).status == 200
 
@@ -212,9 +211,7 @@ async def test_a_truncated_transfer_is_not_counted_as_complete(
     assert (await client.ask(PATH)).is_cut
 
     # The client sees the end before the handler does.
-    with trio.fail_after(WAIT_TIMEOUT):
-        while endings(EndReason.SOURCE_FAILED) == failed:
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: endings(EndReason.SOURCE_FAILED) != failed)
     assert endings(EndReason.COMPLETE) == complete
 
 

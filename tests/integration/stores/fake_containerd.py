@@ -13,6 +13,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.api import (
     content_pb2,
@@ -98,15 +99,19 @@ class FakeContainerd:
 
     def wait_for_lists(self, number: int) -> None:
         with self._asked:
-            assert self._asked.wait_for(lambda: self.lists >= number, timeout=15)
+            assert self._asked.wait_for(lambda: self.lists >= number, timeout=WAIT_TIMEOUT)
 
     def wait_for_infos(self, number: int) -> None:
         with self._asked:
-            assert self._asked.wait_for(lambda: self.infos >= number, timeout=15)
+            assert self._asked.wait_for(lambda: self.infos >= number, timeout=WAIT_TIMEOUT)
 
     def config(self) -> ContainerdConfig:
         return ContainerdConfig(
-            address=self.socket, root=self.root, call_timeout=1.0, ping_interval=0.2, max_retry_interval=0.2
+            address=self.socket,
+            root=self.root,
+            call_timeout=WAIT_TIMEOUT,
+            ping_interval=0.2,
+            max_retry_interval=0.2,
         )
 
     def add_file(self, data: bytes) -> Digest:

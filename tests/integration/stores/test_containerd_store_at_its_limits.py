@@ -10,6 +10,7 @@ from prometheus_client import REGISTRY
 from integration.stores.conformance import Witness, content_of, read_all
 from integration.stores.fake_containerd import FakeContainerd
 from lab import images
+from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import (
     ContentNotFoundError,
     ContentStoreUnavailableError,
@@ -134,12 +135,12 @@ async def test_an_event_adds_a_blob_without_a_lookup_if_its_file_has_that_size(t
     # Neither blob is listed, so no lookup can add one.
     short, whole = map(table.containerd.add_file, (b"cut", b"whole"))
 
-    for _ in range(20):  # an event during a listing leads to a lookup
-        for digest in (short, whole):
-            event = events_pb2.ContentEvent(digest=str(digest), size=5)
-            table.containerd.tell_raw("/content/create", event.SerializeToString())
-        with trio.move_on_after(0.5):
-            await table.witness.until(lambda: whole in table.witness.blobs)
+    with trio.fail_after(WAIT_TIMEOUT):
+        while whole not in table.witness.blobs:  # an event during a listing leads to a lookup
+            for digest in (short, whole):
+                event = events_pb2.ContentEvent(digest=str(digest), size=5)
+                table.containerd.tell_raw("/content/create", event.SerializeToString())
+            await trio.sleep(0.01)
 
     assert dict(table.store.blobs()) == {whole: 5}
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from fakes.virtual_time import settle
 from integration.stores.layout_bench import blob_path, open_new, put, ref_of
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import (
@@ -228,12 +229,13 @@ async def test_a_second_writer_waits_and_finds_the_blob(writer: LayoutWriter, nu
     assert results == [None]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_second_writer_continues_when_the_first_stops(writer: LayoutWriter) -> None:
     first = await open_new(writer, DIGEST, len(DATA))
     await first.write(DATA[:MIB])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(put, writer, DATA)
-        await trio.lowlevel.checkpoint()
+        await settle()
         await first.keep()
 
     assert await writer.open_ingest(ref_of(DIGEST), DIGEST, len(DATA)) is None
@@ -285,6 +287,7 @@ async def test_an_unrelated_file_at_the_ingest_path_is_reported(writer: LayoutWr
         await writer.open_ingest(ref_of(DIGEST), DIGEST, len(DATA))
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_cancelled_wait_leaves_nothing_locked(writer: LayoutWriter) -> None:
     first = await open_new(writer, DIGEST, len(DATA))
     with trio.move_on_after(0.05) as scope:

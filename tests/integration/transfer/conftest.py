@@ -10,6 +10,7 @@ import trio
 
 from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
 from integration.routing.lookup.nodes import Nodes
+from lab.ports import free_port
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.interfaces.transfer import BlobStream
@@ -109,9 +110,7 @@ async def script_holder(
 
 @pytest.fixture
 def dead_peer() -> Peer:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-    return Peer("dead", "", (Address("127.0.0.1", port),))
+    return Peer("dead", "", (Address("127.0.0.1", free_port()),))
 
 
 @pytest.fixture

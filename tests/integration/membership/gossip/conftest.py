@@ -12,7 +12,7 @@ from lab.ports import free_port
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path, virtual_time) -> AsyncIterator[Nodes]:
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
             yield Nodes(nursery, stack, tmp_path)

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from integration.membership.gossip.nodes import Node, Nodes
-from lab.process import WAIT_TIMEOUT
+from integration.routing.lookup.nodes import until_true
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import joining
 from spegel_gossip.swim.address import Address
@@ -52,13 +52,9 @@ async def test_the_working_address_of_two_is_found_and_kept(nodes: Nodes) -> Non
     await a.until_live("a", "b")
     await b.until_live("a", "b")
 
-    with trio.fail_after(WAIT_TIMEOUT):
-        while address_in_use(a, "b").host != "::1":
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: address_in_use(a, "b").host == "::1")
     rounds = a.gossip.status().counters.probes + 5
-    with trio.fail_after(WAIT_TIMEOUT):
-        while a.gossip.status().counters.probes < rounds:
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: a.gossip.status().counters.probes >= rounds)
 
     assert address_in_use(a, "b").host == "::1"
     assert a.told(UdpBlocked) == []
@@ -72,15 +68,11 @@ async def test_the_working_address_is_cached(nodes: Nodes, monkeypatch: pytest.M
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
     b = await nodes.start("b", [a.address], hosts=[NOWHERE, "::1"], listens_on="::1")
     await a.until_live("a", "b")
-    with trio.fail_after(WAIT_TIMEOUT):
-        while address_in_use(a, "b").host != "::1":
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: address_in_use(a, "b").host == "::1")
 
     c = await nodes.start("c", [a.address])  # triggers a write of the cache
 
-    with trio.fail_after(WAIT_TIMEOUT):
-        while {*a.member_cache.addresses} != {Address("::1", b.address.port), c.address}:
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: {*a.member_cache.addresses} == {Address("::1", b.address.port), c.address})
 
 
 async def test_a_pod_address_reused_across_clusters_does_not_merge_them(nodes: Nodes) -> None:
@@ -110,9 +102,7 @@ async def test_a_hanging_seed_does_not_block_joining(nodes: Nodes, monkeypatch: 
         b = await nodes.start("b", [Address("127.0.0.1", port), a.address])
 
         await b.until_live("a", "b")
-        with trio.fail_after(WAIT_TIMEOUT):
-            while b.gossip.status().counters.push_pulls_failed == 0:
-                await trio.lowlevel.checkpoint()
+        await until_true(lambda: b.gossip.status().counters.push_pulls_failed != 0)
 
     assert b.live() == {"a", "b"}
 

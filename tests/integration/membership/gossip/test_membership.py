@@ -11,6 +11,7 @@ from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
 from integration.membership.gossip.nodes import FAST, KEYRING, Node, Nodes
+from integration.routing.lookup.nodes import until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import driver, joining, streams
@@ -100,9 +101,7 @@ async def test_a_rejection_warning_clears_once_the_key_is_fixed(nodes: Nodes) ->
             if one.check is Check.CLUSTER_KEY and one.level is not Level.OK
         ]  # fmt: skip
 
-    with trio.fail_after(WAIT_TIMEOUT):
-        while not problems():  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(0.01)
+    await until_true(problems)
     await b.stop()
     await nodes.start("b", [a.address])
     await a.until_told(MemberJoined, "b")
@@ -123,9 +122,7 @@ async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> 
     # A headless service lists the node itself, perhaps at an address it does not advertise.
     a = await nodes.start("a", seed_hosts=[host])
 
-    with trio.fail_after(WAIT_TIMEOUT):
-        while not a.gossip.is_only_seed:  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(0.01)
+    await until_true(lambda: a.gossip.is_only_seed)
 
     assert a.live() == {"a"}
     assert not a.gossip.has_reached_seed
@@ -147,9 +144,7 @@ async def test_mismatched_nodes_do_not_join_and_both_report_why(
     assert outsider.live() == {"s"}
     assert not outsider.gossip.has_reached_seed
     assert b.live() == {"a", "b"}
-    with trio.fail_after(WAIT_TIMEOUT):
-        while not outsider.gossip.seed_failures():  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(0.01)
+    await until_true(outsider.gossip.seed_failures)
     [failure] = outsider.gossip.seed_failures()
     assert failure.seed == str(a.address)
     assert f"cluster {word}" in failure.reason
@@ -199,9 +194,7 @@ async def test_a_restarted_node_finds_the_others_without_any_seed(
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
-    with trio.fail_after(WAIT_TIMEOUT):
-        while joining.MemberCache(tmp_path / "b").addresses != (a.address,):
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: joining.MemberCache(tmp_path / "b").addresses == (a.address,))
     await b.stop()
 
     again = await nodes.start("b")
@@ -269,9 +262,7 @@ async def test_a_deeply_nested_ping_is_dropped_and_the_node_survives(
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.sendto(envelope.seal(DatagramKind.GOSSIP, ping, target="a"), (a.address.host, a.address.port))
-    with trio.fail_after(WAIT_TIMEOUT):
-        while dropped("body") == before:
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: dropped("body") != before)
 
     b = await nodes.start("b", [a.address], keyring=keyring)
     await a.until_live("a", "b")
@@ -321,9 +312,7 @@ async def test_an_unhandled_exception_fails_only_its_push_pull(
 
 
 async def until_one_failed(node: Node) -> None:
-    with trio.fail_after(WAIT_TIMEOUT):
-        while node.gossip.status().counters.push_pulls_failed == 0:
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: node.gossip.status().counters.push_pulls_failed != 0)
 
 
 async def test_push_pulls_beyond_the_concurrency_limit_are_queued(
@@ -394,8 +383,7 @@ async def test_acks_track_a_clock_jump_before_any_request_is_refused(nodes: Node
         for node, ahead in ((a, jumped[0]), (b, -jumped[0])):
             await node.until(lambda node=node, ahead=ahead: differs(node, ahead))  # type: ignore[misc]
         for node in peers:  # a ping over TCP that began before the ack is corrected after it
-            while node.gossip.status().streams_open:
-                await trio.lowlevel.checkpoint()
+            await until_true(lambda node=node: not node.gossip.status().streams_open)
         before = corrected()
         for node, peer in peers.items():
             assert (await node.client.call(peer, "GET", PING_PATH)).status == 200

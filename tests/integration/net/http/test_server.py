@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from fakes.virtual_time import settle
 from spegel_gossip.net.http import limits
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.limits import Limits
@@ -60,13 +61,13 @@ class Served:
         async with await self.connect() as stream:
             for step in steps:
                 await stream.send_all(step)
-                await trio.testing.wait_all_tasks_blocked(0.01)
+                await settle()
             await stream.send_eof()
             return b"".join([piece async for piece in stream])
 
 
 @pytest.fixture
-async def served(nursery: trio.Nursery) -> Served:
+async def served(nursery: trio.Nursery, virtual_time) -> Served:
     served = Served()
     await nursery.start(served.server.run)
     return served
@@ -221,7 +222,7 @@ async def test_a_client_that_stalls_its_body_is_evicted(
     monkeypatch.setattr(limits, "STALL_GRACE", 0.0)
     async with AsyncExitStack() as stack:
         await fill(served, stack, 20, get("/", "Content-Length: 9", method="POST"))
-        await trio.testing.wait_all_tasks_blocked(0.01)
+        await settle()
 
         assert statuses(await served.converse(get("/"))) == [200]
 
@@ -233,7 +234,7 @@ async def test_a_client_that_stops_reading_is_evicted(
     async with AsyncExitStack() as stack:
         for stream in await fill(served, stack, 4, get("/endless")):
             await stream.receive_some(1)  # the response has started
-        await trio.testing.wait_all_tasks_blocked(0.01)
+        await settle()
 
         assert statuses(await served.converse(get("/"))) == [200]
 

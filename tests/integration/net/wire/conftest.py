@@ -12,7 +12,7 @@ from spegel_gossip.net.wire.keyring import Keyring
 
 
 @pytest.fixture
-async def endpoints() -> AsyncIterator[Endpoints]:
+async def endpoints(virtual_time) -> AsyncIterator[Endpoints]:
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
             yield Endpoints(nursery, stack)

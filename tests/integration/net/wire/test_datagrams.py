@@ -10,6 +10,7 @@ from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
 from integration.net.wire.endpoints import Endpoint, Endpoints, make_keyring
+from integration.routing.lookup.nodes import until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.net.wire.datagrams import BURST, MAX_DATAGRAM, DatagramKind, Sender
@@ -43,9 +44,7 @@ def dropped(reason: str) -> float:
 
 
 async def until_dropped(reason: str, before: float) -> None:
-    with trio.fail_after(WAIT_TIMEOUT):
-        while dropped(reason) <= before:
-            await trio.lowlevel.checkpoint()
+    await until_true(lambda: dropped(reason) > before)
 
 
 def send_raw(to: Address, data: bytes) -> None:

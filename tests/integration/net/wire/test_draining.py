@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from fakes.virtual_time import settle
 from integration.net.wire.endpoints import Endpoints
 from spegel_gossip.net.http import connection
 from spegel_gossip.net.wire.keyring import Keyring
@@ -30,7 +31,7 @@ async def test_draining_finishes_active_requests_and_accepts_no_more(
         nursery.start_soon(ask)
         await asked.wait()
         nursery.start_soon(b.server.drain)
-        await trio.testing.wait_all_tasks_blocked()
+        await settle()
 
         with pytest.raises(PeerUnreachableError):
             await a.client.call(b.peer, "GET", "/slow")

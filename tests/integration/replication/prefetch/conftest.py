@@ -10,7 +10,7 @@ from integration.replication.prefetch.nodes import Nodes
 
 
 @pytest.fixture
-async def nodes() -> AsyncIterator[Nodes]:
+async def nodes(virtual_time) -> AsyncIterator[Nodes]:
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
             yield Nodes(nursery, stack)

@@ -3,6 +3,7 @@ import os
 import trio
 import trio.testing
 
+from fakes.virtual_time import settle
 from integration.replication.prefetch.nodes import Nodes, PrefetchNode
 from integration.routing.lookup.nodes import until_true
 from lab import images
@@ -29,7 +30,7 @@ async def test_a_repeated_request_starts_no_second_pull(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
 
     assert node.jobs.poll(ask).state is PullState.WAITING
-    await trio.testing.wait_all_tasks_blocked()
+    await settle()
     assert node.jobs.poll(ask).state is PullState.PULLING
     node.puller.may_end.set()
 
@@ -41,7 +42,7 @@ async def test_one_image_is_pulled_after_the_other(nodes: Nodes) -> None:
     node, first, second = await nodes.start("a"), new_ask(), new_ask()
     node.jobs.poll(first)
     node.jobs.poll(second)
-    await trio.testing.wait_all_tasks_blocked()
+    await settle()
 
     assert node.jobs.poll(second).state is PullState.WAITING
     node.puller.may_end.set()
@@ -79,7 +80,7 @@ async def test_progress_counts_only_blobs_that_were_missing(nodes: Nodes) -> Non
     config, held, first, second = image.blobs
     await node.runtime.add(held)
     node.jobs.poll(ask)
-    await trio.testing.wait_all_tasks_blocked()
+    await settle()
     assert node.jobs.poll(ask).total == 0
 
     await node.runtime.begin("v1", image)
@@ -93,7 +94,7 @@ async def test_progress_counts_only_blobs_that_were_missing(nodes: Nodes) -> Non
 async def test_a_prefetch_that_bypasses_the_mirror_has_a_size_but_no_sources(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
     node.jobs.poll(ask)
-    await trio.testing.wait_all_tasks_blocked()
+    await settle()
     await node.jobs.on_content(BlobAdded(Digest.of(b"layer"), 400))
     node.puller.may_end.set()
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from fakes.virtual_time import settle
 from integration.routing.lookup.nodes import Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageChanged, TagChanged
 from spegel_gossip.interfaces.routing import NoHolderError
@@ -118,7 +119,7 @@ async def holder(nodes, names, *, name="a", filtered=HIDDEN.repository, state_di
     for image in names:
         root = Digest.of(DECOY if image == SHOWN else PRIVATE)
         await node.lookup.on_content(ImageChanged(Reference.parse(str(image)), root, 0.0))
-        await trio.testing.wait_all_tasks_blocked()
+        await settle()
     return node.lookup, indexer.reach
 
 

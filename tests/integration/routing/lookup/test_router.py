@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from fakes.virtual_time import settle
 from integration.routing.lookup.nodes import Node, Nodes, until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
@@ -192,7 +193,7 @@ async def test_queued_requests_do_not_each_start_a_task(nodes: Nodes) -> None:
         for number in range(50 * MAX_STREAMS):
             a.lookup.send_swarm_message(mute.name, b"%d" % number)
         await until_true(lambda: asked == MAX_STREAMS)
-        await trio.testing.wait_all_tasks_blocked(0.05)
+        await settle()
 
         assert asked == MAX_STREAMS
         # One here and one at the other end.

@@ -31,6 +31,12 @@ async def pulled(node: Node, digest: Digest, tag: TagName = TAG) -> None:
     await node.lookup.on_content(TagChanged(tag, target, updated_at=0.0))
 
 
+async def next_millisecond() -> None:
+    """Wait until a confirmation would be later than the latest purge. Both use the real wall clock."""
+    now = time.time()
+    await until_true(lambda: time.time() > now + 0.002)
+
+
 async def until_named(node: Node, digest: Digest | None, tag: TagName = TAG) -> None:
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
@@ -54,7 +60,7 @@ async def test_a_purged_tag_does_not_resolve_until_it_is_pulled_again(nodes: Nod
     for node in (a, b, c):
         await until_named(node, None)
     assert a.lookup.tag_observed_at(TAG, OLD) is None, "what is here is not answered with either"
-    await trio.sleep(0.01)
+    await next_millisecond()
     await pulled(c, NEW)
     await until_named(a, NEW)
     assert (c.lookup.tag_observed_at(TAG, NEW) or 0) > view["at"]
@@ -99,7 +105,7 @@ async def test_a_purge_takes_effect_now_although_its_node_has_a_wrong_clock(node
     wrong.scope.cancel()
     a.buries(wrong)
     b.buries(wrong)
-    await trio.sleep(0.01)
+    await next_millisecond()
     await pulled(b, NEW)
     await until_named(a, NEW)
 
