@@ -167,8 +167,8 @@ def _parse_daemonset(text: str) -> tuple[str, str]:
 def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -> None:
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.copy_kind import remove_all
+    from spegel_gossip.stores.containerd.disk.labels import release_all
     from spegel_gossip.stores.containerd.pull_journal import PullJournal
-    from spegel_gossip.stores.containerd.retention import release_all
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
 
     config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])

@@ -6,7 +6,7 @@ import gc
 import logging
 import signal
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from fnmatch import fnmatch
 from typing import TypeVar
 
@@ -83,10 +83,10 @@ def run(**flags: object) -> None:
     import trio
 
     with one_failure():
-        trio.run(run_node, config)
+        trio.run(run_node, config, warnings)
 
 
-def import_node() -> Callable[[NodeConfig], Awaitable[None]]:
+def import_node() -> Callable[[NodeConfig, Sequence[str]], Awaitable[None]]:
     """Import everything that a node needs with the default settings, and return `run_node`."""
     # Imports create many objects and little garbage, so collections would only delay the start.
     gc.disable()

@@ -27,7 +27,11 @@ from spegel_gossip.oci.tag_policy import TagPolicies
 from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.replication.spares.placement import MAX_COUNTED_COPIES
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.space import DEFAULT_FLOOR_PERCENT, DEFAULT_SPARE_BUDGET, FreeSpaceFloor
+from spegel_gossip.stores.containerd.disk.space import (
+    DEFAULT_FLOOR_PERCENT,
+    DEFAULT_SPARE_BUDGET,
+    FreeSpaceFloor,
+)
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 
@@ -254,7 +258,8 @@ class NodeConfig:
         "Minimum free space on containerd's disks. The mirror deletes kept layers, spare copies and warm "
         "images to stay above it, and before a pull that would cross it. A percentage also applies to "
         "inodes. A value that you set is a hard limit. Only the default yields to 15.5%, so that the kubelet "
-        "removes unused images.",
+        "removes unused images. At least 16.5% stay free while the node has an imported image that is not "
+        "pinned.",
         default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT, is_soft=True),
     )
     min_copies: int = setting.define(

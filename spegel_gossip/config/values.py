@@ -21,7 +21,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 from spegel_gossip.oci.tag_policy import parse_duration
-from spegel_gossip.stores.containerd.space import FreeSpaceFloor
+from spegel_gossip.stores.containerd.disk.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
 
 T = TypeVar("T")

@@ -145,6 +145,11 @@ class Readiness:
         )
 
 
+def ambiguity_findings(ambiguities: Sequence[str]) -> Iterator[Finding]:
+    for text in ambiguities:
+        yield Check.SETTINGS.warn(text, "give the value its unit, as in 20GiB or 30s")
+
+
 class NodeChecks:
     """Health checks of the node's process, files and content store."""
 

@@ -19,7 +19,6 @@ from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError,
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.walk import image_entries
-from spegel_gossip.stores.containerd.space import EARLY_COLLECTION_ADVICE
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import RECHECK_TIMEOUT, Check, Finding, format_count, format_names
 
@@ -44,6 +43,9 @@ class MissingLayers:
 
     expected_manifests: Callable[[], Awaitable[Collection[Digest]]]
     """Returns the manifests that were pulled since the install, and whose images containers use."""
+
+    prevention: str
+    """How to keep layers in use from being deleted again."""
 
     _lost_in_use: list[tuple[Reference, Digest]] = field(default_factory=list, init=False)
     _lost: list[tuple[Reference, Digest]] = field(default_factory=list, init=False)
@@ -71,7 +73,7 @@ class MissingLayers:
             yield Check.LAYERS_KEPT.warn(
                 f"containers use {format_count(len(names), 'image')} that another node could not pull in an "
                 f"outage, because no node has their layers: {format_names(names)}",
-                f"{_remedy(*self._lost_in_use[0])}; if the disk was full, {EARLY_COLLECTION_ADVICE}",
+                f"{_remedy(*self._lost_in_use[0])}; {self.prevention}",
                 cause="no node has the layers of images in use",
             )
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Protocol
 
 from spegel_gossip.interfaces.content import ContentStoreError
@@ -75,6 +76,16 @@ class ImageDates:
     """The Unix time at which this node stored the manifest. Pulling the image again does not change it."""
 
 
+class Priority(Enum):
+    """How much a spare is worth, from low to high."""
+
+    UNUSED = auto()
+    """No node holds the image for its own use."""
+
+    WARM = auto()
+    USED = auto()
+
+
 Confirm = Callable[[], Awaitable[Image]]
 """Waits until a copy's name is certain, and returns the image to record. It raises an error to discard it."""
 
@@ -106,15 +117,11 @@ class SpareStore(Protocol):
     def is_giving_way(self) -> bool:
         """Whether the unpacking of a warm image is waiting for a pull."""
 
-    def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
-        """Return how many bytes would remain for extra image copies after storing the `added` images.
+    def fits(self, images: Sequence[Image], priority: Priority) -> bool:
+        """Return whether the images fit, if the spares of a lower priority are deleted."""
 
-        The spares in `without` count as deleted, and `reserved` bytes as written by a pull. The result is
-        negative if a disk limit would be exceeded.
-        """
-
-    def has_room_unpacked(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> bool:
-        """Return whether the warm images also fit the file system of the snapshots. See `headroom`."""
+    def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
+        """Set a spare's priority. Within a priority, the highest `dispensability` gives way first."""
 
     async def refresh(self) -> None:
         """Reload the `images` mapping from the content store."""
@@ -128,8 +135,8 @@ class SpareStore(Protocol):
     async def with_layers(self, image: Image) -> Image:
         """Complete an image that lists only its config. This may ask a peer for the manifest."""
 
-    async def add(self, image: Image, confirm: Confirm | None = None) -> Image:
-        """Copy an image from peers atomically, and return it as it is recorded.
+    async def add(self, image: Image, priority: Priority, confirm: Confirm | None = None) -> Image:
+        """Copy an image from peers atomically, in place of those of a lower priority. Return it as recorded.
 
         A warm image is also unpacked. One warm and one packed image may be added at the same time.
         """

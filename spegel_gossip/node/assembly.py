@@ -52,7 +52,7 @@ from spegel_gossip.node.resolution import (
     make_second_opinion,
 )
 from spegel_gossip.node.signals import AsyncSignal, Signal
-from spegel_gossip.node.storage import make_retention, settle_downloads
+from spegel_gossip.node.storage import make_keeper, settle_downloads
 from spegel_gossip.node.tasks import TaskFailures
 from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
@@ -64,7 +64,7 @@ from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.renewal_schedule import RenewalSchedule
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.copier import ImageCopier
-from spegel_gossip.stores.containerd.retention import LayerRetention
+from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
@@ -88,7 +88,7 @@ class Parts(InspectedParts):
     """The same object as `store`, or None on a node that serves an image layout."""
 
     configuration: ConfigurationFollower | None
-    retention: LayerRetention | None
+    pull_space: PullSpace | None
     copier: ImageCopier | None
     pull_proof: PullProof | None
     pull_path: PullPath
@@ -105,8 +105,6 @@ class Parts(InspectedParts):
     failures: TaskFailures
     ledger_listeners: LedgerListeners
     pause_changed: AsyncSignal[[]]
-    space_needed: AsyncSignal[[int]]
-    """Asks the spares to make room for a pull of this many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,9 +161,9 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     )
 
     configuration = None if containerd is None else follow_configuration(config, containerd)
-    retention, space_needed = None, AsyncSignal[[int]]()
+    pull_space = None
     if containerd is not None and configuration is not None:
-        retention = make_retention(config, containerd, lookup, configuration.may_discard, space_needed)
+        pull_space = PullSpace(make_keeper(config, containerd, lookup, configuration.may_discard))
     pull_path = make_pull_path(config, configuration)
     opinion = None if containerd is None else make_second_opinion(config, pull_path, containerd)
     registry_config = _registry_config(config)
@@ -197,10 +195,10 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     wrong_blobs.connect(fetcher.reject)
 
     preparation, proof, copier = PullPreparation(find_peers=gossip.joiner.before_pull), None, None
-    if containerd is not None and retention is not None:
+    if containerd is not None and pull_space is not None:
         platform = resolver.catalog.platform
         copier = ImageCopier(
-            retention=retention,
+            keeper=pull_space.keeper,
             source=CopyFetcher(swarm),
             platform=platform,
             wall_clock=machine.wall_clock,
@@ -212,7 +210,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
             preparation,
             settle_downloads=partial(settle_downloads, containerd, resolver),
             take_over_copy=copier.hand_over,
-            protect_blob=retention.protect,
+            protect_blob=pull_space.protect,
         )
         proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused, platform)
 
@@ -251,7 +249,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         machine=machine,
         containerd=containerd,
         configuration=configuration,
-        retention=retention,
+        pull_space=pull_space,
         copier=copier,
         pull_proof=proof,
         pull_path=pull_path,
@@ -281,7 +279,6 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         failures=failures,
         ledger_listeners=ledger_listeners,
         pause_changed=pause_changed,
-        space_needed=space_needed,
         diagnosis=_make_diagnosis(failures, membership, readiness.findings, fetcher.findings),
     )
 

@@ -28,7 +28,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose, restrict
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import COPY_PATH, PULL_PATH, PullStatus
-from spegel_gossip.stores.containerd.prefetch_room import PrefetchRoom
+from spegel_gossip.stores.containerd.disk.prefetch_room import PrefetchRoom
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.util.resources import run_in_thread
 
@@ -91,7 +91,7 @@ class PrefetchControl:
             parts.ledger,
             may_pull=parts.config.content_filter.allows_image,
             private=make_private_images(parts, tasks),
-            room_guard=None if parts.retention is None else PrefetchRoom(parts.retention).guard,
+            room_guard=None if parts.pull_space is None else PrefetchRoom(parts.pull_space).guard,
         )
         self.campaigns = Campaigns(
             self.jobs, parts.peer_client, own_name=parts.config.node_name, peer=parts.lookup.peer

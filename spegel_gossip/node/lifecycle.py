@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import gc
 import signal
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -16,7 +16,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.paths import STATE_DIR_MODE
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot, show_log
-from spegel_gossip.diagnostics.checks import NodeChecks
+from spegel_gossip.diagnostics.checks import NodeChecks, ambiguity_findings
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
@@ -45,6 +45,7 @@ from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.pullpath.hosts.keeper import HostsKeeper
+from spegel_gossip.stores.containerd.disk.findings import disk_findings, loss_remedy
 from spegel_gossip.util.node_files import is_in_pod
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.systemd import notify_ready
@@ -56,8 +57,10 @@ DRAIN_TIMEOUT = 25.0
 """Seconds for active transfers to finish after SIGTERM, within Kubernetes' 30 s grace period."""
 
 
-async def run_node(config: NodeConfig) -> None:
+async def run_node(config: NodeConfig, ambiguities: Sequence[str] = ()) -> None:
     """Run a node until SIGTERM or SIGINT. A second signal exits without waiting for active transfers.
+
+    `doctor` reports the `ambiguities`, which say how settings were read.
 
     Raises:
         ConfigError: an address, socket or file is unusable.
@@ -68,6 +71,7 @@ async def run_node(config: NodeConfig) -> None:
         _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         parts = await build(await with_zone(config), Machine(), stack)
+        parts.diagnosis.add(partial(ambiguity_findings, ambiguities))
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
             status = await start(parts, stopping, nursery, owns_process=True)
@@ -131,10 +135,11 @@ async def start(
     if configuration is not None and parts.containerd is not None:
         tasks.start_soon("containerd-config", configuration.run)
         tasks.start_soon("verifier", parts.containerd.verifier.run)
-    if (retention := parts.retention) is not None:
-        tasks.subscribe("retention", retention.on_content)
-        tasks.start_soon("retention", retention.run)
-        parts.diagnosis.add(retention.findings)
+    if (space := parts.pull_space) is not None:
+        for name, part in ("retention", space.keeper), ("pull-space", space):
+            tasks.subscribe(name, part.on_content)
+            tasks.start_soon(name, part.run)
+        parts.diagnosis.add(partial(disk_findings, space.keeper))
     if spares is not None:
         spares.start(tasks)
     tasks.start_soon("store", parts.store.run, tasks.emit)
@@ -148,8 +153,7 @@ async def start(
     await tasks.start("registry", parts.registry.run)
     if owns_process:
         tasks.start_soon("heap", trim_heap)
-        ballast = None if retention is None else retention.ballast
-        tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format, ballast)
+        tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
     if is_in_pod():
         mounts = MountWatch()
         parts.diagnosis.add(mounts.findings, refresh=mounts.refresh)
@@ -243,12 +247,13 @@ def _start_diagnostics(
         tasks.subscribe("early-pulls", early.on_content)
         tasks.start_soon("early-pulls", early.run)
     tasks.subscribe("cluster-view", reporter.inventory.on_content)
-    if parts.retention is not None:
+    if parts.pull_space is not None:
         missing = MissingLayers(
             store=parts.store,
             router=parts.lookup,
             images=reporter.inventory.used,
-            expected_manifests=parts.retention.expected_manifests,
+            expected_manifests=parts.pull_space.keeper.labels.expected_manifests,
+            prevention=loss_remedy(parts.pull_space.keeper),
         )
         parts.diagnosis.add(missing.findings, refresh=missing.refresh)
         tasks.start_soon("missing-layers", missing.run)

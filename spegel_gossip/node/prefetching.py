@@ -11,12 +11,12 @@ from spegel_gossip.stores.containerd.prefetched import PrefetchedImages
 
 def make_private_images(parts: Parts, tasks: Supervisor) -> PrivateImages | None:
     """Return None on a node that serves an image layout."""
-    if (copier := parts.copier) is None:
+    if (copier := parts.copier) is None or parts.pull_space is None:
         return None
-    copies = PrefetchedImages(copier, state_dir=parts.config.state_dir)
+    copies = PrefetchedImages(copier, parts.pull_space, state_dir=parts.config.state_dir)
     tasks.subscribe("prefetched-images", copies.on_content)
     private = PrivateImages(
-        puller=DiagnosingPuller(copier.retention.store.puller, parts.pull_path.prober.probe),
+        puller=DiagnosingPuller(copier.keeper.store.puller, parts.pull_path.prober.probe),
         copies=copies,
         platform=copier.platform,
         wall_clock=copier.wall_clock,

@@ -24,7 +24,6 @@ from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.ring.ring import MAX_MEMBERS
 from spegel_gossip.stores.containerd.copier import ImageCopier
 from spegel_gossip.stores.containerd.copy_kind import CopyKind, remove_all
-from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spares import ContainerdSpares
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
@@ -37,18 +36,21 @@ MAX_PASSIVE_MEMBERS = MAX_MEMBERS
 
 class Spares:
     def __init__(self, parts: Parts, copier: ImageCopier) -> None:
-        self._parts, self._retention, config = parts, copier.retention, parts.config
+        self._parts, self._keeper, config = parts, copier.keeper, parts.config
         self._cluster = _Cluster(parts)
-        limits = SpaceLimits(config.min_free_space, config.spare_budget)
         self._store = ContainerdSpares(
-            copier, limits, warms_images=config.warms_images, on_evicted=self._on_evicted
+            copier,
+            has_budget=config.spare_budget is not None,
+            warms_images=config.warms_images,
+            on_evicted=self._on_evicted,
+            on_given_up=lambda image: self._room.on_given_up(image),
         )
-        self._room = Room(self._store)
+        self._room: Room = Room(self._store)
         self.warming = Warming(parts, self._store, self._room)
 
     def _on_evicted(self, image: Image) -> None:
         # Kept layers make the kubelet collect, so that is no reason for a warning or a growing back-off.
-        if self._retention.may_be_collecting():
+        if self._keeper.may_be_collecting():
             self._room.refuse(image)
         else:
             self._room.on_evicted(image)
@@ -62,9 +64,9 @@ class Spares:
         config = self._parts.config
         self.warming.start(tasks)
         if config.min_copies == 1 or not config.warms_images:
-            tasks.start_soon("spare-cleanup", _remove_leftovers, self._retention.store, config)
+            tasks.start_soon("spare-cleanup", _remove_leftovers, self._keeper.store, config)
         if holds_spares(config):
-            self._parts.space_needed.connect(self._room.give_way)
+            self._keeper.manage(self._store)
         if config.min_copies > 1:
             self._start_replication(tasks)
 

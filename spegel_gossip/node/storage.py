@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 
 from spegel_gossip.config import NodeConfig
@@ -10,9 +10,9 @@ from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.routing import Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.containerd.ballast import Ballast
-from spegel_gossip.stores.containerd.retention import LayerRetention
-from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.disk.keeper import DiskKeeper
+from spegel_gossip.stores.containerd.disk.labels import LayerLabels
+from spegel_gossip.stores.containerd.disk.space import DEFAULT_SPARE_BUDGET, SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 
@@ -20,24 +20,18 @@ def holds_spares(config: NodeConfig) -> bool:
     return config.min_copies > 1 or config.warms_images
 
 
-def make_retention(
-    config: NodeConfig,
-    store: ContainerdStore,
-    router: Router,
-    may_discard: Callable[[], bool],
-    release_spares: Callable[[int], Awaitable[None]],
-) -> LayerRetention:
-    return LayerRetention(
-        store=store,
-        node=config.node_name,
-        is_enabled=config.keep_layers,
-        limits=SpaceLimits(config.min_free_space, config.keep_layers_budget),
-        ballast=Ballast([config.state_dir, config.containerd.root], store.disk_space),
-        filters=config.content_filter,
-        may_discard=may_discard,
-        find_holders=partial(_holders, router),
-        release_spares=release_spares if holds_spares(config) else None,
+def make_keeper(
+    config: NodeConfig, store: ContainerdStore, router: Router, may_discard: Callable[[], bool]
+) -> DiskKeeper:
+    labels = LayerLabels(
+        store=store, filters=config.content_filter, is_enabled=config.keep_layers, may_discard=may_discard
     )
+    limits = SpaceLimits(
+        floor=config.min_free_space,
+        layer_budget=config.keep_layers_budget,
+        copy_budget=config.spare_budget or DEFAULT_SPARE_BUDGET,
+    )
+    return DiskKeeper(labels, limits, node=config.node_name, find_holders=partial(_holders, router))
 
 
 async def settle_downloads(store: ContainerdStore, resolver: Resolver, name: Reference) -> None:

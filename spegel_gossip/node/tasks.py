@@ -84,7 +84,8 @@ TASKS: Final = {
     "keyring": Task("reloads the cluster key"),
     "startup-taint": Task("removes overdue startup taints"),
     # Content that is held for later.
-    "retention": Task("keeps layers"),
+    "retention": Task("deletes what the mirror stores when disk space is short"),
+    "pull-space": Task("keeps each pull's layers, and frees the space that it needs"),
     "spare-receiver": Task("downloads spare copies"),
     "spare-replicator": Task("places spare copies"),
     "spare-cleanup": Task("removes unwanted spare copies"),

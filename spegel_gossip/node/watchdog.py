@@ -1,4 +1,4 @@
-"""Starts the watchdog (`watchdog_process.py`), and sends it heartbeats and what it may have to release."""
+"""Starts the watchdog (`watchdog_process.py`), and sends it heartbeats and the sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from typing import Final, NoReturn
 from spegel_gossip.config.values import LogFormat
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node import watchdog_process
-from spegel_gossip.stores.containerd.ballast import Ballast
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.wakeups import sleep_until_beat
 
@@ -32,8 +31,8 @@ DUMP_SIGNAL: Final = signal.SIGUSR1
 EXIT_SIGNAL: Final = signal.SIGUSR2
 
 
-async def run_watchdog(server: HttpServer, log_format: LogFormat, ballast: Ballast | None = None) -> NoReturn:
-    """Keep a watchdog over `server` and `ballast` until cancelled.
+async def run_watchdog(server: HttpServer, log_format: LogFormat) -> NoReturn:
+    """Keep a watchdog over `server` until cancelled.
 
     Raises:
         OSError: the watchdog cannot start, or has died.
@@ -50,9 +49,7 @@ async def run_watchdog(server: HttpServer, log_format: LogFormat, ballast: Balla
         process = stack.enter_context(await run_in_thread(_spawn, far_end, reader, log_format))
         stack.callback(process.kill)
         far_end.close()
-        stack.enter_context(server.sharing_sockets(partial(_share, channel, b".")))
-        if ballast is not None:
-            stack.enter_context(ballast.sharing_file(partial(_share, channel, watchdog_process.BALLAST)))
+        stack.enter_context(server.sharing_sockets(partial(_share, channel)))
         while True:
             with suppress(BlockingIOError):
                 channel.send(b".")
@@ -83,9 +80,9 @@ def _spawn(channel: socket.socket, stacks: int, log_format: LogFormat) -> subpro
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _share(channel: socket.socket, message: bytes, descriptor: int) -> None:
+def _share(channel: socket.socket, descriptor: int) -> None:
     with suppress(OSError):  # A request must not depend on the watchdog.
-        socket.send_fds(channel, [message], [descriptor])
+        socket.send_fds(channel, [b"."], [descriptor])
 
 
 def _exit_on(number: signal.Signals) -> None:

@@ -5,15 +5,12 @@ sockets stay open while a thread waits for a hung disk. The watchdog therefore h
 socket, and shuts it down. containerd sees a FIN and continues at the registry. The node listens again as soon
 as its loop turns, so a false alarm costs no restart.
 
-The watchdog also empties the ballast (`stores/containerd/ballast.py`), because those pulls need its space.
-
 This file runs as a script. To stay small, it imports little, and nothing from the package.
 """
 
 # ruff: noqa: PTH123, PTH208, TID251
 
 import _socket
-import _thread
 import os
 import select
 import sys
@@ -28,9 +25,6 @@ STACK_DELAY = 0.1
 MAX_STACK_BYTES = 3_000
 """This keeps a log line within what a writable pipe takes without blocking."""
 
-BALLAST = b"b"
-"""The message that carries the ballast's descriptor. Any other descriptor is a socket."""
-
 
 class Watchdog:
     def __init__(self, arguments: dict[str, str]) -> None:
@@ -44,7 +38,6 @@ class Watchdog:
         self._log_format = arguments["log_format"]
         self._channel = _socket.socket(fileno=0)
         self._sockets: dict[int, _socket.socket] = {}
-        self._ballast: int | None = None
         self._poll = select.poll()
         self._poll.register(0, select.POLLIN)
         self._poll.register(self._stacks, select.POLLIN)
@@ -71,11 +64,6 @@ class Watchdog:
         message, attached, _, _ = self._channel.recvmsg(1, _socket.CMSG_SPACE(4))
         for _, _, data in attached:
             descriptor = int.from_bytes(data, sys.byteorder)
-            if message == BALLAST:
-                if self._ballast is not None:
-                    os.close(self._ballast)
-                self._ballast = descriptor
-                continue
             self._sockets[descriptor] = _socket.socket(fileno=descriptor)
             self._poll.register(descriptor, select.POLLHUP)  # Either process has shut the socket down.
         self._silent_for = self._stuck_for = 0.0
@@ -93,7 +81,6 @@ class Watchdog:
                 os.kill(self._node, self._exit_signal)
 
     def _release(self) -> None:
-        self._empty_ballast()
         # The listener goes first, because containerd reconnects at once.
         for sock in sorted(self._sockets.values(), key=_is_listening, reverse=True):
             try:
@@ -109,14 +96,6 @@ class Watchdog:
             state=states[:1],
             wchan=kernel_function,
         )
-
-    def _empty_ballast(self) -> None:
-        """Truncate the file in a thread, because a hung disk may be why the node is stuck."""
-        if self._ballast is not None:
-            try:
-                _thread.start_new_thread(os.ftruncate, (self._ballast, 0))
-            except RuntimeError:
-                self._log("cannot start a thread to free the disk space that the mirror holds")
 
     def _time_stuck(self, seconds: float) -> float:
         """Return the part of `seconds` in which the node was neither stopped nor waiting for a CPU."""

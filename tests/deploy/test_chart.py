@@ -14,7 +14,7 @@ from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
-from spegel_gossip.stores.containerd.space import FreeSpaceFloor
+from spegel_gossip.stores.containerd.disk.space import FreeSpaceFloor
 from spegel_gossip.util.node_files import NODE_ROOT
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -1,17 +1,19 @@
 """A node with a small disk that discards layers, with default limits and a model of the kubelet's collection.
 
-`tests/kube/test_image_collection.py` has the real kubelet.
+`tests/kube` has the real kubelet.
 """
 
 import base64
 import itertools
 import json
 import shutil
-import signal
 import subprocess
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
+from kubelab.archives import write_archive
 from lab import images, kubelet
 from lab.containerd import BOTH
 from lab.node import PROGRAM
@@ -23,9 +25,7 @@ CONTAINERD_VERSIONS = BOTH
 IS_STOCK = True
 NODES = 2
 
-PERCENT = 2 * images.MIB
 SEEDS = itertools.count(7100)
-BALLAST = "spegel_gossip_ballast_bytes"
 LOST = "spegel_gossip_used_images_without_layers"
 RELEASED = "spegel_gossip_released_layer_bytes_total"
 
@@ -36,11 +36,12 @@ class SmallNode:
     def __init__(self, lab):
         self.lab, self.node, self.peer = lab, *lab.nodes
         self.root = self.node.containerd.root
+        self.percent = shutil.disk_usage(self.root).total // 100
         self.pushed, self.unused = {}, []
 
     def push(self, size, repository=None, layers=1):
         seed = next(SEEDS)
-        image = images.image(seed, [int(size * PERCENT / layers)] * layers, compressed=True)
+        image = images.image(seed, [int(size * self.percent / layers)] * layers, compressed=True)
         name = self.lab.registry.push(image, repository or f"team/app{seed}", f"v{seed}")
         self.pushed[name] = image
         return name
@@ -59,11 +60,11 @@ class SmallNode:
         self.unused.append(self.pull(self.push(size, "team/busy")))
 
     def free(self):
-        return shutil.disk_usage(self.root).free / PERCENT
+        return shutil.disk_usage(self.root).free / self.percent
 
     def fill(self, *, leave):
         with (self.root / "data").open("ab") as file:
-            file.write(bytes(int((self.free() - leave) * PERCENT)))
+            file.write(bytes(int((self.free() - leave) * self.percent)))
 
     def has_layers(self, name):
         return self.node.containerd.blob_path(self.pushed[name].blobs[1].digest).exists()
@@ -74,45 +75,51 @@ class SmallNode:
     def wait(self, condition, what):
         wait_until(condition, what=what, logs=[self.node.log])
 
-    def release_until_short(self, size):
-        before = self.metric(RELEASED)
-        while self.metric(RELEASED) == before:
-            self.release(size)
-            assert self.free() > 15
-        self.wait(lambda: 100 - int(self.free()) >= 85, "a disk that the kubelet collects")
+    def import_image(self, directory):
+        name = f"registry.lab/team/imported:v{next(SEEDS)}"
+        write_archive(images.image(next(SEEDS), [0]), directory / "image.tar", name)
+        self.node.containerd.ctr("images", "import", *self.lab.build.locally, str(directory / "image.tar"))
+        return name
+
+    def is_collected(self):
+        """Return whether a default kubelet would remove images now."""
+        return 100 - int(self.free()) >= 85
 
     def collect(self):
         """Like the kubelet, remove the oldest unused images until their packed sizes add up to 20 % free."""
-        assert self.free() > 15
-        missing = (20 - self.free()) * PERCENT
+        missing = (20 - self.free()) * self.percent
         while missing > 0 and self.unused:
             kubelet.remove(self.node, name := self.unused.pop(0))
             missing -= self.pushed[name].blobs[1].size
-        self.wait(lambda: not self.metric(BALLAST) and self.free() > 16, "the space to be free")
+
+
+@contextmanager
+def small_node(lab, *mount):
+    node = boot(lab, "discard_unpacked_layers = true")[0]
+    node.containerd.kill()
+    run("mount", *mount, str(node.containerd.root))
+    try:
+        kubelet.enable_cri([node])
+        yield SmallNode(lab)
+    finally:
+        run("umount", "--lazy", str(node.containerd.root))
 
 
 @pytest.fixture
 def small(lab):
-    boot(lab, "discard_unpacked_layers = true")
-    small = SmallNode(lab)
-    small.node.containerd.kill()
-    run("mount", "-t", "tmpfs", "-o", f"size={100 * PERCENT}", "none", str(small.root))
-    try:
-        kubelet.enable_cri([small.node])
+    with small_node(lab, "-t", "tmpfs", "-o", "size=200m", "none") as small:
         yield small
-    finally:
-        run("umount", "--lazy", str(small.root))
 
 
-@pytest.mark.parametrize(("size", "free"), [(3, 45), pytest.param(0.3, 22, marks=pytest.mark.matrix)])
-def test_images_in_use_keep_their_layers_while_releases_fill_the_disk(lab, small, size, free):
+def test_images_in_use_keep_their_layers_while_small_releases_fill_the_disk(lab, small):
     lab.start_nodes()
     apps = [small.run_app(1) for _ in range(3)]
-    small.fill(leave=free)
+    small.fill(leave=17.5)
 
-    for _ in range(2):
-        small.release_until_short(size)
-        small.collect()
+    while not small.is_collected():
+        small.release(0.15)
+        assert small.free() > 15
+    small.collect()
 
     assert all(map(small.has_layers, apps))
     lab.registry.stop()
@@ -120,41 +127,68 @@ def test_images_in_use_keep_their_layers_while_releases_fill_the_disk(lab, small
         assert not kubelet.pull(small.peer, name).error
 
 
-@pytest.mark.matrix
-def test_the_ballast_gives_way_to_data_and_to_a_pull_and_ends_with_the_mirror(lab, small):
-    lab.start_nodes()
-    app = small.run_app(1)
-    small.fill(leave=60)
-    small.release_until_short(3)
-    released = small.metric(RELEASED)
+@pytest.mark.parametrize("settings", [(), pytest.param(("--min-free-space=11%",), marks=pytest.mark.matrix)])
+def test_kept_layers_never_make_the_kubelet_collect_an_imported_image(lab, small, settings, tmp_path):
+    lab.start_nodes(*settings)
+    imported = small.import_image(tmp_path)
+    apps = [small.run_app(1) for _ in range(2)]
+    small.release(0.1)
 
-    small.fill(leave=14)
-    small.wait(lambda: 15.5 < small.free() < 16, "the ballast to shrink")
-    assert small.metric(RELEASED) == released
-    small.release(4)
-    assert small.free() > 15
-    small.wait(lambda: small.free() < 16, "the ballast to return")
-    small.node.kill()
+    small.fill(leave=15.8)
 
-    small.wait(lambda: small.free() > 20, "the kernel to free the ballast")
-    assert small.has_layers(app)
+    small.wait(lambda: small.free() > 16.5, "the floor above the kubelet's threshold")
+    assert sum(map(small.has_layers, apps)) == 1
+    small.fill(leave=15.3)
+    wait_finding(small.node, f"images that no pull can restore: {imported}")
 
 
 @pytest.mark.matrix
-def test_a_pull_that_bypasses_a_frozen_mirror_gets_the_ballasts_space(lab, small):
+def test_only_the_layer_that_a_pull_needs_goes_on_btrfs(lab, tmp_path):
+    """btrfs shows freed space only at its next commit."""
+    with (disk := tmp_path / "btrfs").open("wb") as file:
+        file.truncate(400 * images.MIB)
+    run("mkfs.btrfs", "--quiet", "--mixed", str(disk))
+    with small_node(lab, "-o", "loop", str(disk)) as small:
+        lab.start_nodes()
+        apps = [small.run_app(1) for _ in range(3)]
+        small.release(2.5)
+        commit = partial(run, "btrfs", "filesystem", "sync", str(small.root))
+        for leave in 20, 17:  # The second step corrects for the metadata.
+            commit()
+            small.fill(leave=leave)
+        commit()
+
+        small.pull(small.push(0.5))
+        commit()
+
+        assert [small.has_layers(name) for name in (*apps, *small.unused)] == [True, True, True, False]
+        assert small.free() > 15.5
+
+
+@pytest.mark.matrix
+def test_a_pinned_import_lets_the_floor_yield(lab, small, tmp_path):
     lab.start_nodes()
+    small.node.containerd.ctr(
+        "images", "label", small.import_image(tmp_path), "io.cri-containerd.pinned=pinned"
+    )
     small.run_app(1)
-    small.fill(leave=60)
-    small.release_until_short(3)
+    small.release(0.4)
 
-    small.node.process.signal(signal.SIGSTOP)
-    try:
-        small.release(2)
-        assert small.free() > 15
-    finally:
-        small.node.process.signal(signal.SIGCONT)
+    small.fill(leave=15.3)
 
-    small.wait(lambda: 15.5 < small.free() < 16, "the ballast to return")
+    small.wait(lambda: small.metric(RELEASED), "a layer to go")
+    ignores_the_label = lab.build.version.startswith("1.6.")
+    assert small.is_collected() != ignores_the_label
+
+
+def test_doctor_names_a_budget_that_lacks_its_unit(lab, small):
+    lab.start_nodes("--keep-layers-budget=20")
+
+    assert not small.has_layers(small.run_app(1))
+
+    wait_finding(small.node, "--keep-layers-budget: '20' is ambiguous and was read as 20 bytes")
+    wait_finding(small.node, "to stay within --keep-layers-budget of 20 B")
+    assert "for lack of disk space" not in json.dumps(small.node.admin("/findings"))
 
 
 @pytest.mark.matrix
@@ -181,10 +215,9 @@ def test_a_warm_image_goes_after_unused_layers_and_before_those_in_use(lab, smal
     small.fill(leave=15.3)
     small.wait(lambda: not small.has_layers(small.unused[0]), "the unused layer to go")
     assert warm(small.node)
-    small.wait(lambda: small.metric(BALLAST), "the ballast")
-    small.fill(leave=15.2 - small.metric(BALLAST) / PERCENT)
+    small.fill(leave=15.2)
 
-    wait_warm(small.node)
+    small.wait(lambda: not warm(small.node), "the warm image to go")
     small.wait(lambda: small.free() > 15.5, "the floor")
     assert small.has_layers(app)
 
@@ -201,7 +234,7 @@ def test_doctor_names_an_image_in_use_that_a_disk_full_of_data_has_cost(lab, sma
     wait_finding(small.node, "no node has their layers")
     (warning,) = [one for one in small.node.admin("/findings")["findings"] if app in one["summary"]]
     assert earlier not in warning["summary"]
-    assert "imageGCHighThresholdPercent to 70" in warning["remedy"]
+    assert "imageGCHighThresholdPercent to 75" in warning["remedy"]
     assert small.metric(LOST) == 1
     assert small.free() > 16
 

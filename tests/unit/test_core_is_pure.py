@@ -17,6 +17,8 @@ CORE = [
     "swarm",
     "membership/declarations/table.py",
     "replication/spares/placement.py",
+    "stores/containerd/disk/rule.py",
+    "stores/containerd/disk/space.py",
     "util/health.py",
     "util/findings.py",
 ]

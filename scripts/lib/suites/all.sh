@@ -4,7 +4,7 @@
 # on every supported containerd. Takes over two hours and needs root. A missing tool or a skipped test is a failure.
 export CI=true
 need_micromamba
-need_lab podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
+need_lab mkfs.btrfs=btrfs-progs podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
 ensure_venv
 sh scripts/test lint
 say "unit, property, simulation and integration tests"

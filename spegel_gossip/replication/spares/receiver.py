@@ -11,11 +11,11 @@ import trio
 from prometheus_client import Counter
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.interfaces.spares import Image
+from spegel_gossip.interfaces.spares import Image, Priority
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted
-from spegel_gossip.replication.spares.room import Priority, Room
+from spegel_gossip.replication.spares.room import Room
 
 log = structlog.get_logger(__name__)
 
@@ -79,7 +79,7 @@ class SpareReceiver:
         return (
             len(self._queue) < MAX_QUEUED
             and not self.room.is_refused(image.manifest.digest)
-            and self.room.fits([image, *(queued for queued, *_ in self._queue.values())], priority)
+            and self.room.store.fits([image, *(queued for queued, *_ in self._queue.values())], priority)
         )
 
     async def _copy(self, image: Image, priority: Priority) -> None:

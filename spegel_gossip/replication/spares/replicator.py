@@ -12,13 +12,13 @@ import trio
 from prometheus_client import Gauge
 
 from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, PartialChanged
-from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, Priority, SpareStore
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Placement, Zones
 from spegel_gossip.replication.spares.receiver import SpareReceiver
-from spegel_gossip.replication.spares.room import KUBELET_REMEDY, Priority, Room
+from spegel_gossip.replication.spares.room import KUBELET_REMEDY, Room
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding, format_names
 
@@ -95,7 +95,6 @@ class Replicator:
         while True:
             with suppress(ContentStoreError):  # The store reports its own outages.
                 await self._track_images()
-                await self.room.enforce_limits()
                 await self._review_due()
             UNDER_REPLICATED.set(len(self._under_replicated()))
             await trio.sleep(REPLICATION_INTERVAL)
@@ -178,9 +177,9 @@ class Replicator:
             if unused_for >= self.ttl and await self._may_expire(tracked):
                 return await self.room.drop(image, "expired")
             if copies.users:
-                self.room.rank(image, Priority.USED, dispensability=len(copies.complete))
+                self.store.rank(image, Priority.USED, dispensability=len(copies.complete))
             else:
-                self.room.rank(image, Priority.UNUSED, dispensability=unused_for)
+                self.store.rank(image, Priority.UNUSED, dispensability=unused_for)
             await self.adopt_name(image)
         return None if self.is_paused() else await self._offer(tracked)
 

@@ -1,15 +1,12 @@
-"""Admits spares and warm images, and decides which give way when disk space is short.
+"""Adds and deletes spares and warm images, and declines those that were removed a short time ago.
 
-Each spare has a priority. When a limit is exceeded, or a pull needs the space, spares are deleted from the
-lowest priority upwards. A new spare displaces only spares of a lower priority, so no two displace each other.
+The store decides which of them give way when disk space is short.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from enum import IntEnum
+from collections.abc import Iterator
 from typing import Final
 
 import structlog
@@ -17,7 +14,7 @@ import trio
 from prometheus_client import Counter
 
 from spegel_gossip.interfaces.content import ContentStoreError
-from spegel_gossip.interfaces.spares import Confirm, CopySpaceError, Image, SpareStore
+from spegel_gossip.interfaces.spares import Confirm, CopySpaceError, Image, Priority, SpareStore
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.replication.spares.placement import REMOVAL_BACKOFFS, removal_backoff
 from spegel_gossip.util.bounded import BoundedTable
@@ -41,9 +38,6 @@ KUBELET_REMEDY: Final = (
 
 MAX_REFUSALS: Final = 4_096
 """At the limit, the oldest refused or removed spare may be copied again."""
-MAX_RANKED: Final = 16_384
-"""At the limit, the oldest spare is ranked again."""
-
 
 _NO_ROOM: Final = (
     "this node has no room for the image: free up disk space or inodes, raise --spare-budget, "
@@ -51,32 +45,14 @@ _NO_ROOM: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _Copy:
-    image: Image
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    ended: trio.Event = field(default_factory=trio.Event)
-
-
-class Priority(IntEnum):
-    UNUSED = 0
-    """No node holds the image for its own use."""
-
-    WARM = 1
-    USED = 2
-
-
 class Room:
     def __init__(self, store: SpareStore) -> None:
-        self._store = store
-        self._ranks: BoundedTable[str, tuple[Priority, float]] = BoundedTable(MAX_RANKED)
+        self.store = store
         self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
         self._removals: BoundedTable[Digest, tuple[Image, int]] = BoundedTable(MAX_REFUSALS)
-        self._dropping = trio.Lock()
-        self._copies: list[_Copy] = []
 
     def has(self, image: Image) -> bool:
-        local = self._store.images.get(image.key)
+        local = self.store.images.get(image.key)
         return local is not None and (local.is_complete or image.is_warm)
 
     async def add(self, image: Image, priority: Priority, confirm: Confirm | None = None) -> None:
@@ -85,40 +61,19 @@ class Room:
         Raises:
             SpegelGossipError: there is no room, no peer sends a blob, or the store fails.
         """
-        if not self.fits([image], priority):
+        if not self.store.fits([image], priority):
             raise ContentStoreError(_NO_ROOM)
-        self._copies.append(copy := _Copy(image))
         try:
-            with copy.scope:
-                await self._drop_until_fits(self._spares(below=priority), [image], 0)
-                self.rank(image, priority)
-                image = await self._store.add(image, confirm)
+            image = await self.store.add(image, priority, confirm)
         except CopySpaceError:
             self.refuse(image)  # Each attempt would fill the disk up to the floor.
             raise
-        finally:
-            self._copies.remove(copy)
-            copy.ended.set()
-        if copy.scope.cancelled_caught:
-            raise ContentStoreError("a pull needs the disk space")
         if not self.has(image):
-            await self._store.remove(image)
+            await self.store.remove(image)
             raise ContentStoreError(
                 "the copied image was deleted right after it was stored, or differs from the image "
                 "that the peer described"
             )
-
-    async def give_way(self, size: int) -> None:
-        """Abandon copies and delete spares, as far as a pull of `size` bytes needs their space."""
-        for copy in sorted(self._copies, key=lambda copy: not copy.image.is_warm):
-            if self._lacks_room(copy.image, [one.image for one in self._copies], size):
-                copy.scope.cancel()
-                await copy.ended.wait()
-        await self.enforce_limits(size)
-
-    def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
-        """Set a spare's priority. Within a priority, the highest `dispensability` goes first."""
-        self._ranks[image.key] = priority, -dispensability
 
     def refuse(self, image: Image, seconds: float = REMOVAL_BACKOFF) -> None:
         """Decline to store this image, under any of its names, for the next `seconds`."""
@@ -130,7 +85,7 @@ class Room:
         digest = image.manifest.digest
         _, count = self._removals.get(digest, (image, 0))
         is_used = any(
-            one.is_used and one.image.manifest == image.manifest for one in self._store.images.values()
+            one.is_used and one.image.manifest == image.manifest for one in self.store.images.values()
         )
         if is_used:
             self.refuse(image)
@@ -152,45 +107,16 @@ class Room:
     def is_refused(self, manifest: Digest) -> bool:
         return trio.current_time() < self._refused_until.get(manifest, -math.inf)
 
-    def fits(self, images: Sequence[Image], priority: Priority) -> bool:
-        """Return whether the images fit, if the spares of a lower priority are deleted."""
-        without = self._spares(below=priority)
-        return self._store.headroom(*images, without=without) >= 0 and (
-            not any(image.is_warm for image in images)
-            or self._store.has_room_unpacked(*images, without=without)
-        )
-
-    def _lacks_room(self, image: Image, added: Sequence[Image], reserved: int) -> bool:
-        """Return whether a limit that `image` counts against is exceeded by the `added` images and a pull."""
-        return self._store.headroom(*added, reserved=reserved) < 0 or (
-            image.is_warm and not self._store.has_room_unpacked(*added, reserved=reserved)
-        )
-
-    async def enforce_limits(self, reserved: int = 0) -> None:
-        """Delete spares until this node would be within its limits after a pull wrote `reserved` bytes."""
-        await self._drop_until_fits(self._spares(), [], reserved)
-
     async def drop(self, image: Image, reason: str) -> None:
-        await self._store.remove(image)
-        self._ranks.pop(image.key, None)
-        DROPPED.labels(reason).inc()
-        log.info("deleted a spare image copy", image=str(image.name), reason=reason)
+        await self.store.remove(image)
+        _report_drop(image, reason)
 
-    async def _drop_until_fits(self, spares: Sequence[Image], added: Sequence[Image], reserved: int) -> None:
-        has_warm = any(image.is_warm for image in spares)
-        async with self._dropping:
-            for image in spares:
-                if not self._lacks_room(image, added, reserved):
-                    if image.is_warm or not has_warm:
-                        return
-                elif image.key in self._store.images:
-                    self.refuse(image)
-                    await self.drop(image, "disk_space")
+    def on_given_up(self, image: Image) -> None:
+        """Handle the store's deletion of a spare for lack of space."""
+        self.refuse(image)
+        _report_drop(image, "disk_space")
 
-    def _spares(self, below: float = math.inf) -> list[Image]:
-        """Return the spares whose priority is below the given one, in the order in which they give way."""
-        spares = (local.image for local in self._store.images.values() if local.is_spare)
-        return sorted((image for image in spares if self._rank(image)[0] < below), key=self._rank)
 
-    def _rank(self, image: Image) -> tuple[Priority, float]:
-        return self._ranks.get(image.key, (Priority.WARM if image.is_warm else Priority.USED, 0))
+def _report_drop(image: Image, reason: str) -> None:
+    DROPPED.labels(reason).inc()
+    log.info("deleted a spare image copy", image=str(image.name), reason=reason)

@@ -30,11 +30,11 @@ from spegel_gossip.interfaces.content import (
     ContentStoreError,
     PartialChanged,
 )
-from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, Priority, SpareStore
 from spegel_gossip.ledger.pulls import PULL_TTL
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Priority, Room
+from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Room
 from spegel_gossip.replication.warming.latest import ImageReport, LatestImages, ReportKind
 from spegel_gossip.replication.warming.succession import ImageRelease, choose_successors, series_of
 from spegel_gossip.util.backoff import backoff
@@ -279,7 +279,6 @@ class Warmer:
                 raise
             self._chosen_for = None
         await self._drop_unwanted(await self._successors())
-        await self.room.enforce_limits()
         WARM_IMAGES.set(len(self.warm_images()))
         successors, ready = [*await self._successors(), *self._ahead], self._ready()
         self._missing = [image for image in successors if image.manifest.digest not in ready]
@@ -328,7 +327,7 @@ class Warmer:
                 await self.room.drop(image, "pulled")
                 WARM_PULLS.inc()
             elif image.manifest in wanted:
-                self.room.rank(image, Priority.WARM)
+                self.store.rank(image, Priority.WARM)
             elif series not in unready:
                 await self.room.drop(image, "not_wanted")
             elif not unready[series]:
@@ -336,7 +335,7 @@ class Warmer:
             else:
                 unready[series] -= 1
                 # Its successor reuses the layers that they share, and may take its space.
-                self.room.rank(image, Priority.UNUSED)
+                self.store.rank(image, Priority.UNUSED)
 
     def _has_later_warm(self, image: Image) -> bool:
         series = series_of(image.name)

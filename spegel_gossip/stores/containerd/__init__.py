@@ -4,11 +4,7 @@ store         the `ContentStore` implementation
 follower      keeps the inventory in sync, reconnecting as needed
 listing       lists and looks up content
 service       the gRPC client
-retention     keeps layers that containerd would discard
-kept_layers   the labels that keep them, and the order in which they go
-image_use     which images containers use
-ballast       makes the kubelet remove unused images
-prefetch_room stops a prefetch that does not fit
+disk/         what the mirror stores, and when it gives way
 pull_journal  remembers a private prefetch's pull until its names are deleted
 prefetched    keeps a privately prefetched image without its name
 spares        lists the images, and accounts for the spares and warm images among them
@@ -20,7 +16,6 @@ unpack        unpacks a copy into the snapshotter
 snapshots     the calls to the snapshotter
 placeholder   the image that CRI lists in place of a warm image
 hidden        keeps a warm image's manifests out of containerd's sight
-space         the free-space floor and size budgets
 verifier      detects and aborts corrupt downloads
 puller        pulls images through CRI
 config        connection settings

@@ -39,12 +39,11 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.disk.keeper import DiskKeeper
 from spegel_gossip.stores.containerd.hidden import hide
 from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT, CopyIngest, open_ingest
 from spegel_gossip.stores.containerd.placeholder import placeholder
-from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
-from spegel_gossip.stores.containerd.space import FAST_CHECK_INTERVAL
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, encode_spare
 from spegel_gossip.stores.inventory import HiddenManifest
 from spegel_gossip.util.concurrency import map_concurrently
@@ -63,6 +62,9 @@ MAX_WRITES: Final = 2
 
 COPY_STALL_TIMEOUT: Final = 30.0
 """Seconds without a byte of any blob after which a copy fails, as it does if the first node's pull has."""
+
+WATCH_INTERVAL: Final = 0.1
+"""Seconds between checks of a copy's progress and disk space."""
 
 PULL_SILENCE: Final = 5.0
 """Seconds without progress of a pull that has taken over a blob, after which the copy tries it again."""
@@ -92,7 +94,7 @@ class _Job:
 class ImageCopier:
     """One image of each kind is copied at a time."""
 
-    retention: LayerRetention
+    keeper: DiskKeeper
     source: CopySource
     platform: Platform
     wall_clock: Callable[[], float]
@@ -105,7 +107,7 @@ class ImageCopier:
     """Looks up when the original was pulled or imported, so that this node advertises its copy alike."""
 
     def __post_init__(self) -> None:
-        self._store, self._link = self.retention.store, self.retention.store.link
+        self._store, self._link = self.keeper.store, self.keeper.store.link
         self._jobs: list[_Job] = []
         self._writes = trio.CapacityLimiter(MAX_WRITES)
         self._downloads: dict[Digest, trio.Event] = {}
@@ -156,7 +158,7 @@ class ImageCopier:
                     # If a pull has overtaken the copy, `--keep-layers` saw no request for these layers.
                     with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreError):
                         if kind.is_unpacked:
-                            await self.retention.keep(image.manifest.digest)
+                            await self.keeper.keep(image.manifest.digest)
         except ContentMismatchError as exc:
             self.source.reject(exc.digest)
             raise
@@ -226,7 +228,7 @@ class ImageCopier:
                 progressed_at = trio.current_time()
             elif trio.current_time() >= progressed_at + COPY_STALL_TIMEOUT:
                 raise CopyStalledError(f"no peer has sent {missing[0].digest} for {COPY_STALL_TIMEOUT:g} s")
-            await trio.sleep(FAST_CHECK_INTERVAL)
+            await trio.sleep(WATCH_INTERVAL)
 
     async def _read_manifests(self, image: Image) -> dict[Descriptor, bytes]:
         return {one: await self.read_manifest(one.digest) for one in image.manifests}
@@ -266,7 +268,7 @@ class ImageCopier:
         """Return once a pull's download has ended or stopped. A cancelled pull leaves its ingest."""
         status, changed_at = None, trio.current_time()
         while trio.current_time() < changed_at + PULL_SILENCE:
-            await trio.sleep(FAST_CHECK_INTERVAL)
+            await trio.sleep(WATCH_INTERVAL)
             before, status = status, self._store.partials().get(digest)
             if status is None:
                 return

@@ -36,6 +36,7 @@ from spegel_gossip.oci.image_config import ImageConfig
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.stores.containerd.copier import ImageCopier
 from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT
 from spegel_gossip.stores.containerd.pull_journal import PrivatePull, PullJournal
 from spegel_gossip.stores.containerd.service import ContainerdService
@@ -62,10 +63,10 @@ _REFUSALS: Final = (PullProblem.UNAUTHORISED, PullProblem.UNKNOWN_IMAGE)
 class PrefetchedImages:
     """A `PrefetchStore` in containerd."""
 
-    def __init__(self, copier: ImageCopier, *, state_dir: Path) -> None:
-        self._copier, self._retention = copier, copier.retention
-        self._store = copier.retention.store
-        self._link = copier.retention.store.link
+    def __init__(self, copier: ImageCopier, space: PullSpace, *, state_dir: Path) -> None:
+        self._copier, self._space = copier, space
+        self._store = copier.keeper.store
+        self._link = copier.keeper.store.link
         self._lock = trio.Lock()
         self._journal = PullJournal(state_dir)
         self._copies: dict[Reference, Digest] = {}
@@ -169,7 +170,7 @@ class PrefetchedImages:
             return None
 
         async with self._lock:
-            await self._retention.reserve(image.root.digest, image.parts[1:])
+            await self._space.reserve(image.root.digest, image.parts[1:])
             await copier.copy(image, CopyKind.PREFETCHED, plan=plan, check=report)
         report()
         self._has_work.set()  # A pod may have pulled the image meanwhile.
@@ -210,5 +211,5 @@ class PrefetchedImages:
             if CopyKind.of(record.name) is CopyKind.PREFETCHED and record.target.digest in pulled:
                 # The pull requested no layers, so `--keep-layers` has not protected them.
                 for visit in await walk_local(self._store, record.target.digest):
-                    await self._retention.keep(visit.digest)
+                    await self._copier.keeper.keep(visit.digest)
                 await self._link.call(partial(ContainerdService.delete_image, name=record.name))

@@ -149,6 +149,8 @@ class ContainerdService:
 
         Calls raise `grpc.RpcError`, or `ValueError` if the channel is closed.
         """
+        self._volumes: dict[str, set[str]] = {}
+        """The `_mounted_images` of each container, which never change."""
 
     def close(self) -> None:
         """Drop the connection; calls in flight fail."""
@@ -287,16 +289,30 @@ class ContainerdService:
         return [record for record in records if record is not None]
 
     def images_in_use(self) -> set[str]:
-        """Return the IDs or names of the images that are pinned or have a container, even a stopped one."""
+        """Return the IDs or names of the images that a container runs or mounts, even a stopped one."""
         # CRI knows the image IDs of its containers, which stay valid when a tag moves.
         others = containers_pb2.ListContainersRequest(filters=['labels."io.cri-containerd.kind"!=container'])
         found = {str(one.image) for one in self._call(self._containers.List, others).containers}
         if self.cri_config() is not None:
-            response = self._call(self._cri_runtime.ListContainers, cri_pb2.ListContainersRequest())
-            found |= {str(one.image_id or one.image_ref) for one in response.containers}
-            response = self._call(self.cri_images.ListImages, cri_pb2.ListImagesRequest())
-            found |= {str(one.id) for one in response.images if one.pinned}
+            listed = self._call(self._cri_runtime.ListContainers, cri_pb2.ListContainersRequest()).containers
+            self._volumes = {
+                one.id: self._volumes.get(one.id) or self._mounted_images(one.id) for one in listed
+            }
+            found |= {str(one.image_id or one.image_ref) for one in listed}.union(*self._volumes.values())
         return found
+
+    def _mounted_images(self, container: str) -> set[str]:
+        """Return the images of a container's volumes. The empty name stands for all other mounts."""
+        request = cri_pb2.ContainerStatusRequest(container_id=container)
+        response = self._find(self._cri_runtime.ContainerStatus, request)
+        return set() if response is None else {str(one.image.image) for one in response.status.mounts}
+
+    def pinned_images(self) -> set[str]:
+        """Return the IDs of the images that the kubelet never removes. Old containerds ignore the label."""
+        if self.cri_config() is None:
+            return set()
+        listed = self._call(self.cri_images.ListImages, cri_pb2.ListImagesRequest()).images
+        return {str(one.id) for one in listed if one.pinned}
 
     def image(self, name: str) -> ImageRecord | None:
         """Return one image by its full name, or None if there is none."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 import trio
 from prometheus_client import Gauge
@@ -18,7 +19,7 @@ from spegel_gossip.interfaces.content import (
     local_document,
     local_manifest,
 )
-from spegel_gossip.interfaces.spares import Confirm, CopySpaceError, Image, ImageDates, LocalImage
+from spegel_gossip.interfaces.spares import Confirm, CopySpaceError, Image, ImageDates, LocalImage, Priority
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
@@ -26,11 +27,17 @@ from spegel_gossip.oci.manifest import Manifest, ManifestKind, parse_manifest_un
 from spegel_gossip.oci.platforms import normalize, runs
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.walk import image_entries, walk
-from spegel_gossip.stores.containerd import space
 from spegel_gossip.stores.containerd.copier import ImageCopier
 from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.disk.rule import (
+    Rank,
+    StoredCopy,
+    choose_deletions,
+    copy_bytes,
+    has_inodes,
+)
+from spegel_gossip.stores.containerd.disk.space import unpacked_size
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
-from spegel_gossip.stores.containerd.space import DEFAULT_SPARE_BUDGET, DiskSpace, SpaceLimits, unpacked_size
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.findings import Finding
 
@@ -40,34 +47,35 @@ if TYPE_CHECKING:
 
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
 
+_RANKS: Final = {
+    Priority.UNUSED: Rank.UNUSED_SPARE,
+    Priority.WARM: Rank.WARM_IMAGE,
+    Priority.USED: Rank.USED_SPARE,
+}
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Cost:
-    """The bytes that spares take in the content store, and the bytes and inodes of their snapshots."""
 
-    packed: int
-    unpacked: int
-    inodes: int
-
-    @property
-    def size(self) -> int:
-        return self.packed + self.unpacked
+@dataclass(slots=True)
+class _Unfinished:
+    image: Image
+    must_end: bool = False
+    ended: trio.Event = field(default_factory=trio.Event)
 
 
 class ContainerdSpares:
-    """A `SpareStore` that keeps spares in containerd."""
+    """A `SpareStore` that keeps spares in containerd, and the keeper's `CopyHolder`."""
 
     def __init__(
         self,
         copier: ImageCopier,
-        limits: SpaceLimits,
         *,
+        has_budget: bool,
         warms_images: bool,
         on_evicted: Callable[[Image], None],
+        on_given_up: Callable[[Image], None],
     ) -> None:
         """`on_evicted` is called for each image that another program, usually the kubelet, has removed.
 
-        Without a budget in `limits`, the default applies.
+        `on_given_up` is called for each that the keeper has deleted. `has_budget` is false for the default.
         """
         self._copier, self._platform = copier, normalize(copier.platform)
         self._unpacker = copier.unpacker if warms_images else None
@@ -76,11 +84,11 @@ class ContainerdSpares:
         self._snapshotter: Snapshotter | None = None
         self._unpacked: dict[str, dict[Digest, Usage]] = {}
         """The disk usage of each layer's snapshot, by the key of the warm image."""
-        self._retention = copier.retention
-        self._on_evicted = on_evicted
-        self._store = copier.retention.store
-        self._has_budget = limits.budget is not None
-        self._limits = limits if self._has_budget else replace(limits, budget=DEFAULT_SPARE_BUDGET)
+        self._keeper, self._store = copier.keeper, copier.keeper.store
+        self._on_evicted, self._on_given_up = on_evicted, on_given_up
+        self._has_budget = has_budget
+        self._ranks: dict[str, tuple[Priority, float]] = {}
+        self._unfinished: dict[str, _Unfinished] = {}
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
         self.images: dict[str, LocalImage] = {}
@@ -93,32 +101,31 @@ class ContainerdSpares:
     def is_giving_way(self) -> bool:
         return self._unpacker is not None and self._unpacker.is_giving_way
 
-    def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
-        spares = self._spares_after(added, without)
-        before, after = self._cost(self._spares()), self._cost(spares)
-        growth = after.size - before.size
-        if (disk := self._retention.disk_space()) is not None:
-            # Deleting blobs frees hardly any inodes, so a lack of them only stops new copies.
-            if added and not self._limits.floor.has_inodes(disk):
-                return -1
-            # Kept layers fill the disk up to the floor. Those that no container uses give way to spares.
-            needed = {blob.digest for image in spares for blob in image.blobs}
-            releasable = sum(
-                size for digest, size in self._retention.unused().items() if digest not in needed
-            )
-            elsewhere = after.unpacked - before.unpacked if self._is_separate(self._image_disk()) else 0
-            disk = replace(disk, free=disk.free + releasable + elsewhere)
-        return self._limits.headroom(disk, used=before.size, reserved=reserved) - growth
+    def fits(self, images: Sequence[Image], priority: Priority) -> bool:
+        state, added = self._keeper.state(), self._sized((image, _RANKS[priority], 0) for image in images)
+        return has_inodes(state) and not choose_deletions(state, added=added).exceeded
 
-    def has_room_unpacked(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> bool:
-        if (disk := self._image_disk()) is None:
-            return True  # The budget stands in for the floor.
-        before, after = self._cost(self._spares()), self._cost(self._spares_after(added, without))
-        floor, growth = self._limits.floor, after.unpacked - before.unpacked
-        # No manifest tells how many files a pull will create, so none can be freed for it in advance.
-        # Instead, warm images leave as many inodes above the floor as they take.
-        has_inodes = floor.has_inodes(disk, reserved=2 * after.inodes - before.inodes)
-        return has_inodes and (not self._is_separate(disk) or floor.headroom(disk) >= growth + reserved)
+    def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
+        self._ranks[image.key] = priority, dispensability
+
+    def stored_copies(self) -> list[StoredCopy]:
+        ranked = [(one.image, Rank.UNFINISHED_COPY, 0.0) for one in self._unfinished.values()]
+        for image in (local.image for local in self.images.values() if local.is_spare):
+            default = Priority.WARM if image.is_warm else Priority.USED
+            priority, dispensability = self._ranks.get(image.key, (default, 0))
+            ranked.append((image, _RANKS[priority], dispensability))
+        return self._sized(ranked) if ranked else []
+
+    def snapshot_directory(self) -> Path | None:
+        return None if self._snapshotter is None else self._snapshotter.directory
+
+    async def give_up(self, copy: StoredCopy) -> None:
+        if (unfinished := self._unfinished.get(copy.key)) is not None:
+            unfinished.must_end = True
+            await unfinished.ended.wait()
+        if (local := self.images.get(copy.key)) is not None and local.is_spare:
+            self._on_given_up(local.image)
+            await self.remove(local.image)
 
     async def refresh(self) -> None:
         async with self._refreshing:
@@ -153,7 +160,9 @@ class ContainerdSpares:
             self._forget_deleted()
             self._stored_at = {key: at for key, at in self._stored_at.items() if key in remaining}
             self._unpacked = {key: usages for key, usages in self._unpacked.items() if key in images}
-            SPARE_BYTES.set(self._cost(self._spares()).size)
+            self._ranks = {key: rank for key, rank in self._ranks.items() if key in images}
+            SPARE_BYTES.set(copy_bytes(self._keeper.state()))
+            self._keeper.note_change()
 
     async def dates(self, image: Image) -> ImageDates | None:
         if (config := await self._config(image)) is None or not self._is_native(config):
@@ -175,30 +184,32 @@ class ContainerdSpares:
         content = await self._copier.read_manifest(image.manifest.digest)
         return replace(image, parts=parse_manifest_untrusted(content, image.manifest.media_type).children)
 
-    async def add(self, image: Image, confirm: Confirm | None = None) -> Image:
-        before, after = self._cost(self._spares()), self._cost([*self._spares(), image])
-        added = (
-            after.packed - before.packed
-            if self._is_separate(self._image_disk())
-            else after.size - before.size
-        )
-        await self._retention.make_room_for_spare(added, {blob.digest for blob in image.blobs})
-        image = await self._copier.copy(
-            image,
-            _kind_of(image),
-            plan=self._plan if image.is_warm else None,
-            check=partial(self._check_room, image),
-            confirm=confirm,
-        )
-        async with self._refreshing:
-            # Listed before the refresh, so that even an immediate eviction is noticed.
-            self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
+    async def add(self, image: Image, priority: Priority, confirm: Confirm | None = None) -> Image:
+        await self._keeper.make_room(added=self._sized([(image, _RANKS[priority], 0)]))
+        key, unfinished = image.key, _Unfinished(image)
+        self._unfinished[key] = unfinished
+        self._keeper.note_change()
+        try:
+            image = await self._copier.copy(
+                image,
+                _kind_of(image),
+                plan=self._plan if image.is_warm else None,
+                check=partial(self._check_room, unfinished),
+                confirm=confirm,
+            )
+            async with self._refreshing:
+                # Listed before the refresh, so that even an immediate eviction is noticed.
+                self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
+                self.rank(image, priority)
+        finally:
+            del self._unfinished[key]
+            unfinished.ended.set()
         await self.refresh()
         return image
 
     async def remove(self, image: Image) -> None:
         if image.is_warm:  # If it was pulled, `--keep-layers` saw no request for its layers.
-            await self._retention.keep(image.manifest.digest)
+            await self._keeper.keep(image.manifest.digest)
         async with self._refreshing:
             await self._delete(image)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
@@ -217,16 +228,14 @@ class ContainerdSpares:
             raise ContentStoreError(self.obstacle.summary)
         return self._unpacker.plan(manifest, config.diff_ids)
 
-    def _check_room(self, image: Image) -> None:
+    def _check_room(self, unfinished: _Unfinished) -> None:
         # The superseded warm images, which go as soon as this one is ready, need no reserve of inodes.
-        disk = self._image_disk() if image.is_warm else None
-        has_room = disk is None or (
-            self._limits.floor.has_inodes(disk)
-            and (not self._is_separate(disk) or self._limits.floor.headroom(disk) >= 0)
-        )
-        if not has_room or self.headroom() < 0:
+        disk = self._keeper.measure().snapshots if unfinished.image.is_warm else None
+        lacks_inodes = disk is not None and self._keeper.limits.floor.inode_headroom(disk) < 0
+        if unfinished.must_end or lacks_inodes or self._keeper.must_go(unfinished.image.key):
             raise CopySpaceError(
-                "the copy reached --min-free-space: free up disk space or inodes on this node"
+                "the copy reached --min-free-space, or a pull needs its space: free up disk space or inodes "
+                "on this node"
             )
 
     async def _measure(self, image: Image) -> None:
@@ -234,45 +243,42 @@ class ContainerdSpares:
             usages = zip(image.parts[1:], await self._unpacker.usages(config.diff_ids), strict=False)
             self._unpacked[image.key] = {layer.digest: usage for layer, usage in usages if usage}
 
-    def _image_disk(self) -> DiskSpace | None:
-        """Return the space on the file system of the snapshots, or None if it cannot be measured."""
-        directory = None if self._snapshotter is None else self._snapshotter.directory
-        return None if directory is None else space.measure(directory)
-
-    def _is_separate(self, image_disk: DiskSpace | None) -> bool:
-        """Return whether the snapshots are known to be on another file system than the content store."""
-        content_disk = None if image_disk is None else self._store.disk_space()
-        return (
-            image_disk is not None and content_disk is not None and image_disk.device != content_disk.device
+    def _sized(self, ranked: Iterable[tuple[Image, Rank, float]]) -> list[StoredCopy]:
+        """Return what each image takes, or will take. Of an unfinished copy, return what it has written."""
+        own = {blob.digest for one in self.images.values() if one.is_used for blob in one.image.parts}
+        kept, may_discard = (
+            {one.digest for one in self._keeper.labels.kept},
+            self._keeper.labels.may_discard(),
         )
-
-    def _spares_after(self, added: Iterable[Image], without: Iterable[Image]) -> list[Image]:
-        deleted = {image.key for image in without}
-        return [*(image for image in self._spares() if image.key not in deleted), *added]
-
-    def _cost(self, images: Iterable[Image]) -> _Cost:
-        """Return the disk usage of spares. A warm image's excludes the layers that this node uses anyway."""
-        packed: dict[Digest, int] = {}
-        estimated: dict[Digest, int] = {}
-        measured: dict[Digest, Usage] = {}
-        used: set[Digest] | None = None
-        for image in images:
-            blobs: Iterable[Descriptor] = image.blobs
-            if image.is_warm:
-                if used is None:
-                    own = (local.image for local in self.images.values() if local.is_used)
-                    used = {blob.digest for one in own for blob in one.parts}
-                blobs = [blob for blob in image.blobs if blob.digest not in used]
-                estimated |= {
-                    one.digest: unpacked_size(one) for one in image.parts[1:] if one.digest not in used
+        copies = []
+        for image, rank, dispensability in ranked:
+            # A warm image does not fetch the layers that are unpacked. A packed one restores their blobs.
+            free = set() if may_discard and not image.is_warm else own - kept
+            blobs = {one.digest: one.size for one in image.blobs if one.digest not in free}
+            layers = [one for one in image.parts[1:] if image.is_warm and one.digest not in own]
+            usages = self._unpacked.get(image.key, {})
+            snapshots = {one.digest: unpacked_size(one) for one in layers}
+            snapshots |= {digest: usages[digest].size for digest in snapshots if digest in usages}
+            inodes = {digest: usages[digest].inodes if digest in usages else 0 for digest in snapshots}
+            if rank is Rank.UNFINISHED_COPY:
+                blobs = {
+                    one.digest: self._copier.progress([one]) for one in image.blobs if one.digest in blobs
                 }
-                measured |= self._unpacked.get(image.key, {})
-            packed |= {blob.digest: blob.size for blob in blobs}
-        return _Cost(
-            packed=sum(packed.values()),
-            unpacked=sum(measured[key].size if key in measured else size for key, size in estimated.items()),
-            inodes=sum(measured[key].inodes for key in estimated if key in measured),
-        )
+                snapshots, inodes = (
+                    {key: size * (key in self._store.blobs()) for key, size in snapshots.items()},
+                    {},
+                )
+            copies.append(
+                StoredCopy(
+                    key=image.key,
+                    rank=rank,
+                    dispensability=dispensability,
+                    blobs=blobs,
+                    snapshots=snapshots,
+                    inodes=inodes,
+                )
+            )
+        return copies
 
     def _is_native(self, config: ImageConfig) -> bool:
         """A fallback architecture also runs here, but containerd prefers the native one."""
@@ -303,9 +309,6 @@ class ContainerdSpares:
 
     async def _delete(self, image: Image) -> None:
         await self._store.link.call(lambda service: service.delete_image(_kind_of(image).record_name(image)))
-
-    def _spares(self) -> list[Image]:
-        return [local.image for local in self.images.values() if local.is_spare]
 
     def _local(self, image: Image, *, is_spare: bool, is_used: bool) -> LocalImage:
         is_complete = all(blob.digest in self._store.blobs() for blob in image.parts)

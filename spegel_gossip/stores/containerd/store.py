@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import structlog
 import trio
@@ -28,7 +29,6 @@ from spegel_gossip.stores.containerd.follower import ContainerdFollower
 from spegel_gossip.stores.containerd.hidden import UnwrappingReader
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdLink
-from spegel_gossip.stores.containerd.space import DiskSpace, measure
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.ingests import GrowingFile
 from spegel_gossip.stores.inventory import InventoriedStore
@@ -62,10 +62,10 @@ class ContainerdStore(InventoriedStore):
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._follower.run()
 
-    def disk_space(self) -> DiskSpace | None:
-        """Return the total and free space of the content store's disk, or None if it is not mounted."""
+    def content_directory(self) -> Path | None:
+        """Return the content store's directory, or None if it is not mounted."""
         root = self._follower.disk.root
-        return None if root is None else measure(root.path)
+        return None if root is None else root.path
 
     async def open(self, digest: Digest) -> BlobReader:
         size = await self.size(digest)

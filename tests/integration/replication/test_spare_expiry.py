@@ -25,8 +25,8 @@ class Cluster:
         self.probes = 0
         self.registry_is_up = False
 
-    def headroom(self, reserved):
-        return 1
+    def rank(self, image, priority, dispensability):
+        pass
 
     async def refresh(self):
         pass

@@ -8,13 +8,13 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.interfaces.routing import NoHolderError
-from spegel_gossip.interfaces.spares import Image, LocalImage
+from spegel_gossip.interfaces.spares import Image, LocalImage, Priority
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted, encode_offer
 from spegel_gossip.replication.spares.receiver import SpareReceiver
-from spegel_gossip.replication.spares.room import Priority, Room
+from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Room
 from spegel_gossip.stores.containerd.spare_label import decode_spare, encode_spare
 
 MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")
@@ -55,27 +55,24 @@ def named(repository):
 
 
 class Store:
-    """Has room for `capacity` images. A reserved byte takes the room of one image."""
+    """Has room for `capacity` images."""
 
     def __init__(self, capacity):
         self.capacity = capacity
-        self.has_snapshot_space = True
-        self.images = {}
+        self.images, self.priorities = {}, {}
 
-    def headroom(self, *added, without=(), reserved=0):
-        return self.capacity - len(self.images) - len(added) + len(without) - reserved
-
-    def has_room_unpacked(self, *added, without=(), reserved=0):
-        return self.has_snapshot_space
+    def fits(self, images, priority):
+        return len(self.images) + len(images) <= self.capacity
 
     def put(self, image):
         self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=True, is_used=False)
 
-    async def add(self, image, confirm):
+    async def add(self, image, priority, confirm):
         if image == IMAGE:
             raise NoHolderError(LAYER.digest)
         if "endless" in image.key:
             await trio.sleep_forever()
+        self.priorities[image.name.repository] = priority
         self.put(image)
         return image
 
@@ -100,68 +97,29 @@ def receiver(store):
     return SpareReceiver(room=Room(store), is_used=is_used, copies_wanted=lambda _name: 2, retry_interval=30)
 
 
-def fill(receiver, store, **ranks):
-    store.capacity = len(ranks)
-    for repository, (priority, dispensability) in ranks.items():
-        store.put(named(repository))
-        receiver.room.rank(named(repository), priority, dispensability=dispensability)
-
-
 async def test_queued_offers_count_against_the_budget(receiver):
     replies = [await receiver.consider(image) for image in (IMAGE, IMAGE, named("other"))]
 
     assert replies == [Reply.ACCEPTED] * 2 + [Reply.DECLINED]
 
 
-async def test_only_an_image_in_use_displaces_spares_and_only_unused_ones(
-    receiver, store, nursery, autojump_clock
-):
-    fill(
-        receiver,
-        store,
-        recent=(Priority.UNUSED, 60),
-        old=(Priority.UNUSED, 600),
-        running=(Priority.USED, 900),
-    )
+async def test_a_spare_is_worth_more_if_a_node_uses_its_image(receiver, store, nursery, autojump_clock):
+    store.capacity = 2
     nursery.start_soon(receiver.run)
 
-    async def offer(repository):
+    for repository in ("unused", "running"):
         await receiver.consider(named(repository))
-        await trio.sleep(1)
-        return store.repositories()
-
-    assert await offer("unused") == {"recent", "old", "running"}
-    assert await offer("first") == {"recent", "first", "running"}
-    assert await offer("second") == {"second", "first", "running"}
-    assert await offer("third") == {"second", "first", "running"}
-
-
-async def test_a_pull_takes_the_space_of_the_current_copy_and_then_of_spares(
-    receiver, store, nursery, autojump_clock
-):
-    fill(receiver, store, rare=(Priority.USED, 1), common=(Priority.USED, 5), old=(Priority.UNUSED, 0))
-    store.capacity += 1
-    nursery.start_soon(receiver.run)
-    await receiver.consider(named("endless"))
     await trio.sleep(1)
 
-    await receiver.room.give_way(3)
-    await trio.sleep(1)
-
-    assert store.repositories() == {"rare"}
-    assert [await receiver.consider(named(one)) for one in ("endless", "common")] == [Reply.DECLINED] * 2
+    assert store.priorities == {"unused": Priority.UNUSED, "running": Priority.USED}
 
 
-async def test_a_full_image_file_system_costs_only_warm_images(receiver, store):
-    fill(receiver, store, unused=(Priority.UNUSED, 0), running=(Priority.USED, 0))
-    store.capacity, store.has_snapshot_space = 9, False
-    store.put(replace(named("warm"), is_warm=True))
+async def test_a_spare_that_gave_way_is_declined_for_a_while(receiver, autojump_clock):
+    receiver.room.on_given_up(named("app"))
 
-    await receiver.room.enforce_limits()
-
-    assert store.repositories() == {"unused", "running"}
-    assert await receiver.consider(named("packed")) is Reply.ACCEPTED
-    assert not receiver.room.fits([replace(named("other"), is_warm=True)], Priority.WARM)
+    assert await receiver.consider(named("app")) is Reply.DECLINED
+    await trio.sleep(REMOVAL_BACKOFF)
+    assert await receiver.consider(named("app")) is Reply.ACCEPTED
 
 
 async def test_a_spare_does_not_wait_for_a_warm_image(receiver, store, nursery, autojump_clock):

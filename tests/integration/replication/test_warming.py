@@ -140,11 +140,11 @@ class Node:
     async def dates(self, image):
         return ImageDates(built_at=0, stored_at=self.stored_at.setdefault(image.manifest, self.clock()))
 
-    def has_room_unpacked(self, *added, without=(), reserved=0):
+    def fits(self, images, priority):
         return True
 
-    def headroom(self, *added, without=(), reserved=0):
-        return 0
+    def rank(self, image, priority):
+        pass
 
     async def remove(self, image):
         del self.images[image.key]
@@ -152,7 +152,7 @@ class Node:
     async def with_layers(self, image):
         return image
 
-    async def add(self, image, confirm):
+    async def add(self, image, priority, confirm):
         self.copies.append(image.name.tag)
         await trio.sleep(COPY_SECONDS)
         if self.is_broken:

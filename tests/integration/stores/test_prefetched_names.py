@@ -81,9 +81,9 @@ def mirror(containerd, state_dir):
     async def adopt(_image, _kind):
         await containerd.call(Containerd.step)
 
-    retention = SimpleNamespace(store=SimpleNamespace(link=containerd))
-    copier = SimpleNamespace(retention=retention, adopt=adopt, wall_clock=trio.current_time)
-    return prefetched.PrefetchedImages(copier, state_dir=state_dir)
+    keeper = SimpleNamespace(store=SimpleNamespace(link=containerd))
+    copier = SimpleNamespace(keeper=keeper, adopt=adopt, wall_clock=trio.current_time)
+    return prefetched.PrefetchedImages(copier, None, state_dir=state_dir)
 
 
 async def prefetch(copies, pull, name=TAG):

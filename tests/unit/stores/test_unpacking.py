@@ -11,8 +11,8 @@ from spegel_gossip.config.values import parse_free_space
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import parse_image_config_untrusted
+from spegel_gossip.stores.containerd.disk.space import DiskSpace
 from spegel_gossip.stores.containerd.snapshots import Snapshotter
-from spegel_gossip.stores.containerd.space import DiskSpace
 from spegel_gossip.stores.containerd.spares import unix_time
 from spegel_gossip.stores.containerd.unpack import plan_layers
 
@@ -75,7 +75,7 @@ def test_a_node_declines_unless_it_can_unpack_safely(changes, has_budget, reason
 def test_the_floor_covers_inodes(floor, inodes, free, has_inodes):
     disk = DiskSpace(total=1, free=1, inodes=inodes, free_inodes=free)
 
-    assert parse_free_space(floor).has_inodes(disk) == has_inodes
+    assert (parse_free_space(floor).inode_headroom(disk) >= 0) == has_inodes
 
 
 @pytest.mark.parametrize(

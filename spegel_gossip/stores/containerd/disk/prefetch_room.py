@@ -16,15 +16,15 @@ from spegel_gossip.interfaces.content import ContentNotFoundError, walk_local
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.containerd.image_use import read_image_use
-from spegel_gossip.stores.containerd.retention import LayerRetention
-from spegel_gossip.stores.containerd.space import EVICTION_FLOOR, unpacked_size
+from spegel_gossip.stores.containerd.disk.pulls import PullSpace
+from spegel_gossip.stores.containerd.disk.rule import headroom
+from spegel_gossip.stores.containerd.disk.space import unpacked_size
 from spegel_gossip.util.findings import format_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class PrefetchRoom:
-    retention: LayerRetention
+    space: PullSpace
 
     @contextmanager
     def guard(self, image: Reference, root: Callable[[], Digest | None]) -> Iterator[None]:
@@ -39,14 +39,14 @@ class PrefetchRoom:
                 scope.cancel()
             return bool(reason)
 
-        with trio.CancelScope() as scope, self.retention.vetoing(veto):
+        with trio.CancelScope() as scope, self.space.vetoing(veto):
             yield
         if scope.cancelled_caught:
             raise PullFailedError(PullProblem.NO_SPACE, reason)
 
     async def _belongs(self, manifest: Digest, image: Reference, root: Digest | None) -> bool:
         """Tell the prefetch from a pod's pull. Without a root, only the repository can be compared."""
-        store = self.retention.store
+        store = self.space.keeper.store
         if root is not None:
             return any(visit.digest == manifest for visit in await walk_local(store, root))
         with suppress(ContentNotFoundError):
@@ -56,20 +56,20 @@ class PrefetchRoom:
 
     async def _shortage(self, size: int) -> str:
         """Return why `size` bytes do not fit, or an empty string."""
-        if (disk := self.retention.disk_space()) is None:
+        keeper = self.space.keeper
+        await keeper.use.renew()
+        state, use, stored = keeper.state(), keeper.use.known(), keeper.store.blobs()
+        if state.content is None:
             return ""
-        # An operator who has lowered the floor has a kubelet that evicts later.
-        room = max(EVICTION_FLOOR.headroom(disk), self.retention.limits.floor.headroom(disk))
-        if size <= room:
-            return ""
-        use, stored = await read_image_use(self.retention.store), self.retention.store.blobs()
-        blobs = {*use.unused_layers, *use.spare_layers, *self.retention.kept()}
-        room += sum(stored.get(digest, 0) for digest in blobs)
-        room += sum(map(unpacked_size, use.unused_layers.values()))
+        # The kubelet would not spare an imported image.
+        removable = {} if use.unpinned_imports else use.unused_layers
+        blobs = {*removable, *use.spare_layers, *(layer.digest for layer in state.layers)}
+        room = headroom(state, state.content) + sum(stored.get(digest, 0) for digest in blobs)
+        room += sum(map(unpacked_size, removable.values()))
         if size <= room:
             return ""
         return (
-            f"the image may take {format_bytes(size)} of disk space, but even without unused images, only "
-            f"{format_bytes(max(room, 0))} are left before the kubelet evicts pods: free up space, or "
-            "override this check with --force"
+            f"the image may take {format_bytes(size)} of disk space, but even without the images that can "
+            f"be pulled again, only {format_bytes(max(room, 0))} are left above --min-free-space: free up "
+            "space, or override this check with --force"
         )

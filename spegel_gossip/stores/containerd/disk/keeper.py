@@ -1,0 +1,273 @@
+"""Measures containerd's disks, asks `rule` what must go, and deletes it. Nothing else deletes for space."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, NoReturn, Protocol
+
+import structlog
+import trio
+from prometheus_client import Counter, Gauge
+
+from spegel_gossip.interfaces.content import (
+    ContentEvent,
+    ContentStoreError,
+    ImageChanged,
+    ImageRemoved,
+    PartialChanged,
+)
+from spegel_gossip.interfaces.pulling import PULL_TIMEOUT
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Manifest
+from spegel_gossip.stores.containerd.disk.gauge import DiskGauge
+from spegel_gossip.stores.containerd.disk.image_use import ImageUseWatch
+from spegel_gossip.stores.containerd.disk.labels import LayerLabels
+from spegel_gossip.stores.containerd.disk.rule import (
+    IMPORT_FLOOR,
+    Deletions,
+    DiskState,
+    KeptLayer,
+    Limit,
+    StoredCopy,
+    choose_deletions,
+    headroom,
+    refusing_limit,
+)
+from spegel_gossip.stores.containerd.disk.space import DEFAULT_FLOOR_PERCENT, DiskSpace, SpaceLimits
+from spegel_gossip.stores.containerd.service import ManifestRecord
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.concurrency import map_concurrently
+from spegel_gossip.util.wakeups import sleep_until_beat
+
+log = structlog.get_logger(__name__)
+
+RELEASED_BYTES = Counter(
+    "spegel_gossip_released_layer_bytes",
+    "Size of the retained layers that were deleted to stay within the disk limits.",
+)
+Gauge(
+    "spegel_gossip_ballast_bytes", "Always 0. Release 0.11.0 reported a file with which it filled the disk."
+)
+
+REVIEW_INTERVAL: Final = 1.0
+"""Seconds between measurements. The mirror must give way before the kubelet, which measures every 10 s."""
+
+FAST_REVIEW_INTERVAL: Final = 0.1
+"""The same for a disk that is close to its floor."""
+
+CLOSE_BYTES: Final = 1 << 30
+"""What a fast disk writes in one `REVIEW_INTERVAL`."""
+
+FILLING_PERCENT: Final = 14
+"""With less of a disk left above its floor, the keeper follows which images are in use."""
+
+REFRESH_INTERVAL: Final = 60.0
+"""Seconds between reloads of containerd's labels, which can change without an event."""
+
+LOOKUP_TIMEOUT: Final = 0.5
+"""Seconds for which a deletion waits to learn which layers are in use, and which of them peers hold."""
+
+MAX_LOOKUPS: Final = 16
+
+MAX_PULLS: Final = 1_024
+"""At the limit, the layers of the oldest running pull count as unused."""
+
+MAX_LOSSES: Final = 1_024
+"""At the limit, `doctor` no longer counts the layer that was given up first."""
+
+
+class CopyHolder(Protocol):
+    """The spares and warm images, as the keeper sees them."""
+
+    def stored_copies(self) -> Sequence[StoredCopy]: ...
+
+    def snapshot_directory(self) -> Path | None: ...
+
+    async def give_up(self, copy: StoredCopy) -> None: ...
+
+
+class DiskKeeper:
+    def __init__(
+        self,
+        labels: LayerLabels,
+        limits: SpaceLimits,
+        *,
+        node: str,
+        find_holders: Callable[[Digest], Awaitable[Collection[str]]],
+    ) -> None:
+        """`find_holders` returns the names of the other nodes that hold a blob."""
+        self.labels, self.store, self.limits = labels, labels.store, limits
+        self.use = ImageUseWatch(self.store)
+        self.losses: BoundedTable[Digest, tuple[float, Limit]] = BoundedTable(MAX_LOSSES)
+        """When and why each layer in use was deleted, or was not kept."""
+        self._node, self._find_holders = node, find_holders
+        self._copies: CopyHolder | None = None
+        self._content = DiskGauge(self.store.content_directory)
+        self._snapshots = DiskGauge(lambda: self._copies.snapshot_directory() if self._copies else None)
+        self._pulls: BoundedTable[Digest, tuple[float, Collection[Digest]]] = BoundedTable(MAX_PULLS)
+        self._deleting = trio.Lock()
+        self._changed = trio.Event()
+        self._collectable_at = -math.inf
+
+    @property
+    def may_store(self) -> bool:
+        return self.labels.is_active or self._copies is not None
+
+    def manage(self, copies: CopyHolder) -> None:
+        self._copies = copies
+
+    def note_change(self) -> None:
+        """Have the limits checked, because the mirror may store more than before."""
+        self._changed.set()
+
+    def note_pull(self, manifest: Digest, layers: Collection[Digest]) -> None:
+        """Count a pull's layers as used, until an image has its manifest."""
+        self._pulls[manifest] = trio.current_time(), layers
+
+    async def on_content(self, event: ContentEvent) -> None:
+        if isinstance(event, ImageChanged | ImageRemoved):
+            self.use.expire()
+        if not isinstance(event, PartialChanged) and (self.labels.kept or self.labels.may_discard()):
+            self.note_change()
+
+    def may_be_collecting(self) -> bool:
+        """Return whether a default kubelet could just have seen a disk on which it removes images."""
+        return trio.current_time() < self._collectable_at + REFRESH_INTERVAL
+
+    def measure(self, *, pull: int = 0) -> DiskState:
+        """Return the disks and their floors, which is cheap. `state` adds what the mirror stores."""
+        state = DiskState(
+            limits=self.limits, content=self._content.measure(), snapshots=self._snapshots.measure()
+        )
+        use = self.use.known(may_be_old=not any(self._is_filling(disk, pull) for disk in state.disks))
+        if any(disk.free < disk.share(DEFAULT_FLOOR_PERCENT) for disk in state.disks):
+            self._collectable_at = trio.current_time()
+        return replace(
+            state,
+            has_unused_images=bool(use.unused_layers and self.labels.kept),
+            has_unpinned_import=bool(use.unpinned_imports),
+        )
+
+    def state(self, *, pull: int = 0) -> DiskState:
+        use, since = self.use.known(may_be_old=True), trio.current_time() - PULL_TIMEOUT
+        pulling = {
+            layer
+            for manifest, (at, layers) in self._pulls.items()
+            if at > since and manifest in self.store.blobs() and manifest not in use.manifests
+            for layer in layers
+        }
+        return replace(
+            self.measure(pull=pull),
+            layers=self.labels.kept,
+            copies=self._stored_copies(),
+            used_layers=use.used_layers | pulling,
+            node=self._node,
+        )
+
+    def must_go(self, key: str) -> bool:
+        """Return whether the rule deletes this copy now."""
+        causes = choose_deletions(self.state()).causes if self._may_be_short() else ()
+        return any(isinstance(one, StoredCopy) and one.key == key for one in causes)
+
+    async def keep(self, digest: Digest) -> None:
+        """Keep the layers of a manifest if containerd has pulled it, even without requesting any blob."""
+        for record, manifest in await self.labels.refresh():
+            if record.digest == digest and manifest is not None:
+                await self.keep_layers(record, manifest, is_pulled=True)
+
+    async def keep_layers(self, record: ManifestRecord, manifest: Manifest, *, is_pulled: bool) -> None:
+        """Label a manifest's layers, if they fit. See `LayerLabels.label`."""
+        if self.labels.is_active:
+            absent = [layer for layer in manifest.layers if layer.digest not in self.store.blobs()]
+            state = replace(self.measure(), layers=self.labels.kept)
+            limit = refusing_limit(state, sum(layer.size for layer in absent))
+            for layer in absent if limit is Limit.LAYER_BUDGET else ():
+                self.losses[layer.digest] = trio.current_time(), Limit.LAYER_BUDGET
+            layers = [] if limit else [layer.digest for layer in manifest.layers]
+            await self.labels.label(record, layers, is_pulled=is_pulled)
+            self.note_change()
+
+    async def make_room(
+        self, *, pull: int = 0, added: Sequence[StoredCopy] = (), needed: Collection[Digest] = ()
+    ) -> None:
+        """Delete what `choose_deletions` says.
+
+        Raises:
+            ContentStoreError: containerd does not respond.
+        """
+        if not choose_deletions(self.state(pull=pull), pull=pull, added=added, needed=needed).causes:
+            await trio.lowlevel.checkpoint()
+            return
+        async with self._deleting:
+            holders = await self._look_up()
+            state = replace(self.state(pull=pull), holders=holders)
+            deletions = choose_deletions(state, pull=pull, added=added, needed=needed)
+            await self._delete(deletions, state)
+            self._content.count_freed(deletions.freed[Limit.CONTENT_DISK], before=state.content)
+            self._snapshots.count_freed(deletions.freed[Limit.SNAPSHOT_DISK], before=state.snapshots)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.use.run)
+            await self._review()
+
+    async def _review(self) -> NoReturn:
+        refresh_at = -math.inf
+        while True:
+            try:
+                if is_stale := self._changed.is_set() or trio.current_time() >= refresh_at:
+                    self._changed, refresh_at = trio.Event(), trio.current_time() + REFRESH_INTERVAL
+                    await self.labels.release_unwanted()
+                if is_stale or self._may_be_short():
+                    await self.make_room()
+            except ContentStoreError:  # The store reports its own outages.
+                self.note_change()
+            if not (self.labels.kept or self._stored_copies()):
+                await self._changed.wait()
+            state = self.measure()
+            if any(self._is_filling(one) and headroom(state, one) < CLOSE_BYTES for one in state.disks):
+                await trio.sleep(FAST_REVIEW_INTERVAL)
+            else:
+                await sleep_until_beat(REVIEW_INTERVAL)
+
+    def _may_be_short(self) -> bool:
+        """Ask the rule without the layers, of which a node can have thousands."""
+        deletions = choose_deletions(replace(self.measure(), copies=self._stored_copies()))
+        return bool(deletions.causes) or Limit.CONTENT_DISK in deletions.exceeded
+
+    def _stored_copies(self) -> Sequence[StoredCopy]:
+        return self._copies.stored_copies() if self._copies else ()
+
+    def _is_filling(self, disk: DiskSpace, pull: int = 0) -> bool:
+        room = min(self.limits.floor.headroom(disk), IMPORT_FLOOR.headroom(disk))
+        return room - pull < disk.share(FILLING_PERCENT)
+
+    async def _look_up(self) -> dict[Digest, Collection[str]]:
+        """Renew which images are in use, and return the holders of the layers that are found in time."""
+        holders: dict[Digest, Collection[str]] = {}
+
+        async def look_up(layer: KeptLayer) -> None:
+            holders[layer.digest] = await self._find_holders(layer.digest)
+
+        with trio.move_on_after(LOOKUP_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.use.renew)
+                await map_concurrently(look_up, self.labels.kept, limit=MAX_LOOKUPS)
+        return holders
+
+    async def _delete(self, deletions: Deletions, state: DiskState) -> None:
+        layers = {one: limit for one, limit in deletions.causes.items() if isinstance(one, KeptLayer)}
+        if layers:  # One collection deletes them all, and sooner than the copies go.
+            await self.labels.release([layer.digest for layer in layers])
+            size = sum(layer.size for layer in layers)
+            RELEASED_BYTES.inc(size)
+            log.info("deleted retained layers to free disk space", layers=len(layers), bytes=size)
+        for one, limit in deletions.causes.items():
+            if isinstance(one, KeptLayer):
+                if one.digest in state.used_layers:
+                    self.losses[one.digest] = trio.current_time(), limit
+            elif self._copies is not None:
+                await self._copies.give_up(one)
