@@ -1,4 +1,4 @@
-"""Registries between healthy and plainly down, pulled from through CRI beside a node without a mirror.
+"""Paths to a registry that the twin test cannot draw, pulled from through CRI beside a node without a mirror.
 
 `pytest -rP` shows the measurements.
 """
@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
@@ -21,7 +20,7 @@ import pytest
 from e2e.test_name_resolution import REFUSED, Scene, result
 from integration.net.wire.certificates import Authority
 from lab import node as lab_node
-from lab.front import WEB_PAGE, Front, delay, rate_limit
+from lab.front import Front
 from lab.kubelet import back_off, enable_cri, pull
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
@@ -151,7 +150,7 @@ def losses(bench):
             server.shutdown(socket.SHUT_RDWR)
 
 
-def test_a_lost_dns_packet(bench, losses, monkeypatch):
+def test_a_lost_dns_packet_is_no_outage(bench, losses, monkeypatch):
     bench.name_for_containerd_alone("registry.test")
     script = f'mount --bind {bench.directory}/etc/resolv.conf /etc/resolv.conf && exec "$@"'
     monkeypatch.setattr(lab_node, "_AS_IN_A_CONTAINER", ("unshare", "--mount", "sh", "-c", script, "sh"))
@@ -183,58 +182,7 @@ def test_a_probe_asks_the_resolver_that_is_mounted_from_the_node(bench, losses):
     assert "HTTP 401" in bench.puller.namespace.run(sys.executable, "-c", PROBE, *arguments)
 
 
-@pytest.mark.parametrize("slow", ["registry", "token service"])
-def test_slow_responses(bench, slow):
-    front = bench.front()
-    bench.start(front.url)
-    new = bench.hold_then_move()
-    if slow == "registry":
-        front.rule = delay(4)
-    else:
-        bench.tokens.delay = 3
-
-    assert [pull(bench.puller, bench.name("v1")) for _ in range(ATTEMPTS)] == [REFUSED] * ATTEMPTS
-    assert pull(bench.puller, bench.name("v1"), LOGIN) == result(new)
-
-
-def test_429_for_anonymous_requests_only(bench):
-    bench.make_public()
-    bench.start(bench.registry.url)
-    new = bench.hold_then_move()
-    bench.tokens.anonymous_failure = 429
-
-    assert bench.compare("v1") == result(new)
-    assert pull(bench.puller, bench.name("v1"), LOGIN) == result(new)
-
-
-def test_two_pods_pull_a_moved_tag_while_anonymous_requests_get_429(bench):
-    bench.make_public()
-    front = bench.front()
-    bench.start(front.url)
-    new = bench.hold_then_move()
-    bench.tokens.anonymous_failure = 429
-    front.rule = lambda request: time.sleep(1) if request.is_manifest else None  # noqa: TID251 - a distant registry
-
-    with ThreadPoolExecutor() as pods:
-        first = pods.submit(pull, bench.puller, bench.name("v1"), LOGIN)
-        time.sleep(0.6)  # noqa: TID251 - the second pod's delay is the test
-        assert [pull(bench.puller, bench.name("v1"), LOGIN), first.result()] == [result(new)] * 2
-
-
-def test_a_silent_registry(bench):
-    front, has_ended = bench.front(), threading.Event()
-    bench.start(front.url)
-    image = bench.hold("v1")
-    bench.wait_surveyed()
-    front.rule = lambda _request: has_ended.wait() and 503
-
-    try:
-        assert result(image) in (pull(bench.puller, bench.name("v1"), LOGIN) for _ in range(ATTEMPTS))
-    finally:
-        has_ended.set()
-
-
-def test_a_proxy_that_only_containerd_has(bench):
+def test_a_proxy_that_only_containerd_has_is_no_outage(bench):
     bench.registry.start(is_private=True)
     bench.set_for_containerd_alone(HTTP_PROXY=bench.front().url)
     bench.route(f"http://{bench.registry.namespace.address}:{REGISTRY_PORT + 999}")  # dropped by its firewall
@@ -250,7 +198,7 @@ def test_a_proxy_that_only_containerd_has(bench):
     assert bench.compare("v1", None) == REFUSED
 
 
-def test_a_client_certificate(bench):
+def test_a_registry_that_needs_a_client_certificate_checks_logins_and_is_covered(bench):
     tls, client = bench.tls(), bench.authority.issue("client")
     tls.verify_mode = ssl.CERT_REQUIRED
     tls.load_verify_locations(bench.authority.path)
@@ -267,20 +215,7 @@ def test_a_client_certificate(bench):
     bench.assert_covered(new)
 
 
-def test_one_manifest_request_a_second(bench):
-    bench.registry.start()
-    front = bench.front()
-    bench.start(front.url)
-    image = bench.hold("v1")
-    bench.wait_surveyed()
-    front.rule = rate_limit()
-
-    for _ in range(5):
-        time.sleep(1.1)  # noqa: TID251 - the pace of the pulls is the test
-        assert pull(bench.puller, bench.name("v1")) == result(image)
-
-
-def test_a_distant_registry_with_tokens(bench):
+def test_a_distant_registry_gets_at_most_a_tenth_more_requests(bench):
     front = bench.front(bench.tls())
     bench.make_public()
     bench.start(front.url, settings=f'ca = "{bench.authority.path}"')
@@ -300,11 +235,10 @@ def test_a_distant_registry_with_tokens(bench):
     assert requests[bench.holder.name] <= 1.1 * requests[bench.control.name]
 
 
-@pytest.mark.parametrize("symptom", ["slow", "flapping"])
-def test_one_pull_succeeds_and_then_the_registry_dies(bench, symptom):
+def test_one_pull_from_a_flapping_registry_earns_cover_that_outlasts_a_restart(bench):
     bench.registry.start()
     front, errors = bench.front(), iter([503] * 4)
-    front.rule = delay(4) if symptom == "slow" else lambda _request: next(errors, None)
+    front.rule = lambda _request: next(errors, None)
     bench.start(front.url)
     image = bench.push("v1")
     assert result(image) in (pull(bench.holder, bench.name("v1")) for _ in range(ATTEMPTS))
@@ -317,19 +251,7 @@ def test_one_pull_succeeds_and_then_the_registry_dies(bench, symptom):
     bench.assert_covered(image)
 
 
-def test_a_maintenance_page_and_then_nothing(bench):
-    front = bench.front()
-    bench.start(front.url)
-    image = bench.hold("v1")
-    bench.wait_surveyed()
-    front.rule = lambda request: WEB_PAGE if request.is_manifest else None
-
-    bench.assert_covered(image)
-    front.close()
-    bench.assert_covered(image)
-
-
-def test_503_behind_a_ca_that_only_containerd_has(bench):
+def test_a_503_behind_a_ca_that_only_containerd_has_is_covered(bench):
     bench.registry.start()
     bench.set_for_containerd_alone(SSL_CERT_FILE=bench.authority.path)
     front = bench.front(bench.tls())

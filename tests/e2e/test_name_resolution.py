@@ -12,10 +12,10 @@ import pytest
 
 from lab import images
 from lab.containerd import BOTH
-from lab.kubelet import PullOutcome, back_off, enable_cri, pull
+from lab.kubelet import PullOutcome, enable_cri, pull
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
-from lab.registry import HOST, REGISTRY_PORT
+from lab.registry import HOST
 from lab.tokens import LOGIN, TokenService
 
 CONTAINERD_VERSIONS = BOTH
@@ -98,7 +98,6 @@ def tokens(shared_lab):
 @pytest.fixture
 def scene(shared_lab, tokens, request):
     auth = getattr(request, "param", "bearer")
-    tokens.failure = None
     shared_lab.registry.start(is_private=auth == "basic", tokens=tokens if auth == "bearer" else None)
     return Scene(shared_lab, tokens)
 
@@ -108,7 +107,6 @@ any_auth = pytest.mark.parametrize(
     [*(pytest.param(one, marks=pytest.mark.matrix) for one in ("none", "basic")), "bearer"],
     indirect=True,
 )
-with_auth = pytest.mark.parametrize("scene", ["basic", "bearer"], indirect=True)
 
 
 @any_auth
@@ -137,7 +135,6 @@ def test_a_local_tag_or_an_import_for_another_platform_does_not_replace_the_regi
     assert scene.compare("multi") == result(both)
 
 
-@with_auth
 def test_a_private_image_needs_credentials_and_its_bytes_come_from_the_peer(scene):
     image = scene.hold("v1", images.index(next(SEEDS)))
     scene.registry.forget()
@@ -186,35 +183,21 @@ def test_a_private_digest_is_not_served_under_a_made_up_registry(scene):
 
 
 @contextmanager
-def outage(scene, kind):
-    if kind == "refused":
-        scene.registry.stop()
-    elif kind == "dropped":
-        scene.registry.namespace.close_port(REGISTRY_PORT, "tcp")
-    else:
-        scene.tokens.failure = 503
+def outage(scene):
+    scene.registry.stop()
     try:
         yield
     finally:
-        scene.tokens.failure = None
-        scene.registry.namespace.heal()
         scene.registry.start(tokens=scene.tokens)
 
 
-@pytest.mark.parametrize(
-    "kind",
-    ["refused", *(pytest.param(kind, marks=pytest.mark.matrix) for kind in ("token service", "dropped"))],
-)
-def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene, kind):
+def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene):
     old = scene.hold("latest")
     assert pull(scene.puller, scene.name("latest"), LOGIN) == result(old)
     new, pinned = scene.hold("latest"), scene.hold("v1")
     before = scene.puller.metrics()["spegel_gossip_registry_fallbacks_total"]
 
-    with outage(scene, kind):
-        if kind == "token service":  # a check does not see this, so containerd tries first
-            assert pull(scene.puller, scene.name("latest"), LOGIN) == REFUSED
-            back_off()
+    with outage(scene):
         assert pull(scene.puller, scene.name("latest")) == result(new)
         assert pull(scene.puller, scene.name(pinned.root.digest)) == result(pinned)
         assert f"{HOST} is considered down" in scene.findings(scene.puller)
@@ -225,11 +208,6 @@ def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene,
     )
 
 
-def test_the_error_names_the_outage_when_no_node_has_the_image(scene):
-    with outage(scene, "refused"):
-        assert "connection refused" in pull(scene.puller, scene.name("v1")).error
-
-
 def test_an_image_whose_layer_containerd_skipped_pulls_in_an_outage(scene):
     layer, diff_id = images.layer(random.Random(next(SEEDS)), 5_000, compressed=True)
     again = images.Blob.of(layer.media_type, gzip.compress(gzip.decompress(layer.head), mtime=1))
@@ -237,7 +215,7 @@ def test_an_image_whose_layer_containerd_skipped_pulls_in_an_outage(scene):
     app = scene.hold("app", images.image_of([(again, diff_id)], "app", "amd64"))
     assert again.digest not in scene.holder.containerd.digests()
 
-    with outage(scene, "refused"):
+    with outage(scene):
         assert pull(scene.holder, scene.name("app")) == result(app)
         assert pull(scene.puller, scene.name("base")) == result(base)
         assert pull(scene.puller, scene.name("app")) == result(app)

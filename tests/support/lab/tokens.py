@@ -32,15 +32,11 @@ def _encode(data):
 class TokenService:
     def __init__(self, namespace, directory, *, tls=None, host=None):
         self.public_prefix = "public/"
-        self.failure = None
-        """The status of every response while it is set."""
-
         self.rule = lambda _repository, _has_login: None
         """Returns a status to respond with, or None."""
 
         self.login = LOGIN
         self.anonymous_failure = None
-        self.delay = 0.0
         self.requests = 0
 
         self._key = rsa.generate_private_key(65537, 2048)
@@ -106,9 +102,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _respond(self, status, token):
         self.server.tokens.requests += 1
-        time.sleep(self.server.tokens.delay)
         body = json.dumps({"token": token}).encode()
-        self.send_response(self.server.tokens.failure or status)
+        self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
