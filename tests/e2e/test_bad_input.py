@@ -1,6 +1,8 @@
 """Garbage, and traffic with a wrong key or cluster name, is dropped and counted without other effects."""
 
+import itertools
 import random
+import shutil
 import socket
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -15,6 +17,7 @@ from lab.process import wait_until
 
 CONTAINERD_VERSIONS = ANY
 
+SEEDS = itertools.count(7100)
 DATAGRAMS = 2_000
 CONNECTIONS = 60
 ANSWER_TIMEOUT = 10.0
@@ -37,38 +40,43 @@ def wait_counted(node: Node, metric: str, more_than: float) -> None:
     )
 
 
+@pytest.fixture(scope="module")
+def lab(shared_lab: Lab) -> Iterator[Lab]:
+    """The mirrors of `a` and `b` run through all tests, which must leave them unharmed."""
+    shared_lab.start_nodes(nodes=shared_lab.nodes[:2])
+    yield shared_lab
+    assert shared_lab.network.packets_to_api_server() == 0
+
+
 @pytest.fixture
 def pair(lab: Lab) -> Iterator[tuple[Node, Node]]:
     a, b = lab.nodes[:2]
-    lab.start_nodes(nodes=[a, b])
     yield a, b
     # The bad input must not have affected either node.
     for node in (a, b):
         node.wait_ready()
         node.wait_members("a", "b")
         assert node.process.is_running()
-    image = images.image(71, [0, 50_000])
-    reference = lab.registry.push(image, "team/after", "v1")
+    image = images.image(seed := next(SEEDS), [0, 50_000])
+    reference = lab.registry.push(image, "team/after", f"v{seed}")
     a.containerd.pull(reference)
     b.wait_holders(reference, "a")
     b.containerd.pull(reference)
     assert b.containerd.wrong_digests(image.digests) == []
-    for node in (a, b):
-        node.containerd.remove(reference)
 
 
 def test_garbage_datagrams_are_dropped_and_counted(lab: Lab, pair: tuple[Node, Node]) -> None:
     (a, _) = pair
     rng = random.Random(72)
     resident = a.process.resident_bytes()
-    logged = a.log.stat().st_size
+    logged, dropped = a.log.stat().st_size, counted(a, DROPPED_DATAGRAMS)
     with closing(lab.outsider.datagram_socket()) as link:
         for _ in range(DATAGRAMS):
             with suppress(BlockingIOError):
                 link.sendto(
                     rng.randbytes(rng.choice((0, 1, 17, 200, 1200, 1500, 9000))), (a.address, PEER_PORT)
                 )
-    wait_counted(a, DROPPED_DATAGRAMS, 100)
+    wait_counted(a, DROPPED_DATAGRAMS, dropped + 100)
     assert a.process.resident_bytes() - resident < GROWTH
     assert a.log.stat().st_size - logged < 100_000
 
@@ -117,7 +125,7 @@ def test_garbage_connections_are_answered_with_a_refusal_or_closed(
     lab: Lab, pair: tuple[Node, Node], port: int
 ) -> None:
     (a, _) = pair
-    resident = a.process.resident_bytes()
+    resident, refused = a.process.resident_bytes(), counted(a, REFUSED_REQUESTS)
     place, host = (lab.outsider, a.address) if port == PEER_PORT else (a.namespace, "127.0.0.1")
     links = []
     for number in range(CONNECTIONS):
@@ -130,7 +138,7 @@ def test_garbage_connections_are_answered_with_a_refusal_or_closed(
     if port == PEER_PORT:
         assert all(b" 2" not in answer[:12] for answer in answers)
         assert any(answer.startswith(b"HTTP/1.1 401") for answer in answers)
-        wait_counted(a, REFUSED_REQUESTS, 0)
+        wait_counted(a, REFUSED_REQUESTS, refused)
     assert a.process.resident_bytes() - resident < GROWTH
     for link in links:
         link.close()
@@ -143,30 +151,34 @@ def answer_of(link: socket.socket) -> bytes:
     return b""
 
 
-def test_a_node_with_another_key_stays_alone(lab: Lab, pair: tuple[Node, Node]) -> None:
-    (a, _), c = pair, lab.nodes[2]
+@pytest.fixture
+def stranger(lab: Lab) -> Iterator[Node]:
+    yield lab.nodes[2]
+    lab.nodes[2].end()
+    shutil.rmtree(lab.nodes[2].directory / "state")
+
+
+def assert_stays_alone(stranger: Node, seed: Node, *flags: str, with_key: bool = True) -> None:
+    refused = counted(seed, REFUSED_REQUESTS)
+    stranger.start(*flags, seeds=[seed.address], with_key=with_key)
+    stranger.wait_ready()
+    wait_counted(seed, REFUSED_REQUESTS, refused + 1)
+    assert stranger.live_members() == [stranger.name]
+
+
+def test_a_node_with_another_key_stays_alone(lab: Lab, stranger: Node, pair: tuple[Node, Node]) -> None:
     other_key = lab.directory / "other-key"
     lab.write_key(other_key)
-    c.start(f"--cluster-key-file={other_key}", seeds=[a.address])
-    c.wait_ready()
-    wait_counted(a, REFUSED_REQUESTS, 1)
-    assert c.live_members() == ["c"]
+
+    assert_stays_alone(stranger, pair[0], f"--cluster-key-file={other_key}")
 
 
-def test_a_node_of_another_cluster_stays_alone(lab: Lab, pair: tuple[Node, Node]) -> None:
-    (a, _), c = pair, lab.nodes[2]
-    c.start("--cluster-name=elsewhere", seeds=[a.address])
-    c.wait_ready()
-    wait_counted(a, REFUSED_REQUESTS, 1)
-    assert c.live_members() == ["c"]
+def test_a_node_of_another_cluster_stays_alone(stranger: Node, pair: tuple[Node, Node]) -> None:
+    assert_stays_alone(stranger, pair[0], "--cluster-name=elsewhere")
 
 
-def test_a_node_without_a_key_stays_alone(lab: Lab, pair: tuple[Node, Node]) -> None:
-    (a, _), c = pair, lab.nodes[2]
-    c.start("--plaintext", seeds=[a.address], with_key=False)
-    c.wait_ready()
-    wait_counted(a, REFUSED_REQUESTS, 1)
-    assert c.live_members() == ["c"]
+def test_a_node_without_a_key_stays_alone(stranger: Node, pair: tuple[Node, Node]) -> None:
+    assert_stays_alone(stranger, pair[0], "--plaintext", with_key=False)
 
 
 def test_the_mirror_and_the_status_page_listen_on_loopback_only(pair: tuple[Node, Node]) -> None:

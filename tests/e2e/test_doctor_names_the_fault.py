@@ -46,15 +46,20 @@ class Fault:
     """The index of the node on which `doctor` runs."""
 
 
-def start(lab: Lab, *arguments: str, **more: object) -> None:
-    """Start the first node with these faulty settings, and the other nodes normally."""
-    a, *others = lab.nodes
+def start_alone(lab: Lab, *arguments: str) -> None:
+    """Start only the first node, for a fault that concerns no peer."""
+    lab.nodes[0].start(*arguments, seeds=[])
+
+
+def join(lab: Lab, *arguments: str, peers: int = 1, **more: object) -> None:
+    """Start some other nodes normally, and then the first node with these faulty settings."""
+    a, *others = lab.nodes[: 1 + peers]
     lab.start_nodes(nodes=others)
     a.start(*arguments, seeds=[others[0].address], **more)
 
 
 def containerd_killed(lab: Lab, _stack: ExitStack) -> None:
-    lab.start_nodes()
+    lab.start_nodes(nodes=lab.nodes[:1])
     lab.nodes[0].containerd.kill()
 
 
@@ -62,7 +67,7 @@ def socket_closed(lab: Lab, stack: ExitStack) -> None:
     path = lab.nodes[0].containerd.socket
     path.chmod(0)
     stack.callback(path.chmod, 0o660)
-    start(lab)
+    start_alone(lab)
 
 
 def root_elsewhere(lab: Lab, stack: ExitStack) -> None:
@@ -72,7 +77,7 @@ def root_elsewhere(lab: Lab, stack: ExitStack) -> None:
     mode = containerd.content.stat().st_mode
     containerd.content.chmod(0)
     stack.callback(containerd.content.chmod, mode)
-    start(lab, f"--containerd-root={lab.directory}")
+    start_alone(lab, f"--containerd-root={lab.directory}")
 
 
 def with_cri(lab: Lab, stack: ExitStack, config: str, *arguments: str) -> None:
@@ -89,7 +94,7 @@ def with_cri(lab: Lab, stack: ExitStack, config: str, *arguments: str) -> None:
     containerd.start()
     hosts = lab.nodes[0].directory / "own"
     hosts.mkdir(exist_ok=True)
-    start(lab, "--write-hosts", f"--hosts-dir={hosts}", *arguments)
+    start_alone(lab, "--write-hosts", f"--hosts-dir={hosts}", *arguments)
 
 
 def config_path_unset(lab: Lab, stack: ExitStack) -> None:
@@ -116,11 +121,11 @@ def layers_discarded(lab: Lab, stack: ExitStack) -> None:
 def other_key(lab: Lab, _stack: ExitStack) -> None:
     key = lab.directory / "other-key"
     lab.write_key(key)
-    start(lab, f"--cluster-key-file={key}")
+    join(lab, f"--cluster-key-file={key}")
 
 
 def other_cluster(lab: Lab, _stack: ExitStack) -> None:
-    start(lab, "--cluster-name=staging")
+    join(lab, "--cluster-name=staging")
 
 
 def seed_unknown(lab: Lab, _stack: ExitStack) -> None:
@@ -152,7 +157,7 @@ def clock_off(lab: Lab, _stack: ExitStack) -> None:
     (lab.directory / "sitecustomize.py").write_text(
         f"import time\nright = time.time\ntime.time = lambda: right() + {DAY}\n"
     )
-    start(lab, environment={"PYTHONPATH": str(lab.directory)})
+    join(lab, peers=2, environment={"PYTHONPATH": str(lab.directory)})
 
 
 def disk_full(lab: Lab, stack: ExitStack) -> None:
@@ -160,7 +165,7 @@ def disk_full(lab: Lab, stack: ExitStack) -> None:
     state.mkdir(mode=0o700, exist_ok=True)
     run("mount", "-t", "tmpfs", "-o", "size=2m,mode=700", "tmpfs", str(state))
     stack.callback(run, "umount", "--lazy", str(state))
-    lab.start_nodes()
+    lab.start_nodes(nodes=lab.nodes[:2])
     with (state / "filler").open("wb", buffering=0) as file, suppress(OSError):
         while True:
             file.write(bytes(4096))

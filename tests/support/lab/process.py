@@ -18,6 +18,10 @@ STOP_TIMEOUT = 40.0
 """Seconds between SIGTERM and SIGKILL; our node drains for up to 25."""
 
 POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 0.2
+POLL_SHARE = 0.04
+"""The interval grows to this share of the time waited, because each poll takes CPU time from the lab."""
+
 LOG_TAIL = 3_000
 """Characters of each log that an error shows."""
 
@@ -81,7 +85,7 @@ def wait_until(
             why = "" if possible else ", because a process has exited"
             shown = "\n".join(tail(log) for log in logs)
             raise TimeoutError(f"gave up after {waited:.1f} s of waiting for {what}{why}\n{shown}")
-        time.sleep(POLL_INTERVAL)
+        time.sleep(min(max(POLL_INTERVAL, POLL_SHARE * waited), MAX_POLL_INTERVAL))
     return time.monotonic() - started_at
 
 
