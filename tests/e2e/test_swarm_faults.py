@@ -123,7 +123,7 @@ def test_a_slow_registry_is_asked_once_all_the_same(lab: Lab) -> None:
 @pytest.mark.parametrize(
     ("fault", "seed", "owner_fetches"),
     [
-        pytest.param(kill_mirror, 940, False, marks=pytest.mark.matrix),  # as in test_swarm_long_wait
+        pytest.param(kill_mirror, 940, False, marks=pytest.mark.matrix),  # as in test_lease_long_wait
         pytest.param(kill_containerd, 941, False, marks=pytest.mark.matrix),
         (black_hole, 952, True),
         pytest.param(black_hole, 942, False, marks=pytest.mark.matrix),

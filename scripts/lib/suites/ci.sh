@@ -1,34 +1,50 @@
 # The CI run: scripts/test and the longer suites (tests/README.md).
-# A missing tool or a skipped test is a failure.
+#
+# A missing tool or a skipped test is a failure. Steps run side by side where two processors can carry them:
+# - At most three labs run at once, because real containerds and mirrors have real timeouts.
+# - The tests that need the processors for themselves, the herds and the tutorial, have no other lab beside them.
+# - Work without real timeouts runs at low priority, in the time that the labs spend waiting.
 CI=true
 export CI
-# Suites have no time limit, so that a slow machine still passes. pytest stops a hung test after four minutes.
-run() {
-    began=$(date +%s)
-    say "$*"
-    "$@" || fail "$* failed."
-    say "$*: $(($(date +%s) - began)) s"
-}
 need_micromamba
-need_lab "cc=gcc libc6-dev" promtool=prometheus chromium=chromium chromedriver=chromium-driver
-# Build containerd, helm and kubeadm's programs at low priority while the first suites run. A suite waits for the
-# program that it needs. If this build failed, the suite builds the program itself and reports the error.
-mkdir -p .tools
-# With autogroup scheduling, niceness applies only within a session, so renice the group too.
-setsid sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null
-    for target in "containerd 2.4.3" helm gitea kubeadm; do nice -n 19 sh scripts/make $target; done' >.tools/build.log 2>&1 &
-builds=$!
-trap 'kill -- -$builds 2>/dev/null || true' EXIT
-trap 'exit 130' INT TERM
+. scripts/lib/lanes.sh
+pytest=".venv/bin/pytest -q"
 
-run sh scripts/test
-run sh scripts/test clusters
-run sh scripts/test newest-python
-run sh scripts/test e2e
-run sh scripts/test twin
-run "$venv/bin/pytest" -q tests/chaos
-run sh scripts/test deploy
-run sh scripts/test browser
-run sh scripts/test image
-run sh scripts/test kubeadm tests/kube/test_tutorial.py tests/kube/test_taint_remover.py -m "not matrix"
+# If a download fails here, the step that needs the program tries again and reports the error.
+start_lane builds 19 \
+    "sh scripts/make containerd 2.4.3 || true" \
+    "sh scripts/make k3s-resolver || true" \
+    "sh scripts/make helm || true" \
+    "sh scripts/make gitea || true" \
+    "sh scripts/make kubeadm || true"
+need_lab "cc=gcc libc6-dev" promtool=prometheus chromium=chromium chromedriver=chromium-driver
+step "sh scripts/test"
+join_lane builds
+step "sh scripts/make containerd 2.4.3 && sh scripts/make helm"
+# Two steps copy the package, in which no other may then be writing bytecode.
+"$venv/bin/python" -m compileall -q spegel_gossip
+
+# Suites have no time limit, so that a slow machine still passes. pytest stops a hung test after four minutes, which a
+# test at low priority may need just for its share of the processors.
+start_lane image 10 "sh scripts/image"
+start_lane clusters 19 "sh scripts/test clusters --timeout 1800"
+
+start_lane twin 0 "$pytest --timeout 600 -m 'not matrix' tests/twin"
+step "sh scripts/test e2e others"
+join_lane twin
+step "sh scripts/test e2e herds"
+join_lane image
+
+start_lane small-labs 0 \
+    "sh scripts/test kubeadm tests/kube/test_taint_remover.py -m 'not matrix'" \
+    "sh scripts/test browser" \
+    "sh scripts/test newest-python"
+step "$pytest tests/chaos"
+step "sh scripts/test deploy"
+step "$pytest -m 'not matrix' tests/image"
+join_lane small-labs
+step "sh scripts/test kubeadm tests/kube/test_tutorial.py"
+join_lane clusters
+
+print_durations
 say "all passed. Not run: the rest of tests/kube (scripts/test kubeadm, scripts/test k3s), and the booted guest (scripts/test guest)"

@@ -2,7 +2,8 @@
 #
 # The end-to-end suite, each case on the containerds that can affect it: Debian's 1.6, the newest, or both. Needs root, and
 # Go 1.26 for the newest (scripts/make containerd, a minute).
-#   scripts/test e2e                        as CI runs it
+#   scripts/test e2e                        the cases that CI runs
+#   scripts/test e2e herds | others         only those in which many nodes pull at once, or only the others
 #   scripts/test e2e PYTEST-ARGUMENT...     --containerd all for every version (scripts/test all), or files
 need_lab
 ensure_venv
@@ -19,15 +20,26 @@ else
     say "mixed releases: not run, because this checkout has no history"
     export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} --ignore=tests/e2e/test_mixed_releases.py"
 fi
-if [ $# -gt 0 ]; then
+others() {
+    say "end-to-end tests, two at a time"
+    "$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore-glob="*/test_swarm_*" tests/e2e
+}
+# These saturate the CPUs, so they run alone.
+herds() {
+    say "end-to-end tests with many simultaneous pulls"
+    "$venv/bin/pytest" -q -m "not matrix" tests/e2e/test_swarm_*
+}
+case "$*" in
+"")
+    others
+    herds
+    ;;
+others | herds) $1 ;;
+*)
     files=tests/e2e
     for argument; do
         [ ! -e "${argument%%::*}" ] || files=
     done
     exec "$venv/bin/pytest" -q $files "$@"
-fi
-say "end-to-end tests, two at a time"
-"$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore-glob="*/test_swarm_*" tests/e2e
-# Herd tests (many nodes pulling at once) saturate the CPUs, so they run alone.
-say "end-to-end tests with many simultaneous pulls"
-"$venv/bin/pytest" -q -m "not matrix" tests/e2e/test_swarm_*
+    ;;
+esac
