@@ -51,6 +51,24 @@ def test_an_update_is_unpacked_where_its_repository_is_used_and_still_needs_the_
     assert "fast" in b.cli("doctor", name)
 
 
+def test_everything_that_a_warm_node_lists_can_be_exported_and_imported(lab, tmp_path):
+    a, b, c = boot(lab)
+    flags = ("--min-copies=2", "--min-copies-match=spared", "--spare-delay=1s")
+    lab.start_nodes("--warm=team/app", ROOMY, *flags, nodes=[a, b])
+    warmed, spare = images.index(4412), images.image(4413)
+    for image, repository in ((warmed, "team/app"), (spare, "spared")):
+        assert kubelet.pull(a, lab.registry.push(image, repository)).image_id
+    wait_warm(b, warmed)
+    wait_until(lambda: len(b.containerd.images()) == 2, what="the spare", logs=[b.log])
+    names, archive = b.containerd.images(), str(tmp_path / "all.tar")
+
+    b.containerd.ctr("images", "export", *lab.build.locally, archive, *names)
+    c.containerd.ctr("images", "import", *lab.build.locally, archive)
+
+    assert set(names) <= set(c.containerd.images())
+    assert warmed.digests.isdisjoint(c.containerd.digests())
+
+
 @pytest.mark.matrix
 @pytest.mark.parametrize("ending", ["cleanup", "no --warm", "--min-free-space=100%", "kubelet"])
 def test_a_joining_node_warms_the_latest_matching_image_and_leaves_nothing_behind(lab, ending):

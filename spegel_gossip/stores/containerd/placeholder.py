@@ -3,6 +3,8 @@
 CRI starts a pod from any image that it lists, if the pod names the image's ID, and nothing checks a pull
 secret then. A warm image's record therefore points at a placeholder with an ID of its own and no files. The
 kubelet can still remove the placeholder as an unused image, which frees the warm image.
+
+It names no layers, because containerd would import it only if they were all stored and it could unpack them.
 """
 
 from __future__ import annotations
@@ -32,9 +34,8 @@ def placeholder(image: Image, platform: Platform) -> dict[Descriptor, bytes]:
         {
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
-            "config": _entry(config),
-            # The kubelet adds these up to learn how much a removal frees.
-            "layers": [_entry(layer) for layer in image.parts[1:]],
+            "config": {"mediaType": OCI_CONFIG, "digest": str(config.digest), "size": config.size},
+            "layers": [],
         },
     )
     return {manifest: content, config: config_content}
@@ -43,7 +44,3 @@ def placeholder(image: Image, platform: Platform) -> dict[Descriptor, bytes]:
 def _document(media_type: str, fields: object) -> tuple[Descriptor, bytes]:
     content = json.dumps(fields).encode()
     return Descriptor(Digest.of(content), len(content), media_type), content
-
-
-def _entry(blob: Descriptor) -> dict[str, object]:
-    return {"mediaType": blob.media_type, "digest": str(blob.digest), "size": blob.size}
