@@ -3,7 +3,7 @@
 import io
 import json
 import os
-import shutil
+import re
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -31,13 +31,13 @@ CONTAINERD_VERSIONS = BOTH
 WARM = "--warm=team/app"
 
 
-def image_with_files(name, count, size):
+def image_with_files(name, count, size, **attributes):
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for number in range(count):
             entry = tarfile.TarInfo(f"{name}-{number}")
             entry.size = size
-            archive.addfile(entry, io.BytesIO(b"x" * size))
+            archive.addfile(entry.replace(**attributes), io.BytesIO(b"x" * size))
     layer = Blob.of(images.LAYER, buffer.getvalue())
     return images.image_of([(layer, layer.digest)], name, "amd64")
 
@@ -62,23 +62,81 @@ def pull(lab, node, image, repository="team/app"):
     assert outcome.image_id, outcome.error
 
 
-@pytest.mark.matrix
-def test_a_warm_image_survives_a_power_loss(lab, tmp_path):
+def start_without_snapshots(node, seed, *flags):
+    node.containerd.kill()
+    node.start(WARM, ROOMY, *flags, seeds=[seed.address])
+    node.wait_members("a", "b")
+    hide = ("mount", "--no-mtab", "-t", "tmpfs", "none", str(snapshot_root(node)))
+    run("nsenter", f"--target={node.process.pid}", "--mount", *hide)
+    kubelet.enable_cri([node])
+
+
+@contextmanager
+def own_disk(node, disk):
+    """The file `disk` lacks what is only in the page cache, as after a power loss."""
+    run("truncate", "--size=512M", str(disk))
+    run("mkfs.ext4", "-q", "-b", "4096", str(disk))
+    with mounted(node, node.containerd.root, "-o", "loop", str(disk)):
+        yield
+
+
+def write_as_another_program(node):
+    """Leave data in the page cache, and return a function that tells whether all of it is still unwritten."""
+    path = node.containerd.root / "other"
+    path.write_bytes(b"o" * 48 * MIB)
+
+    def is_unwritten():
+        extents = re.findall(r"^ *\d+:.*", run("filefrag", "-v", str(path)), re.MULTILINE)
+        return bool(extents) and all("delalloc" in extent for extent in extents)
+
+    return is_unwritten
+
+
+def files_after_a_power_loss(node, crashed):
+    with mounted(node, node.containerd.root, "-o", "loop", str(crashed)):
+        return [path.read_bytes() for path in snapshot_root(node).glob("snapshots/*/fs/*")]
+
+
+def test_a_warm_image_survives_a_power_loss_and_other_programs_data_stays_unwritten(lab, tmp_path):
     a, b = boot(lab)
-    disk, crashed = tmp_path / "disk", tmp_path / "crashed"
-    run("truncate", "--size=64M", str(disk))
-    run("mkfs.ext4", "-q", str(disk))
-    with mounted(b, b.containerd.root, "-o", "loop", str(disk)):
+    with own_disk(b, tmp_path / "disk"):
         lab.start_nodes(WARM)
+        is_unwritten = write_as_another_program(b)
         pull(lab, a, image := image_with_files("file", 50, 10_000))
         wait_warm(b, image)
         pull(lab, b, image)
-        shutil.copy(disk, crashed)  # It lacks what is only in the page cache.
+        assert is_unwritten()
+        run("cp", str(tmp_path / "disk"), str(tmp_path / "crashed"))
 
-    with mounted(b, b.containerd.root, "-o", "loop", str(crashed)):
-        assert [path.read_bytes() for path in snapshot_root(b).glob("snapshots/*/fs/*")] == [
-            b"x" * 10_000
-        ] * 50
+    assert files_after_a_power_loss(b, tmp_path / "crashed") == [b"x" * 10_000] * 50
+
+
+@pytest.mark.parametrize("cause", ["not mounted", pytest.param("unreadable", marks=pytest.mark.matrix)])
+def test_a_flush_of_the_whole_file_system_gives_way_to_other_programs_data(lab, tmp_path, cause):
+    a, b = boot(lab)
+    if lab.build.version.startswith("1.6."):
+        cause = "unreadable"  # This containerd cannot flush, so it warms nothing without the mount.
+    owner = {"uid": 999, "mode": 0o600} if cause == "unreadable" else {}
+    pulled, warmed = (image_with_files(name, 50, 10_000, **owner) for name in ("pulled", "warmed"))
+    with own_disk(b, tmp_path / "disk"):
+        lab.start_nodes(WARM, nodes=[a, b] if owner else [a])
+        if not owner:
+            start_without_snapshots(b, a, "--spare-budget=10MiB")
+        is_unwritten = write_as_another_program(b)
+        pull(lab, a, pulled)
+        wait_until(lambda: list(snapshot_root(b).glob("snapshots/*/fs/pulled-49")), what="the last file")
+        pull(lab, b, pulled)
+        wait_idle(b)
+        assert is_unwritten()
+
+        (b.containerd.root / "other").unlink()
+        kubelet.remove(b, pulled.blobs[0].digest)
+        wait_until(lambda: not snapshots(b), what="the pulled image to go")
+        pull(lab, a, warmed, "team/app-two")
+        wait_until(lambda: warmed.root.digest in warm(b), what="the image to be warm", timeout=90)
+        run("cp", str(tmp_path / "disk"), str(tmp_path / "crashed"))
+
+    assert files_after_a_power_loss(b, tmp_path / "crashed") == [b"x" * 10_000] * 50
 
 
 def test_warm_images_leave_a_separate_image_file_system_to_pulls(lab):
@@ -118,21 +176,13 @@ def test_a_node_that_cannot_measure_its_snapshots_needs_a_budget(lab):
     lab.start_nodes(nodes=[a])
     pull(lab, a, image := images.image(5301))
 
-    def start_without_snapshots(*flags):
-        b.containerd.kill()
-        b.start(WARM, ROOMY, *flags, seeds=[a.address])
-        b.wait_members("a", "b")
-        hide = ("mount", "--no-mtab", "-t", "tmpfs", "none", str(snapshot_root(b)))
-        run("nsenter", f"--target={b.process.pid}", "--mount", *hide)
-        kubelet.enable_cri([b])
-
-    start_without_snapshots()
+    start_without_snapshots(b, a)
     wait_finding(b, "this node warms no images")
     wait_idle(b)
     assert not snapshots(b)
 
     b.stop()
-    start_without_snapshots("--spare-budget=10MiB")
+    start_without_snapshots(b, a, "--spare-budget=10MiB")
     if lab.build.version.startswith("1.6."):
         wait_finding(b, "can flush")
         b.stop()

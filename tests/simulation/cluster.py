@@ -149,15 +149,20 @@ class Cluster:
         free = 0 if self._current_node().containerd.is_full else DISK_BLOCKS // 2
         return os.statvfs_result((BLOCK_BYTES, BLOCK_BYTES, DISK_BLOCKS, free, free, 0, 0, 0, 0, 255))
 
-    def _flush(self, _directory):
-        block_on(self._current_node().puller.flush)
+    def _write_tree(self, _directory):
+        block_on(self._current_node().puller.write_back)
+        return 1
+
+    def _flush_tree(self, directory):
+        block_on(partial(self._current_node().puller.flush, int(directory.name)))
 
     async def main(self):
         trio.socket.set_custom_socket_factory(self.network)
         trio.socket.set_custom_hostname_resolver(self.network)
         with ExitStack() as stack:
             stack.enter_context(mock.patch.object(os, "statvfs", self._statvfs))
-            stack.enter_context(mock.patch.object(writeback, "flush", self._flush))
+            stack.enter_context(mock.patch.object(writeback, "write_tree", self._write_tree))
+            stack.enter_context(mock.patch.object(writeback, "flush_tree", self._flush_tree))
             async with trio.open_nursery() as self.nursery:
                 self._set_up(stack)
                 await trio.sleep_until(self.began_at)

@@ -33,9 +33,6 @@ from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL
 
 Code = grpc.StatusCode
 
-WITH_SYNC_FS = (1, 7)
-"""Earlier releases of containerd ignore a request to flush a layer."""
-
 
 @grpc.Call.register
 class CallError(grpc.RpcError):
@@ -301,16 +298,17 @@ class Channel:
             _find(snapshots, request.parent)
         lease.add(request.key)
         snapshots[request.key] = Record(self.containerd.wall_clock(), parent=request.parent)
-        return snapshots_pb2.PrepareResponse(mounts=[request.key.encode()])
+        directory = f"{self.containerd.snapshot_directory}/snapshots/{len(self.containerd.prepared)}"
+        self.containerd.prepared.append(request.key)
+        return snapshots_pb2.PrepareResponse(mounts=[directory.encode()])
 
     def diff_apply(self, request, call):
-        containerd, digest, key = self.containerd, request.diff.digest, request.mounts[0].decode()
+        containerd, digest = self.containerd, request.diff.digest
+        key = containerd.prepared[int(request.mounts[0].rpartition(b"/")[2])]
         size = _find(containerd.blobs, digest).size
         call.work(partial(self._puller.unpack, digest, size, "mirror"))
         _find(containerd.snapshots, key).size = size
         containerd.unflushed.add(key)
-        if request.sync_fs and containerd.release >= WITH_SYNC_FS:
-            call.work(self._puller.flush)
         return diff_pb2.ApplyResponse(applied={"digest": diff_id_of(digest)})
 
     def snapshots_commit(self, request, call):

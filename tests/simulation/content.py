@@ -57,6 +57,8 @@ class Containerd:
         self.leases = {}
         """For each lease, the digests, snapshots and ingests that it protects."""
         self.namings = []
+        self.prepared = []
+        """The key of each snapshot that a mirror has begun. Its position is the name of its directory."""
         self.unflushed = set()
         """The snapshots that a mirror has unpacked, and that a power cut would damage."""
         self.unsafe_commits = []

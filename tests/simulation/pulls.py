@@ -106,11 +106,15 @@ class Puller:
         finally:
             self._unpacking[client] -= 1
 
-    async def flush(self):
-        """Write the whole file system to disk, as `syncfs` does."""
-        snapshots, dirty, self._dirty = set(self.containerd.unflushed), self._dirty, 0
+    async def write_back(self):
+        dirty, self._dirty = self._dirty, 0
         await self.use_disk(seconds=FLUSH_SECONDS + dirty / (self._node.disk * MBIT))
-        self.containerd.unflushed -= snapshots
+
+    async def flush(self, number):
+        """Write the snapshot with this directory to disk."""
+        flushed = self.containerd.unflushed & {self.containerd.prepared[number]}
+        await self.write_back()
+        self.containerd.unflushed -= flushed
 
     async def use_disk(self, *, seconds=0, size=0):
         await self.containerd.wait_until_thawed("disk")

@@ -257,7 +257,7 @@ def test_snapshots_are_flushed_where_containerd_does_not_flush():
 # The oracle notices.
 
 
-async def _flush_nothing(_puller):
+async def _flush_nothing(_puller, _number):
     pass
 
 

@@ -4,7 +4,7 @@
 {{- $history := include "spegel-gossip.hostsHistory" . }}
 {{- $undo := include "spegel-gossip.undoHistory" (list . $history) | fromYaml }}
 {{- $content := printf "%s/io.containerd.content.v1.content" $settings.containerdRoot }}
-{{- /* A node that warms images measures and flushes the file system of containerd's snapshots. */}}
+{{- /* A node that warms images flushes containerd's snapshots, and measures their file system. */}}
 {{- $snapshotters := or $settings.warmUpdates $settings.warm | empty | ternary list (list "overlayfs" "native") }}
 {{- $resolvConf := hasKey .Values "nodeResolvConf" | ternary .Values.nodeResolvConf "/etc/resolv.conf" }}
 {{- /* The mirror writes hosts.toml itself. Only the link needs an init container, which delays a new node's mirror. */}}

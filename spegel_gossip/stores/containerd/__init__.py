@@ -14,6 +14,7 @@ ingest        writes one blob of a copy
 spare_label   the label that marks a copy
 unpack        unpacks a copy into the snapshotter
 snapshots     the calls to the snapshotter
+writeback     flushes a snapshot to disk
 placeholder   the image that CRI lists in place of a warm image
 hidden        keeps a warm image's manifests out of containerd's sight
 verifier      detects and aborts corrupt downloads

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.api import (
     cri_pb2,
     diff_pb2,
@@ -33,6 +35,7 @@ EXTRACTION: Final = "extract-"
 """The prefix of an unfinished layer's snapshot. Its name ends with a space and the layer's chain ID."""
 
 _PLUGIN_TYPE: Final = "io.containerd.snapshotter.v1"
+_EMPTY_TAR: Final = bytes(1024)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,11 @@ class Snapshotter:
 
     can_sync: bool
     """Whether containerd flushes a layer to disk on request."""
+
+    def directory_of(self, mounts: Sequence[bytes]) -> Path | None:
+        """Return the directory of a new snapshot, which has a higher number than its parents."""
+        numbers = re.findall(re.escape(bytes(self.root)) + rb"/snapshots/(\d+)", b" ".join(mounts))
+        return self.directory / str(max(map(int, numbers))) if self.directory and numbers else None
 
     def obstacle(self, *, has_budget: bool) -> Finding | None:
         """Return why this node must not unpack images in containerd's place, or None if it may."""
@@ -135,13 +143,22 @@ class SnapshotService(ContainerdService):
         timeout = self._config.list_timeout
         return list(self._call(self._snapshots.Prepare, request, timeout=timeout, lease=lease).mounts)
 
-    def apply(self, layer: Descriptor, mounts: Sequence[bytes], *, sync_fs: bool) -> str:
+    def apply(self, layer: Descriptor, mounts: Sequence[bytes], *, sync_fs: bool = False) -> str:
         """Extract a layer, and return the digest of its uncompressed content."""
         blob = types_pb2.Descriptor(media_type=layer.media_type, digest=str(layer.digest), size=layer.size)
         request = diff_pb2.ApplyRequest(diff=blob, mounts=mounts, sync_fs=sync_fs)
         return str(
             self._call(self._diff.Apply, request, timeout=LEASE_LIFETIME.total_seconds()).applied.digest
         )
+
+    def flush_file_system(self, mounts: Sequence[bytes], lease: str) -> None:
+        """Make containerd flush a snapshot's whole file system, which it does only after applying a layer."""
+        layer = Descriptor(Digest.of(_EMPTY_TAR), len(_EMPTY_TAR), "application/vnd.oci.image.layer.v1.tar")
+        with closing(self.writer(layer, lease=lease)) as writer:
+            writer.open()
+            writer.write(_EMPTY_TAR)
+            writer.commit()
+        self.apply(layer, mounts, sync_fs=True)
 
     def commit(self, key: str, name: str, labels: Mapping[str, str], lease: str) -> None:
         request = snapshots_pb2.CommitRequest(

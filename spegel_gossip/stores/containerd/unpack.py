@@ -7,6 +7,9 @@ a snapshot made here is what containerd's own unpacker would have made, or there
 - It is flushed to disk before it gets its name, whether or not `image_pull_with_sync_fs` is set.
 - Layers whose result depends on containerd's settings or version, such as encrypted ones, are declined.
 
+Only the snapshot's own files are flushed. If the mirror cannot read them, the whole file system must be, so
+the flush first gives way to other programs' unwritten data. A pull would otherwise queue behind that data.
+
 Unpacking gives way to pulls: a pull interrupts the current layer, which starts again afterwards. That is
 bounded, because a node may never be free of pulls.
 
@@ -24,11 +27,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
+from spegel_gossip.errors import one_failure
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -37,17 +40,25 @@ from spegel_gossip.stores.containerd import writeback
 from spegel_gossip.stores.containerd.service import AlreadyExistsError, ContainerdLink
 from spegel_gossip.stores.containerd.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 
+T = TypeVar("T")
+
 POLL_INTERVAL: Final = 0.1
 """Seconds between checks for a pull while a layer is unpacked."""
 
-FLUSH_INTERVAL: Final = 0.5
-"""Seconds between flushes while a layer is unpacked, so that the disk does not idle until the last one."""
+WRITEBACK_INTERVAL: Final = 0.5
+"""Seconds between passes that write an unfinished layer to disk, for every thousand files that it has."""
+
+IDLE_UNWRITTEN_BYTES: Final = 8 << 20
+"""The unwritten data, beyond the snapshot's size, that does not put off a flush of the whole file system."""
 
 QUIET_INTERVAL: Final = 1.0
 """Seconds to wait after seeing a pull, which has no unfinished snapshot between two of its layers."""
 
 MAX_GIVING_WAY: Final = 30.0
-"""Seconds for which one image waits for the pulls of other images. It is then unpacked beside them."""
+"""Seconds for which one image waits for other images' pulls, and again for unwritten data. It then goes on.
+
+The kernel writes data of this age to disk anyway.
+"""
 
 HANDOVER_INTERVAL: Final = 20.0
 """Seconds for which one request of a pull waits for the current layer. containerd waits 30 s for headers."""
@@ -195,6 +206,7 @@ class _Unpacking:
 
     is_giving_way: bool = False
     waited: float = 0
+    waited_to_flush: float = 0
     resume_at: float = -math.inf
     awaited_until: float = -math.inf
     """Until when a pull of this image should wait for the current layer."""
@@ -251,15 +263,20 @@ class _Unpacking:
             mounts = await run(service.prepare, key, layer.parent, layer.labels, self.lease)
         except AlreadyExistsError:
             return True
-        started_at = trio.current_time()
-        result = await self._apply_watched(layer, mounts, is_interruptible=is_interruptible)
+        started_at, watch = trio.current_time(), partial(self._watch, layer)
+        result = await _race(
+            partial(self._apply, layer, mounts),
+            partial(watch, is_interruptible=is_interruptible),
+            partial(self._write_ahead, mounts),
+        )
         if result == str(layer.diff_id):
-            # containerd does not flush before 1.7.14, nor in a user namespace.
-            if self.snapshotter.directory is not None:
-                # The flush also waits for other programs' data. A pull waits no longer than a repeat takes.
-                now = trio.current_time()
-                self.awaited_until = min(self.awaited_until, now + max(QUIET_INTERVAL, now - started_at))
-                await run(writeback.flush, self.snapshotter.directory)
+            # A pull waits for the flush no longer than it would take to repeat the layer.
+            now = trio.current_time()
+            self.awaited_until = min(self.awaited_until, now + max(QUIET_INTERVAL, now - started_at))
+            flush = partial(self._flush, layer, key, mounts)
+            if not await _race(flush, partial(watch, is_interruptible=False)):
+                result = None
+        if result == str(layer.diff_id):
             with suppress(AlreadyExistsError):
                 await run(service.commit, key, layer.chain_id, layer.labels, self.lease)
                 await run(service.set_labels, layer.blob.digest, {"containerd.io/uncompressed": result})
@@ -271,41 +288,58 @@ class _Unpacking:
             )
         return result is not None
 
-    async def _apply_watched(
-        self, layer: Layer, mounts: Sequence[bytes], *, is_interruptible: bool
-    ) -> str | None:
-        """Extract a layer, and return the digest of its content, or None if a pull interrupts."""
-        outcomes: list[str | ContentStoreError | None] = []
+    async def _apply(self, layer: Layer, mounts: Sequence[bytes]) -> str:
+        # Closing a connection is what cancels its call.
+        with closing(SnapshotService(self.link.config)) as applier:
+            return await self.link.run(applier.apply, layer.blob, mounts)
 
-        async def apply() -> str:
-            # Closing a connection is what cancels its call.
-            with closing(SnapshotService(self.link.config)) as applier:
-                call = partial(applier.apply, layer.blob, mounts, sync_fs=self.snapshotter.directory is None)
-                return await self.link.run(call)
+    async def _watch(self, layer: Layer, *, is_interruptible: bool) -> None:
+        """Return when a pull interrupts the layer."""
+        while True:
+            if await self._must_give_way(layer, to_others=is_interruptible and not self._is_awaited):
+                return
+            await trio.sleep(POLL_INTERVAL)
 
-        async def watch() -> None:
-            while True:
-                if await self._must_give_way(layer, to_others=is_interruptible and not self._is_awaited):
-                    return
-                await trio.sleep(POLL_INTERVAL)
+    async def _write_ahead(self, mounts: Sequence[bytes]) -> None:
+        """Keep the disk busy until the flush, which also reports any error."""
+        files, directory = 0, self.snapshotter.directory_of(mounts)
+        with suppress(ContentStoreError):
+            while directory is not None:
+                await trio.sleep(WRITEBACK_INTERVAL * max(1, files / 1000))
+                files = await self.link.run(writeback.write_tree, directory)
+        await trio.sleep_forever()
 
-        async def flush(directory: Path) -> None:
-            while True:
-                await trio.sleep(FLUSH_INTERVAL)
-                await self.link.run(writeback.flush, directory)
+    async def _flush(self, layer: Layer, key: str, mounts: Sequence[bytes]) -> bool:
+        """Return False if a pull has made the snapshot meanwhile."""
+        run = self.link.run
+        if (directory := self.snapshotter.directory_of(mounts)) is not None:
+            with suppress(ContentStoreError):  # Without capabilities, root cannot open other users' files.
+                await run(writeback.flush_tree, directory)
+                return True
+        allowed = IDLE_UNWRITTEN_BYTES + (await run(self.service.usage, key) or Usage()).size
+        while self.waited_to_flush < MAX_GIVING_WAY and await run(writeback.unwritten_bytes) > allowed:
+            self.awaited_until = -math.inf
+            self.waited_to_flush += QUIET_INTERVAL
+            await trio.sleep(QUIET_INTERVAL)
+            if not await self._is_missing(layer):
+                return False
+        if self.snapshotter.directory is None:
+            await run(self.service.flush_file_system, mounts, self.lease)
+        else:  # containerd does not flush before 1.7.14, nor in a user namespace.
+            await run(writeback.flush_file_system, self.snapshotter.directory)
+        return True
 
-        async def race(task: Callable[[], Awaitable[str | None]]) -> None:
-            try:
-                outcomes.append(await task())
-            except ContentStoreError as exc:
-                outcomes.append(exc)
-            nursery.cancel_scope.cancel()
 
+async def _race(*tasks: Callable[[], Awaitable[T | None]]) -> T | None:
+    """Return the result of the first task to end, or raise its error."""
+    results: list[T | None] = []
+
+    async def run(task: Callable[[], Awaitable[T | None]]) -> None:
+        results.append(await task())
+        nursery.cancel_scope.cancel()
+
+    with one_failure():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(race, apply)
-            nursery.start_soon(race, watch)
-            if self.snapshotter.directory is not None:
-                nursery.start_soon(race, partial(flush, self.snapshotter.directory))
-        if isinstance(outcomes[0], ContentStoreError):
-            raise outcomes[0]
-        return outcomes[0]
+            for task in tasks:
+                nursery.start_soon(run, task)
+    return results[0]

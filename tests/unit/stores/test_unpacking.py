@@ -92,3 +92,11 @@ def test_the_build_time_is_read_from_the_config(created, built_at):
     config = json.loads(IMAGE.blobs[0].head) | {"created": created}
 
     assert unix_time(parse_image_config_untrusted(json.dumps(config).encode()).created) == built_at
+
+
+def test_a_new_snapshots_directory_is_not_taken_for_a_parents():
+    snapshotter = replace(USUAL, root=Path("/snapshots/99/c"), directory=Path("/host"))
+    mount = b"upperdir=/snapshots/99/c/snapshots/10/fs lowerdir=/snapshots/99/c/snapshots/9/fs"
+
+    assert snapshotter.directory_of([mount]) == Path("/host/10")
+    assert snapshotter.directory_of([b"/dev/mapper/thin"]) is None
