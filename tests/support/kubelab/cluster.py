@@ -18,7 +18,7 @@ from kubelab.node import KubeNode, NodeSettings
 from kubelab.platforms import K3S, Platform
 from kubelab.programs import ProgramMissingError, cni_directory, program
 from kubelab.runtime import PAUSE_IMAGE, runtime
-from lab.cgroups import Cgroup
+from lab.cgroups import Cgroup, is_version_2
 from lab.cluster import missing_for_lab
 from lab.images import Artifact
 from lab.network import Namespace, Network
@@ -34,6 +34,8 @@ _KUBECTL_INTERVAL = 0.5
 _SIZE = "12g"
 _REGISTRY, _DNS, _SITE_DNS, _FIRST_NODE = 2, 3, 4, 11
 _PROGRAMS = ("kubectl", "helm", "coredns", "pause", "runc", "iptables")
+_CPU_WEIGHTS = {"server": 4, "agent": 1}
+"""How many processes a node counts as, when it competes for the CPU."""
 
 
 def missing_for_cluster(containerd: str, platform: Platform = K3S) -> str | None:
@@ -60,6 +62,12 @@ def holds_yet(condition: Callable[[], bool]) -> bool:
             return True
     time.sleep(_KUBECTL_INTERVAL)  # noqa: TID251 - the lab has no event loop
     return False
+
+
+def _weigh(cgroup: Cgroup, processes: int) -> None:
+    """Give a cgroup the CPU time of this many processes on a busy machine, instead of that of one."""
+    file, unit = ("cpu.weight", 100) if is_version_2() else ("cpu.shares", 1024)
+    (cgroup.path("cpu") / file).write_text(str(processes * unit))
 
 
 class KubeCluster:
@@ -177,10 +185,18 @@ class KubeCluster:
         """Boot nodes and wait until they are ready."""
         for node in nodes:
             node.begin_start()
+        self._share_cpu()
         for node in nodes:
             node.finish_start()
         for node in nodes:
             self.wait_node(node, is_ready=True)
+
+    def _share_cpu(self) -> None:
+        # With the CPU time of one process for the whole cluster, the API server fails its liveness probe.
+        roles = {node.name: "server" if node in self._servers else "agent" for node in self.nodes}
+        for name, role in roles.items():
+            _weigh(Cgroup(f"{self.network.prefix}/{name}"), _CPU_WEIGHTS[role])
+        _weigh(Cgroup(self.network.prefix), sum(_CPU_WEIGHTS[role] for role in roles.values()))
 
     def remove_node(self, node: KubeNode) -> None:
         """Power a node off permanently and delete its Node object."""
