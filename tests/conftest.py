@@ -2,9 +2,13 @@
 
 import gc
 import os
+import random
 import signal
+import sys
+import warnings
 
 import pytest
+import trio
 from hypothesis import HealthCheck, settings
 
 # Property tests use the same examples on every run, so that results are reproducible. To try new examples,
@@ -30,6 +34,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=("k3s", "kubeadm", "kubeadm-ipv6"),
         help="the platform of the tests in tests/kube",
     )
+    parser.addoption(
+        "--shuffle",
+        type=int,
+        metavar="SEED",
+        help="draw the order of the files, of each file's tests and of trio's tasks from this seed",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -41,14 +51,58 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if (seed := config.getoption("shuffle")) is not None:
+        # A file's tests stay together, because they may share an expensive fixture.
+        def rank(item: pytest.Item) -> list[float]:
+            names = item.nodeid.partition("::")[0], item.nodeid
+            return [random.Random(f"{seed} {name}").random() for name in names]
+
+        items.sort(key=rank)
+
+
 def pytest_collection_finish() -> None:
     # Otherwise each full collection scans all imported modules and thousands of test items.
+    gc.collect()
     gc.freeze()
     # Under nohup or in the background these signals are ignored, which the tests' programs would inherit.
     # They do not inherit a handler. It is set this late so that pytest-xdist's workers still ignore them.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    # trio runs ready tasks in a random order, and has no public way to seed it.
+    trio._core._run._r.seed(f"{item.config.getoption('shuffle')} {item.nodeid}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None):
+    try:
+        yield
+    finally:
+        leaks = _collect_garbage(item)
+    if nextitem is None or nextitem.path != item.path:
+        gc.freeze()  # Later collections skip what has outlived this file's fixtures, and so stay cheap.
+    if leaks:
+        pytest.fail("\n".join(["The test has leaked:", *leaks]), pytrace=False)
+
+
+def _collect_garbage(item: pytest.Item) -> list[str]:
+    """Finalize a test's objects now, and return the errors. Otherwise they would fail a later test."""
+    errors: list[str] = []
+    hook, sys.unraisablehook = sys.unraisablehook, lambda error: errors.append(repr(error.exc_value))
+    try:
+        with warnings.catch_warnings(action="error"):
+            # pytest still refers to the fixtures' values, and to the frames of a failed test.
+            getattr(item, "funcargs", {}).clear()
+            for name in ("last_exc", "last_value", "last_traceback"):
+                vars(sys).pop(name, None)
+            gc.collect()
+    finally:
+        sys.unraisablehook = hook
+    return errors
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
