@@ -1,10 +1,10 @@
 import random
 import socket
-import threading
 from collections import Counter
 
 import pytest
 
+from fakes.virtual_time import SleepingTime
 from lab.ports import free_port
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.cli.output import print_line
@@ -13,8 +13,8 @@ from spegel_gossip.kube.cleanup_pods import CleanupPod
 
 
 @pytest.fixture(autouse=True)
-def short_rounds(monkeypatch):
-    monkeypatch.setattr(cleanup_wait, "ROUND_INTERVAL", 0.02)
+def _virtual_rounds(monkeypatch):
+    monkeypatch.setattr(cleanup_wait, "time", SleepingTime())
 
 
 def test_truncated_dns_responses_add_up_to_the_whole_cluster():
@@ -55,17 +55,14 @@ def test_a_name_without_a_port_is_a_config_error(nodes: str, capsys: pytest.Capt
     assert "--nodes" in capsys.readouterr().err
 
 
-def test_a_node_that_finishes_late_is_waited_for() -> None:
-    port = free_port()
-    listening: list[socket.socket] = []
-    timer = threading.Timer(0.3, lambda: listening.append(socket.create_server(("127.0.0.1", port))))
-    timer.start()
+def test_a_node_that_finishes_late_is_waited_for(monkeypatch, capsys):
+    with socket.socket() as node:
+        node.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(cleanup_wait, "time", SleepingTime(on_sleep=node.listen))
 
-    assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
+        assert run_cli(["cleanup", "wait", f"--nodes=127.0.0.1:{node.getsockname()[1]}", "--timeout=30"]) == 0
 
-    timer.join()
-    assert listening
-    listening[0].close()
+    assert "1 nodes are cleaned" in capsys.readouterr().out
 
 
 def pod(node, address=None, *, is_started=True):

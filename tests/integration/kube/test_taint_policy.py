@@ -2,6 +2,7 @@
 
 import pytest
 
+from fakes.virtual_time import SleepingTime
 from integration.membership.discovery import api_server as api
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.kube import taint_policy
@@ -16,8 +17,8 @@ TAINTED = api.body(api.node("any", OURS))
 
 @pytest.fixture
 def server(monkeypatch):
-    monkeypatch.setattr(taint_policy, "POLICY_LAG", 0.001)
-    monkeypatch.setattr(taint_policy, "POLICY_INTERVAL", 0.001)
+    monkeypatch.setattr(taint_policy, "time", SleepingTime())
+    monkeypatch.setattr(taint_policy, "POLICY_LAG", taint_policy.POLICY_INTERVAL)  # one watch
     with api.running(api.ApiServer()) as server:
         server.node_lists = [api.node_list(api.node("old"), api.node("joining", OURS))]
         server.watches = [api.changes(("ADDED", api.node("late", OURS)))]

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from fakes.virtual_time import SleepingTime
 from integration.membership.discovery import api_server as api
 from lab.node import PROGRAM
 from lab.ports import free_ports
@@ -74,11 +75,12 @@ def test_a_bad_response_is_explained(server, taints, response, message):
         taints.remove("node-a")
 
 
-def test_a_taint_that_returns_is_removed_again(server, taints):
+def test_a_taint_that_returns_is_removed_again(server, taints, monkeypatch):
+    monkeypatch.setattr("spegel_gossip.kube.taint_sidecar.time", SleepingTime())
     server.watches = [api.changes(("ADDED", api.node("node-a")), ("MODIFIED", api.node("node-a", OURS)))]
     server.lists = [node(OURS), node()]
 
-    keep_removed(taints, "node-a", time.monotonic() + 0.5, random.Random(1), print_line)
+    keep_removed(taints, "node-a", 0.5, random.Random(1), print_line)
 
     assert len(server.patches) == 1
     assert server.asked[0][1]["fieldSelector"] == ["metadata.name=node-a"]

@@ -1,4 +1,4 @@
-"""Virtual time for tests that use loopback sockets or worker threads."""
+"""Virtual time for tests that use loopback sockets, worker threads or blocking sleeps."""
 
 import math
 
@@ -39,3 +39,17 @@ async def settle():
     await wait_all_tasks_blocked(IDLE_SECONDS)
     while trio.lowlevel.current_clock().autojump_threshold == math.inf:  # A thread is still working.
         await wait_all_tasks_blocked(IDLE_SECONDS)
+
+
+class SleepingTime:
+    """Replaces the module `time` for code without an event loop. Time passes only while that code sleeps."""
+
+    def __init__(self, on_sleep=lambda: None):
+        self._now, self._on_sleep = 0.0, on_sleep
+
+    def monotonic(self):
+        return self._now
+
+    def sleep(self, seconds):
+        self._now += seconds
+        self._on_sleep()
