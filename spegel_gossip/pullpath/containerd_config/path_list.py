@@ -22,23 +22,28 @@ PATH_TEST_TIMEOUT: Final = 4.0
 _NAME_MAX: Final = 255
 _HOST: Final = "127.0.0.1"
 _IMAGE: Final = f"{_HOST}:{'0' * _NAME_MAX}/spegel-gossip/config-path-test:expected-to-fail"
+_FOUND_NOTHING: Final = f"dial tcp {_HOST}:"
 
 
 class PathListTester:
-    """Remembers its result for one run of containerd, because each test leaves an error in its log."""
+    """Tests once in a run of containerd, whatever the result, because each test leaves an error in its log.
+
+    It keeps the error and not the verdict, because the files can change while containerd runs. Only a test
+    that came before any of the directories existed is repeated, once: it cannot tell the two kinds apart.
+    """
 
     def __init__(self) -> None:
-        self._tested: object = None
-        self._result: bool | None = None
+        self._error: str | None = None
+        self._was_early = False
 
     def is_split(self, service: ContainerdService, config_path: str) -> bool | None:
         """Return None if the pull did not show it. This call blocks."""
-        # Until one of the directories exists, both kinds of containerd find nothing.
         visible = filter(None, map(locate, map(Path, config_path.split(":"))))
-        tested = config_path, any(map(os.path.isdir, visible))
-        if self._result is None or tested != self._tested:
-            self._tested, self._result = tested, shows_split(_pull_error(service), config_path)
-        return self._result
+        has_directory = any(map(os.path.isdir, visible))
+        if self._error is None or (self._was_early and has_directory):
+            self._error = _pull_error(service)
+            self._was_early = not has_directory and _FOUND_NOTHING in self._error
+        return shows_split(self._error, config_path)
 
 
 def shows_split(error: str, config_path: str) -> bool | None:
@@ -46,7 +51,7 @@ def shows_split(error: str, config_path: str) -> bool | None:
         cleaned = os.path.normpath(directory).replace("//", "/")  # as Go cleans a path
         return f"stat {cleaned}/{_HOST}" in error
 
-    if names(config_path) or f"dial tcp {_HOST}:" in error:
+    if names(config_path) or _FOUND_NOTHING in error:
         return False
     return True if any(map(names, config_path.split(":"))) else None
 

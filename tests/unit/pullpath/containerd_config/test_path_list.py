@@ -1,8 +1,25 @@
 """tests/e2e/test_as_shipped.py has real containerds of both kinds."""
 
+from types import SimpleNamespace
+
+import grpc
 import pytest
 
-from spegel_gossip.pullpath.containerd_config.path_list import shows_split
+from spegel_gossip.pullpath.containerd_config.path_list import PathListTester, shows_split
+
+NOTHING = "dial tcp 127.0.0.1:0: connect: connection refused"
+
+
+class Containerd:
+    def __init__(self, error):
+        self.error, self.pulls = error, 0
+        self.cri_images = SimpleNamespace(PullImage=self._pull)
+
+    def _pull(self, _request, **_options):
+        self.pulls += 1
+        failure = grpc.RpcError()
+        failure.details = lambda: self.error
+        raise failure
 
 
 @pytest.mark.parametrize("config_path", ["/a:/b", "/a://b/"])
@@ -19,3 +36,36 @@ from spegel_gossip.pullpath.containerd_config.path_list import shows_split
 )
 def test_only_the_search_for_hosts_toml_shows_whether_the_list_is_split(config_path, error, expected):
     assert shows_split(error, config_path) is expected
+
+
+@pytest.mark.parametrize("error", ["no space left on device", "Deadline Exceeded", ""])
+def test_an_inconclusive_test_is_not_repeated(tmp_path, error):
+    tester, containerd, config_path = PathListTester(), Containerd(error), f"{tmp_path}/a:{tmp_path}/b"
+
+    results = [tester.is_split(containerd, config_path) for _ in range(2)]
+    (tmp_path / "a").mkdir()
+    results.append(tester.is_split(containerd, config_path))
+
+    assert (results, containerd.pulls) == ([None] * 3, 1)
+
+
+def test_an_edit_that_containerd_has_not_loaded_costs_no_test(tmp_path):
+    tester, containerd = PathListTester(), Containerd(f"stat {tmp_path}/127.0.0.1_000_: file name too long")
+    loaded, edited = f"{tmp_path}:{tmp_path}/b", f"{tmp_path}/c:{tmp_path}/d"
+
+    results = [tester.is_split(containerd, one) for one in (loaded, edited, edited, loaded)]
+
+    assert (results, containerd.pulls) == ([True, None, None, True], 1)
+
+
+def test_a_test_before_any_directory_exists_is_repeated_once(tmp_path):
+    tester, containerd, directory = PathListTester(), Containerd(NOTHING), tmp_path / "a"
+    config_path = f"{directory}:{tmp_path}/b"
+    results = [tester.is_split(containerd, config_path) for _ in range(2)]
+
+    containerd.error = f"stat {directory}/127.0.0.1_000_: file name too long"
+    for change in (directory.mkdir, directory.rmdir, directory.mkdir):
+        change()
+        results.append(tester.is_split(containerd, config_path))
+
+    assert (results, containerd.pulls) == ([False, False, True, True, True], 2)
