@@ -18,6 +18,9 @@ from spegel_gossip.oci.reference import Reference
 _STAGE: Final = re.compile(r'failed to pull and unpack image "[^"]*": (failed to resolve )?')
 """Only the start of an error counts, because a verifier's reason can quote a failed pull of its own."""
 
+_NO_MANIFEST: Final = re.compile(r"manifest\.v1\+prettyjws|schema ?1|invalid character")
+"""containerd takes plain text for a manifest of schema 1, which 1.x fails to parse and 2.x rejects."""
+
 
 def is_unresolved(error: PullFailedError) -> bool:
     """Return whether containerd found no host to resolve the image's name."""
@@ -38,7 +41,8 @@ class DiagnosingPuller:
         except PullFailedError as exc:
             if _is_by_verifier(exc):
                 raise PullFailedError(PullProblem.FAILED, exc.detail) from None
-            if not ((exc.problem is PullProblem.FAILED and is_unresolved(exc)) or _is_ambiguous(exc)):
+            has_no_manifest = is_unresolved(exc) or _NO_MANIFEST.search(exc.own_words)
+            if not ((exc.problem is PullProblem.FAILED and has_no_manifest) or _is_ambiguous(exc)):
                 raise
             result = await self.probe(image)
             if login and exc.problem is PullProblem.UNKNOWN_IMAGE and result.outcome is ProbeOutcome.DENIED:

@@ -256,6 +256,8 @@ class PullTester:
                         await self._puller.pull(pinned(name, digest), host.login.secret)
                     except PullFailedError as exc:
                         detail = exc.detail
+                        if "v1+prettyjws" in exc.own_words:  # containerd takes plain text for schema 1
+                            pull.begin_download()
                         pull.end(pull.result_of_error(exc, self._mirror_port))
                     pull.end(Result.UNCLEAR)
         finally:

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import BOTH
+from lab.front import NOTICE, Front
 from lab.node import PEER_PORT, PROGRAM, Node
 from lab.once import assert_sent_once
 from lab.process import wait_until
@@ -110,6 +112,16 @@ def test_a_missing_login_and_an_outage_are_reported_as_such(lab: Lab) -> None:
     status, answer = prefetch_json(node, "registry.lab/prefetch/nowhere:v1")
     assert (status, {one["problem"] for one in answer["nodes"]}) == (1, {"registry_down"})
     assert prefetch_json(node, held)[0] == 0
+
+
+@pytest.mark.matrix
+def test_a_notice_in_plain_text_is_reported_as_the_registrys_response(lab: Lab) -> None:
+    with closing(Front(lab.registry)) as front, front.intercepting(lambda _request: NOTICE):
+        _, answer = prefetch_json(lab.nodes[0], "registry.lab/prefetch/notice:v1", "--nodes", "1")
+
+    (node,) = answer["nodes"]
+    assert node["problem"] == "registry_down", node
+    assert "a notice in plain text instead of a registry's response" in node["detail"]
 
 
 def test_a_missing_cri_plugin_is_reported(lab: Lab) -> None:

@@ -256,8 +256,8 @@ class _Exchange:
             return outcome, f"DNS lookup: i/o timeout after {self._dialer.lookup_seconds:.0f} s"
         except httpcore.ConnectTimeout:
             return ProbeOutcome.UNREACHABLE, "connect: i/o timeout"
-        except _WebPageError:
-            return ProbeOutcome.FAILED, "a web page instead of a registry's response"
+        except _WebPageError as exc:
+            return ProbeOutcome.FAILED, f"{exc} instead of a registry's response"
         except _NoRouteError:
             return ProbeOutcome.FAILED, f"{_status_text(404)} even for /v2/"
         except _UnusableSettingsError as exc:
@@ -329,7 +329,8 @@ class _Exchange:
         if method == "HEAD" and (response.status == 405 or (response.status == 200 and not response.digest)):
             response = await self._fetch("GET", root)
         if response.status == 200 and not (response.digest or _is_manifest(response.body)):
-            raise _WebPageError
+            is_text = response.headers.get("content-type", "").lower().startswith("text/plain")
+            raise _WebPageError("a notice in plain text" if is_text else "a web page")
         self._digest = response.digest
         if method == "HEAD":
             return response.status
@@ -384,7 +385,7 @@ class _Exchange:
         # Some healthy registries label an empty or a JSON body as HTML.
         is_page = response.is_html and (method == "HEAD" or response.body.lstrip()[:1] not in b"{")
         if is_page and response.status == 200 and not response.digest:
-            raise _WebPageError
+            raise _WebPageError("a web page")
         is_registry = not response.headers.keys().isdisjoint(_REGISTRY_HEADERS)
         self._is_block_page = is_page and response.status == 403 and not is_registry
         return response

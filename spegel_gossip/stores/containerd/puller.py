@@ -31,6 +31,8 @@ NAMESPACE: Final = "k8s.io"
 MAX_PULL_THREADS: Final = 4
 """The maximum number of threads that wait for pulls. A cancelled pull frees its thread immediately."""
 
+_FAILED_PULL: Final = "failed to pull"
+
 _STATUS = re.compile(
     r"(?:unexpected status(?: from \w+ request to \S+| code \S+)?|with status code \[[^\]]*\]): (\d{3})\b"
 )
@@ -124,6 +126,8 @@ def _translate_error(exc: Exception, redact: Callable[[str], str] = str) -> Pull
     """
     code = exc.code() if isinstance(exc, grpc.Call) else None
     details = redact(str(exc.details() if isinstance(exc, grpc.Call) else exc))
+    if _FAILED_PULL in details and code is not grpc.StatusCode.NOT_FOUND:
+        code = None  # It describes what the pull has met, such as a registry's timeout, and not containerd.
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return PullFailedError(
             PullProblem.UNSUPPORTED,
@@ -134,9 +138,8 @@ def _translate_error(exc: Exception, redact: Callable[[str], str] = str) -> Pull
         return PullFailedError(
             PullProblem.TIMED_OUT, f"containerd did not finish the pull within {PULL_TIMEOUT:.0f} s"
         )
-    is_disconnected = code is grpc.StatusCode.UNAVAILABLE and "failed to pull" not in details
     # CANCELLED means that we closed the connection.
-    if is_disconnected or code is grpc.StatusCode.CANCELLED:
+    if code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}:
         return PullFailedError(
             PullProblem.UNAVAILABLE, f"lost the connection to containerd: {details[-MAX_DETAIL:]}"
         )

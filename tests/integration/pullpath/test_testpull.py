@@ -81,6 +81,7 @@ class Containerd:
             "pulling from host cache.test failed with status code []: 502 Bad Gateway",
             Result.UNCLEAR,
         ),
+        (Route.FIRST, 'not implemented: media type "manifest.v1+prettyjws"', Result.WEB_PAGE),
         (Route.USUAL, "a message of a later release", Result.UNKNOWN_STATUS),
     ],
 )

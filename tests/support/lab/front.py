@@ -15,6 +15,9 @@ from lab.registry import REGISTRY_PORT
 WEB_PAGE = "web page"
 """A rule's result that stands for a maintenance page with status 200."""
 
+NOTICE = (200, {"Content-Type": "text/plain; charset=utf-8"})
+"""A rule's result that stands for such a page in plain text."""
+
 _PAGE = b"<html><body>We will be back soon.</body></html>"
 
 
@@ -111,9 +114,8 @@ class _Handler(BaseHTTPRequestHandler):
             return
         status, headers = verdict if isinstance(verdict, tuple) else (verdict, {})
         self.send_response(200 if status == WEB_PAGE else status)
-        for name, value in headers.items():
+        for name, value in ({"Content-Type": "text/html"} | headers).items():
             self.send_header(name, value)
-        self.send_header("Content-Type", "text/html")
         self.send_header("Content-Length", str(len(_PAGE)))
         self.end_headers()
         self.wfile.write(b"" if self.command == "HEAD" else _PAGE)

@@ -21,6 +21,8 @@ PULL = 'failed to pull and unpack image "registry.lab/app:v1": '
         ("FAILED", "failed to resolve reference: 503", "FAILED", "REGISTRY_DOWN"),
         ("FAILED", "failed to resolve reference: x509", "DENIED", "FAILED"),
         ("FAILED", 'unsupported protocol scheme "registry-error"', "DENIED", "UNAUTHORISED"),
+        ("FAILED", "failed to get schema1 manifest: invalid character 'W'", "FAILED", "REGISTRY_DOWN"),
+        ("FAILED", "media type manifest.v1.prettyjws: schema 1 is unsupported", "FOUND", "FAILED"),
         ("FAILED", "no space left on device", "UNREACHABLE", "FAILED"),
         ("UNKNOWN_IMAGE", "image verifier bindir blocked pull: signature not found", "DENIED", "FAILED"),
         ("FAILED", "image verifier bindir blocked pull: failed to resolve a key", "FAILED", "FAILED"),

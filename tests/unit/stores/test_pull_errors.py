@@ -1,3 +1,4 @@
+import grpc
 import pytest
 
 from spegel_gossip.interfaces.pulling import PullProblem
@@ -25,3 +26,41 @@ def test_only_the_cause_classifies_a_failed_pull(image, cause, problem):
     error = Exception(f'failed to pull and unpack image "{image}": {cause.format(image)}')
 
     assert _translate_error(error).problem is problem
+
+
+@grpc.Call.register
+class CallError(grpc.RpcError):
+    def code(self):
+        return grpc.StatusCode[self.args[0]]
+
+    def details(self):
+        return self.args[1]
+
+
+@pytest.mark.parametrize(
+    ("code", "cause"),
+    [
+        ("UNIMPLEMENTED", 'not implemented: media type "manifest.v1+prettyjws" is no longer supported'),
+        ("UNIMPLEMENTED", "failed to find supported auth scheme: not implemented"),
+        ("DEADLINE_EXCEEDED", "dial tcp 10.0.0.1:443: i/o timeout"),
+        ("CANCELLED", "failed to copy: context canceled"),
+        ("UNAVAILABLE", "ref layer-sha256:ab locked: unavailable"),
+    ],
+)
+def test_the_code_of_a_failed_pull_does_not_blame_containerd(code, cause):
+    error = _translate_error(CallError(code, details := f'failed to pull and unpack image "app": {cause}'))
+
+    assert (error.problem, error.detail) == (PullProblem.FAILED, details)
+
+
+@pytest.mark.parametrize(
+    ("code", "details", "problem"),
+    [
+        ("UNIMPLEMENTED", "unknown service runtime.v1.ImageService", PullProblem.UNSUPPORTED),
+        ("DEADLINE_EXCEEDED", "Deadline Exceeded", PullProblem.TIMED_OUT),
+        ("CANCELLED", "Channel closed!", PullProblem.UNAVAILABLE),
+        ("UNAVAILABLE", "Socket closed", PullProblem.UNAVAILABLE),
+    ],
+)
+def test_the_code_of_a_failed_call_does(code, details, problem):
+    assert _translate_error(CallError(code, details)).problem is problem
