@@ -87,6 +87,7 @@ class Mirror:
         client: Client,
         may_hang: bool,
         login: LoginIdentity | None = None,
+        ns: str | None = None,
     ) -> RegistryResponse:
         """Return the response to a request. The caller sends it and closes its body.
 
@@ -123,7 +124,7 @@ class Mirror:
             manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
         else:
             manifest, why = await self._manifest_for_runtime(
-                request, resolver, is_head=is_head, may_hang=may_hang, login=login
+                request, resolver, is_head=is_head, may_hang=may_hang, login=login, ns=ns
             )
         self._record_references(request, (manifest.digest, *manifest.children))
         return _manifest_response(manifest).with_decision(why)
@@ -136,6 +137,7 @@ class Mirror:
         is_head: bool,
         may_hang: bool,
         login: LoginIdentity | None,
+        ns: str | None,
     ) -> tuple[VerifiedManifest, str]:
         """Return the manifest that a container runtime requested, and a short reason for serving it.
 
@@ -146,7 +148,9 @@ class Mirror:
         if name.digest is not None and not is_head:
             fetch = partial(resolver.fetch_manifest, name, name.digest, self._manifests, login=login)
             renewals = self._renewals
-            manifest = await (renewals.serve_or_renew(name, name.digest, fetch) if renewals else fetch())
+            manifest = await (
+                renewals.serve_or_renew(name, name.digest, fetch, ns=ns) if renewals else fetch()
+            )
             return manifest, _BY_DIGEST[manifest.outcome]
         try:
             return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)

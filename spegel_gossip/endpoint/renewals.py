@@ -12,7 +12,7 @@ would send with no mirror, with the pod's login, and gets the layers from peers 
 | ECR | a pull, which it may record only once a day; its documents name no request |
 
 Docker Hub is left out. It counts these downloads against its limit, and has suspended its plan to delete
-inactive images.
+inactive images. What counts is the host that would respond, and not the image's name.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import DOCKER_HUB, Reference
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
@@ -78,9 +78,18 @@ class _Declined:
 
 
 class Renewals:
-    def __init__(self, schedule: RenewalTimes, can_use_registry: Callable[[Reference], bool]) -> None:
-        """`can_use_registry` says whether the registry has resolved a manifest's pull, and seems healthy."""
+    def __init__(
+        self,
+        schedule: RenewalTimes,
+        can_use_registry: Callable[[Reference], bool],
+        is_left_out: Callable[[str], Awaitable[bool]],
+    ) -> None:
+        """`can_use_registry` says whether the registry has resolved a manifest's pull, and seems healthy.
+
+        `is_left_out` says whether Docker Hub, or no host at all, would get a registry's downloads.
+        """
         self._schedule = schedule
+        self._is_left_out = is_left_out
         self._can_use_registry = can_use_registry
         self._declined: BoundedTable[Digest, _Declined] = BoundedTable(MAX_DECLINED)
         """By digest alone, because containerd never downloads one digest twice in parallel."""
@@ -88,16 +97,22 @@ class Renewals:
         self._failed_at: BoundedTable[str, float] = BoundedTable(MAX_DECLINED)
 
     async def serve_or_renew(
-        self, name: Reference, digest: Digest, fetch: Callable[[], Awaitable[VerifiedManifest]]
+        self,
+        name: Reference,
+        digest: Digest,
+        fetch: Callable[[], Awaitable[VerifiedManifest]],
+        *,
+        ns: str | None,
     ) -> VerifiedManifest:
         """Return the result of `fetch` for a runtime's download, unless the registry should send it.
 
         `fetch` runs in either case, so that a renewal confirms a tag and earns a grant like any download.
+        `ns` is the pod's spelling of the registry, by which containerd chooses its hosts.
 
         Raises:
             DeferredToRegistryError: this download is a renewal.
         """
-        if name.registry == DOCKER_HUB:
+        if await self._is_left_out(ns or name.registry):
             return await fetch()
         try:
             manifest = await fetch()

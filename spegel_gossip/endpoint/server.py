@@ -275,6 +275,7 @@ class RegistryServer:
             range_header=request.headers.get("range"),
             client=client,
             login=login,
+            ns=request.query().get("ns"),
         )
         self._gate.served(parsed, client, is_head=is_head)
         manifest = parsed.name.digest if isinstance(parsed, ManifestRequest) and not is_head else None

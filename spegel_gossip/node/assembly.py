@@ -44,7 +44,7 @@ from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.ledger import LedgerListeners
 from spegel_gossip.node.machine import Machine
-from spegel_gossip.node.renewing import can_use_registry
+from spegel_gossip.node.renewing import make_renewals
 from spegel_gossip.node.resolution import (
     follow_configuration,
     make_pull_path,
@@ -215,7 +215,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused, platform)
 
     schedule = RenewalSchedule(lookup, client=wire.client, server=wire.server, cluster_clock=clock.now)
-    renewals = Renewals(schedule, partial(can_use_registry, resolver))
+    renewals = make_renewals(schedule, resolver, pull_path.prober.endpoints_of)
 
     readiness = _make_readiness(config, store, membership)
     registry = RegistryServer(

@@ -80,7 +80,7 @@ class Run:
     probed: Counter = field(default_factory=Counter)
     """The probes' share of `fetched`."""
     manifest_downloads: Counter = field(default_factory=Counter)
-    """How often the registries sent an `index` and a `manifest`."""
+    """How often the registries and caches sent an `index` and a `manifest`."""
     received: list = field(default_factory=list)
     """For each node: the bytes that it received over TCP."""
     unpacked: list = field(default_factory=list)
@@ -208,8 +208,8 @@ class Cluster:
                 cache = replace(
                     host, ip=f"10.9.1.{number}", listeners={}, is_absent=settings.cache.kind == "dead"
                 )
-                self.network.hosts[cache.ip] = self.network.names[f"cache.{settings.host}"] = cache
-                self.caches[settings.host] = f"cache.{settings.host}", settings.cache.path
+                self.network.hosts[cache.ip] = self.network.names[f"cache-{settings.host}"] = cache
+                self.caches[settings.host] = f"cache-{settings.host}", settings.cache.path
                 self.nursery.start_soon(serve, cache, 80, registry.respond_as_cache)
         self.nodes = [SimulatedNode(self, *entry, stack) for entry in enumerate(self.scenario.nodes)]
         for image in self.scenario.images:

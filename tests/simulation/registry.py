@@ -169,7 +169,10 @@ class RegistryModel:
         match = _PATH.fullmatch(request.path.replace(f"/v2{cache.path}/", "/v2/", 1))
         if match is None or cache.kind == "empty" or (match[1] in self._private and cache.kind != "open"):
             return Response(404)
-        return self._content(request, *match.groups())
+        response = self._content(request, *match.groups())
+        if (request.method, match[2], response.status) == ("GET", "manifests", 200):
+            self.manifest_downloads[self._catalog.labels[response.headers["docker-content-digest"]]] += 1
+        return response
 
     def _challenge(self, more=""):
         host = self._settings.host

@@ -7,6 +7,7 @@ import pytest
 from simulation.oracle import judge
 from simulation.scenario import (
     DAY,
+    Cache,
     DeclareOutage,
     Expire,
     Image,
@@ -105,7 +106,18 @@ def test_a_pull_under_the_policy_cluster_is_not_renewed():
     assert run(Pull(0, 1, NAME), settings=(("resolve-policy", ".*=cluster"),)) == (0, [1])
 
 
-def test_docker_hub_is_left_out():
-    image = replace(APP, name="docker.io/library/app:v1")
+@pytest.mark.parametrize(
+    ("host", "cache", "downloads"),
+    [
+        ("docker.io", None, 0),
+        ("registry.hub.docker.com", None, 0),
+        ("docker.io", Cache("public"), 1),
+        ("docker.io", Cache("dead"), 0),
+        ("notdocker.io", None, 1),
+    ],
+    ids=str,
+)
+def test_docker_hub_is_left_out_if_it_would_respond(host, cache, downloads):
+    image, registry = replace(APP, name=f"{host}/library/app:v1"), Registry(host, cache=cache)
 
-    assert run(Pull(0, 1, image.name), images=(image,), registries=(Registry("docker.io"),)) == (0, [1])
+    assert run(Pull(0, 1, image.name), images=(image,), registries=(registry,)) == (downloads, [1])

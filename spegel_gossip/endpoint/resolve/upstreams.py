@@ -56,6 +56,7 @@ class Upstreams:
         self._probes = probes
         self.is_declared_down = is_declared_down
         self.is_slow_to_fail = probes.is_slow_to_fail
+        self.latest_result = probes.latest_result
         self._prover = OutageProver(probes, second_opinion)
         self._surveyor = Surveyor(probes)
         self.survey_image = self._surveyor.survey_image
