@@ -199,7 +199,8 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
 
         if "tag" not in explained and "@" not in image:
             return RegistryReport()  # a bare digest names no registry
-        return check_registry(Reference.parse(explained["image"]), settings, method)
+        name = Reference.parse(explained["image"])
+        return check_registry(name, settings, method, had_api_root=explained.get("had_api_root", False))
 
     found = list(image_findings(explained, known_remedies, machine=platform.machine(), check_registry=check))
     if "similar" in explained:

@@ -118,6 +118,8 @@ class Explainer:
                 shape["warm"] = warm
         if self._warm and name and not shape.get("stored") and (why := self._warm.why_not(name)):
             shape["not_warmed"] = why
+        if name and self._has_resolver and await self._parts.resolver.upstreams.has_had_root(name.registry):
+            shape["had_api_root"] = True
         shape["summary"] = summarize(shape)
         return shape
 

@@ -7,11 +7,12 @@ mirror is listed, that can hide a missing login, a rate limit or an outage at th
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
-from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.probe import ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.reference import Reference
 
@@ -33,7 +34,8 @@ class DiagnosingPuller:
     """Wraps a puller. If an image cannot be resolved, queries the registry to report the cause."""
 
     puller: LoginPuller
-    probe: Probe
+    probe: Callable[[Reference, ProbeKind], Awaitable[ProbeResult]]
+    """The resolver's, which knows from earlier probes whether a 404 is a missing image or an outage."""
 
     async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
         try:
@@ -44,7 +46,7 @@ class DiagnosingPuller:
             has_no_manifest = is_unresolved(exc) or _NO_MANIFEST.search(exc.own_words)
             if not ((exc.problem is PullProblem.FAILED and has_no_manifest) or _is_ambiguous(exc)):
                 raise
-            result = await self.probe(image)
+            result = await self.probe(image, ProbeKind.RESOLVE)
             if login and exc.problem is PullProblem.UNKNOWN_IMAGE and result.outcome is ProbeOutcome.DENIED:
                 raise  # The probe has no login, so containerd knows better.
             raise _refine(exc, result) from None

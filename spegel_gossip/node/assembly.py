@@ -20,6 +20,7 @@ from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.renewals import Renewals
+from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.errors import ConfigError
@@ -274,7 +275,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ledger=ledger,
         swarm=swarm,
         seeds=membership.seeds,
-        puller=make_puller(config, containerd, pull_path),
+        puller=make_puller(config, containerd, resolver),
         reach=reach,
         failures=failures,
         ledger_listeners=ledger_listeners,
@@ -474,9 +475,9 @@ def _startup_warnings(config: NodeConfig, record: MemberRecord) -> list[str]:
     return [f"plaintext mode trusts any host that can reach {addresses}; {plaintext_remedy(config)}"]
 
 
-def make_puller(config: NodeConfig, containerd: ContainerdStore | None, path: PullPath) -> ImagePuller:
+def make_puller(config: NodeConfig, containerd: ContainerdStore | None, resolver: Resolver) -> ImagePuller:
     if containerd is not None:
-        return DiagnosingPuller(containerd.puller, path.prober.probe)
+        return DiagnosingPuller(containerd.puller, resolver.upstreams.send_probe)
     address = config.mirror
     if ipaddress.ip_address(address.host).is_unspecified:
         address = Address("::1" if ":" in address.host else "127.0.0.1", address.port)

@@ -124,6 +124,27 @@ def test_a_notice_in_plain_text_is_reported_as_the_registrys_response(lab: Lab) 
     assert "a notice in plain text instead of a registry's response" in node["detail"]
 
 
+@pytest.mark.matrix
+def test_a_404_for_everything_is_a_missing_image_unless_the_api_root_has_worked(lab: Lab) -> None:
+    node, missing = lab.nodes[0], "registry.lab/prefetch/none:v1"
+
+    def verdicts() -> tuple[str, str]:
+        with closing(Front(lab.registry)) as front, front.intercepting(lambda _request: 404):
+            problems = {one["problem"] for one in prefetch_json(node, missing)[1]["nodes"]}
+            findings = node.cli_json("doctor", missing)["findings"]
+        return " ".join(problems), " ".join(one["summary"] for one in findings)
+
+    problem, summary = verdicts()
+    assert problem == "unknown_image"
+    assert "does not have manifest v1" in summary
+
+    assert prefetch_json(node, lab.registry.push(images.image(1005), "prefetch/fine"))[0] == 0
+    wait_until(lambda: node.cli_json("explain", missing).get("had_api_root"), what="a check", logs=[node.log])
+    problem, summary = verdicts()
+    assert problem == "registry_down"
+    assert "no registry responds" in summary
+
+
 def test_a_missing_cri_plugin_is_reported(lab: Lab) -> None:
     node = lab.nodes[3]
     node.containerd.stop()

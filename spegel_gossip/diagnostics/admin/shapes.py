@@ -668,6 +668,9 @@ class ExplainShape(TypedDict):
     unfinished: NotRequired[float]
     """Seconds since the latest pull began. Present only if that pull is still running or has failed."""
 
+    had_api_root: NotRequired[bool]
+    """Whether the registry has ever responded to `GET /v2/`. A registry of static files never does."""
+
     resolution: NotRequired[DecisionShape]
     """Whether the registry or the cluster would answer containerd's first request for the image's manifest.
 

@@ -36,13 +36,17 @@ SLOW_RESPONSE: Final = 2.0
 """Response time in seconds at which a registry is reported as slow. A pull makes five requests in a row."""
 
 _POD_CAVEAT: Final = ", or see containerd's log: its proxy and CA settings are not visible from a pod"
+_CHECK_ROUTE: Final = "check the registry's address, and that its proxy or ingress has a route to it"
 _CHECK_PATH: Final = "check the registry and the network path to it"
 
 
-def check_registry(name: Reference, settings: Mapping[str, str], method: str) -> RegistryReport:
+def check_registry(
+    name: Reference, settings: Mapping[str, str], method: str, *, had_api_root: bool
+) -> RegistryReport:
     """Request an image from its registry with `HEAD` or `GET`, and report the result. This call blocks.
 
     `settings` are those of the running node, which locate containerd's hosts.toml files and proxy settings.
+    `had_api_root` is from its `explain`, because one probe cannot tell a lost route from static files.
     """
     containerd = Path(settings["containerd_address"])
     own = "registry_listen" if settings["mirror_address"] == "None" else "mirror_address"
@@ -63,7 +67,8 @@ def check_registry(name: Reference, settings: Mapping[str, str], method: str) ->
         finding = explain_unknown_issuer(path, name.registry, is_trusted=is_trusted)
         status = RegistryStatus.UNTESTED if is_trusted else RegistryStatus.FAILING
         return RegistryReport(status, finding.summary, finding.remedy)
-    return _report(name, result, _POD_CAVEAT if environment_of(containerd) is None else "")
+    caveat = _POD_CAVEAT if environment_of(containerd) is None else ""
+    return _report(name, result, caveat, had_api_root=had_api_root)
 
 
 async def _probe(prober: RegistryProber, name: Reference, kind: ProbeKind) -> ProbeResult:
@@ -85,7 +90,7 @@ async def _ask_containerd(address: Path, name: Reference) -> bool | None:
     return None
 
 
-def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport:
+def _report(name: Reference, result: ProbeResult, caveat: str, *, had_api_root: bool) -> RegistryReport:
     """`caveat` is appended to the remedy for an error that containerd may not have."""
     server = result.server or result
     detail = "; ".join(dict.fromkeys([result.detail, server.detail]))
@@ -115,9 +120,12 @@ def _report(name: Reference, result: ProbeResult, caveat: str) -> RegistryReport
             remedy = "check the image name"
         case ProbeOutcome.THROTTLED:
             summary, remedy = f"rate limited by {detail}", "try again later, or pull with a login"
+        case _ if decisive.lacks_route and not had_api_root:
+            status, summary = RegistryStatus.NOT_FOUND, f"the registry does not have {what} ({detail})"
+            remedy = f"check the image name; unless the registry serves static files, also {_CHECK_ROUTE}"
         case _ if decisive.lacks_route:
             summary = f"no registry responds at {name.registry} ({detail})"
-            remedy = "check the registry's address, and that its proxy or ingress has a route to it"
+            remedy = _CHECK_ROUTE
         case _ if server.contact is Contact.NO_SERVER:
             summary, remedy = detail, "set `server` in hosts.toml to the registry's URL"
         case _ if server.outcome.is_failure and server.contact is Contact.NONE:

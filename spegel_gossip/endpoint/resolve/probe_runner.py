@@ -13,6 +13,7 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.access import Access
+from spegel_gossip.endpoint.resolve.host_probe import pending_at
 from spegel_gossip.endpoint.resolve.outage import HOST, MAX_PLACES, Evidence, Place
 from spegel_gossip.endpoint.resolve.probe import (
     CHECK_PATIENCE,
@@ -134,6 +135,7 @@ class ProbeRunner:
         self.unix_ms = unix_ms
         self.registries: BoundedTable[str, KnownRegistry] = BoundedTable(MAX_REGISTRIES)
         self._probe = probe
+        self._endpoints_of = endpoints_of
         self._running: list[ProbeRun] = []
         self._repetitions = trio.Semaphore(MAX_PROBES)
         # Bounded by MAX_PROBES, the evidence's MAX_PLACES and the survey's MAX_SURVEYED.
@@ -217,6 +219,11 @@ class ProbeRunner:
             return await self.logins.probe(run.name, run.repeats, on_progress)
         result = await self._probe(run.name, run.kind, repeats=run.repeats, on_progress=on_progress)
         return await self._without_rootless(run.name, run.kind, result)
+
+    async def has_had_root(self, registry: str) -> bool:
+        """Return whether `/v2/` has ever worked at the registry itself, so that a 404 there is a fault."""
+        servers = [pending_at(one) for one in await self._endpoints_of(registry) if not one.is_cache]
+        return any([await self.reachability.has_had_root(registry, server) for server in servers])
 
     async def _without_rootless(self, name: Reference, kind: ProbeKind, result: ProbeResult) -> ProbeResult:
         """Let a 404 stand if `/v2/` has never worked there, as at a registry of static files."""

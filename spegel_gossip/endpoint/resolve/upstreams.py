@@ -57,6 +57,8 @@ class Upstreams:
         self.is_declared_down = is_declared_down
         self.is_slow_to_fail = probes.is_slow_to_fail
         self.latest_result = probes.latest_result
+        self.has_had_root = probes.has_had_root
+        self.send_probe = probes.send
         self._prover = OutageProver(probes, second_opinion)
         self._surveyor = Surveyor(probes)
         self.survey_image = self._surveyor.survey_image

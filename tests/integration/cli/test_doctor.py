@@ -157,6 +157,7 @@ def test_a_full_containerd_disk_is_reported(tmp_path: Path) -> None:
     [
         ("404 Not Found", "does not have manifest v1 of team/app", "check the image name"),
         ("no route", "no registry responds at", "has a route to it"),
+        ("static files", "does not have manifest v1 of team/app", "check the image name"),
         ("401 Unauthorized", "denied access to manifest v1 of team/app", "imagePullSecrets"),
         ("429 Too Many Requests", "rate limited by", "try again later"),
         ("", "cannot connect to", "check that it is running"),
@@ -176,7 +177,7 @@ async def test_the_registry_response_is_reported_if_nothing_was_downloaded(
 
     async def registry(stream: trio.SocketStream) -> None:
         asked, status, body = await stream.receive_some(), answer, '{"schemaVersion": 2}'
-        if answer == "no route":
+        if answer in {"no route", "static files"}:
             status = "404 Not Found"
         elif asked.startswith((b"GET /v2/ ", b"GET /v2/?")):
             status = "200 OK"
@@ -207,6 +208,7 @@ async def test_the_registry_response_is_reported_if_nothing_was_downloaded(
             "image": "r.lab/team/app:v1",
             "parts": [],
             "unfinished": 3.0,
+            "had_api_root": answer != "static files",
             "tag": {"name": "r.lab/team/app:v1", "decision": decision},
         }
 

@@ -32,7 +32,7 @@ async def test_the_probe_corrects_only_ambiguous_errors(reported, detail, outcom
     async def pull(_image, _login):
         raise PullFailedError(PullProblem[reported], PULL + detail)
 
-    async def probe(_image):
+    async def probe(_image, _kind):
         return ProbeResult(ProbeOutcome[outcome], "registry.lab")
 
     with pytest.raises(PullFailedError, match=detail) as raised:
