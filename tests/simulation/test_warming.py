@@ -284,3 +284,15 @@ CANCELLED = cluster(replace(FIRST, cancel_after=6), Inspect(12), nodes=(WARMING,
 def test_the_oracle_catches_a_deliberate_bug(bug, scenario, rule):
     with mock.patch.object(*bug):
         assert rule in {one.rule for one in judge_warming(scenario).findings}
+
+
+def test_if_the_rest_of_a_copied_layer_is_refused_only_the_retry_shows_why():
+    """A listed limit: containerd drops the error of a request that resumes a response."""
+    faults = NodeFault(2.5, 0, "node dies"), RegistryFault(2.5, 403, requests="blobs", node=1)
+    events = FIRST, *faults, Pull(2.6, 1, APP.name, retries=1)
+
+    verdict = judge_warming(cluster(*events, nodes=(WARMING,) * 2, images=(ONE_LAYER,)))
+
+    first, retry = verdict.mirrored.pulls[3]
+    assert first.error.startswith("short read")
+    assert "403" in retry.error
