@@ -13,6 +13,7 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.access import Access
+from spegel_gossip.endpoint.resolve.budget import ProofBudget
 from spegel_gossip.endpoint.resolve.host_probe import pending_at
 from spegel_gossip.endpoint.resolve.outage import HOST, MAX_PLACES, Evidence, Place
 from spegel_gossip.endpoint.resolve.probe import (
@@ -94,6 +95,7 @@ class ProbeRun:
 @dataclass(slots=True)
 class KnownRegistry:
     evidence: Evidence = field(default_factory=Evidence)
+    budget: ProofBudget = field(default_factory=ProofBudget)
 
     latest: ProbeRun | None = None
     """The latest probe of all hosts that has ended."""

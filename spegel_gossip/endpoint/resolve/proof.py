@@ -11,8 +11,16 @@ import structlog
 import trio
 
 from spegel_gossip.endpoint.resolve.outage import HOST, IDLE_TIMEOUT, RUN_LENGTH, TEST_INTERVAL, FailureRun
-from spegel_gossip.endpoint.resolve.probe import Opinion, ProbeKind, ProbeResult, ResolveStep, SecondOpinion
-from spegel_gossip.endpoint.resolve.probe_runner import ProbeRun, ProbeRunner
+from spegel_gossip.endpoint.resolve.probe import (
+    PULL_WAIT,
+    TEST_TIMEOUT,
+    Opinion,
+    ProbeKind,
+    ProbeResult,
+    ResolveStep,
+    SecondOpinion,
+)
+from spegel_gossip.endpoint.resolve.probe_runner import KnownRegistry, ProbeRun, ProbeRunner
 from spegel_gossip.oci.reference import Reference
 
 log = structlog.get_logger(__name__)
@@ -25,6 +33,9 @@ STALL_SPACING: Final = 0.5
 
 TEST_DELAY: Final = 1.0
 """Seconds for which tests wait for the probes after a prompt error. A response then makes them needless."""
+
+REPOSITORY_WATCH: Final = PULL_WAIT - TEST_TIMEOUT
+"""Seconds for which the proof of one repository is watched. Its pull waits no longer after a stall."""
 
 
 class OutageProver:
@@ -55,7 +66,7 @@ class OutageProver:
 
         if (own := open_run(probe.name.repository)) is None:
             return False
-        may_be_general = own.place.repository != HOST and failure.step < ResolveStep.MANIFEST
+        may_be_general = not own.is_of_host and failure.step < ResolveStep.MANIFEST
         if may_be_general and not own.is_confined:
             if general := open_run(HOST):
                 is_proved = await self._await_proof(general, probe)
@@ -79,18 +90,27 @@ class OutageProver:
             if run not in self._proofs:
                 if has_tried or run.is_refuted(now):
                     return False
+                is_free = run.is_of_host or _is_cache_before_server(run, probe)
+                if not (is_free or registry.budget.reserve(run, now)):
+                    log.info("too many outage proofs; leaving the name to the registry", image=str(name))
+                    return False
                 has_tried = True
                 self._proofs.add(run)
                 # In the background, so that a pull that runs out of time loses no evidence.
-                self._probes.start_soon(partial(self._run_proof, run, name, own))
+                self._probes.start_soon(partial(self._run_proof, registry, run, name, own))
             await registry.changed.wait()
         return False
 
-    async def _run_proof(self, run: FailureRun, name: Reference, failure: ProbeResult) -> None:
-        registry, is_long_enough = self._probes.registry(name.registry), trio.Event()
+    async def _run_proof(
+        self, registry: KnownRegistry, run: FailureRun, name: Reference, failure: ProbeResult
+    ) -> None:
+        began_at, is_long_enough = trio.current_time(), trio.Event()
+
+        async def repeat() -> None:
+            self._charge(run, name)
+            await self._probes.repeat(name, _kind_of(run), failure)
 
         async def lengthen() -> None:
-            repeat = partial(self._probes.repeat, name, _kind_of(run), failure)
             spacing = STALL_SPACING if run.failure.is_pending else SPACING
             await _hedge(repeat, RUN_LENGTH - run.length, spacing)
             if run.length < RUN_LENGTH:  # Some have failed at an earlier step.
@@ -102,7 +122,7 @@ class OutageProver:
                 await is_long_enough.wait()
             is_confirmed = await self._confirm(run, name, failure)
             if is_confirmed and failure.is_slow and run.is_like_probes:
-                await self._watch(run, name, failure)
+                await self._watch(run, name, failure, began_at)
             elif is_confirmed and not is_long_enough.is_set():
                 await is_long_enough.wait()
                 await self._confirm(run, name, failure)  # The probes may have outlasted the tests.
@@ -118,6 +138,7 @@ class OutageProver:
         finally:
             run.is_watched = False
             self._proofs.remove(run)
+            registry.budget.release(run)
             registry.notify()
 
     async def _confirm(self, run: FailureRun, name: Reference, failure: ProbeResult) -> bool:
@@ -141,23 +162,30 @@ class OutageProver:
         if opinion is Opinion.GOT_FURTHER:
             log.info("registry probes may be blocked", **_describe(run, name), reason=failure.detail)
             # The registry may have returned since the probe, which is then not blocked.
+            self._charge(run, name)
             self._probes.start(name, ProbeKind.RESOLVE, may_join=False)
         return opinion.is_failure
 
-    async def _watch(self, run: FailureRun, name: Reference, failure: ProbeResult) -> None:
+    async def _watch(self, run: FailureRun, name: Reference, failure: ProbeResult, began_at: float) -> None:
         """Keep a proof fresh whose tests take so long that no pull should wait for the next one."""
         due_at = 0.0
-        while run.is_like_probes and trio.current_time() - run.needed_at < IDLE_TIMEOUT:
+        while run.is_like_probes and max(due_at, trio.current_time()) < (
+            run.needed_at + IDLE_TIMEOUT if run.is_of_host else began_at + REPOSITORY_WATCH
+        ):
             run.is_watched = True
             await trio.sleep_until(due_at)
             due_at = trio.current_time() + TEST_INTERVAL
             # A test shows a response only once it ends, and a probe at once.
+            self._charge(run, name)
             self._probes.start(name, _kind_of(run), repeats=replace(failure, authorized=None))
             if (opinion := await self._ask(run, name, failure)).is_failure:
                 self._record(run, name, opinion)
             else:
                 self._probes.registry(name.registry).evidence.recovered(run, trio.current_time())
                 return
+
+    def _charge(self, run: FailureRun, name: Reference) -> None:
+        self._probes.registry(name.registry).budget.spend(run, trio.current_time())
 
     def _record(self, run: FailureRun, name: Reference, opinion: Opinion) -> None:
         registry = self._probes.registry(name.registry)
@@ -169,6 +197,7 @@ class OutageProver:
 
         A probe with a login is a test pull already.
         """
+        self._charge(run, name)
         if (
             failure.login is None
             and self._second_opinion
@@ -196,8 +225,13 @@ async def _hedge(request: Callable[[], Awaitable[None]], count: int, spacing: fl
             await trio.lowlevel.checkpoint()  # A response has cancelled the rest by now.
 
 
+def _is_cache_before_server(run: FailureRun, probe: ProbeRun) -> bool:
+    """A cache fails only for manifests while its registry is wholly down, which must not cost cover."""
+    return run.place.host is not None and run.place.host.is_cache and probe.result.server is not None
+
+
 def _kind_of(run: FailureRun) -> ProbeKind:
-    if run.place.repository != HOST:
+    if not run.is_of_host:
         return ProbeKind.RESOLVE
     return ProbeKind.TOKEN if run.place.step is ResolveStep.TOKEN else ProbeKind.PING
 

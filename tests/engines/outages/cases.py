@@ -57,6 +57,11 @@ class Case:
     refuses_logins: bool = False
     earlier_fault: Fault | None = None
 
+    back_offs: tuple[int, ...] = BACK_OFFS
+
+    later_fault: Fault | None = None
+    """Replaces `fault` before the second retries."""
+
 
 _SETTINGS = (1.0, 0.5, 0.1), (0.0, 0.5, 2.0, 5.0), (1, 4), (True, False), (False, True)
 _LOGIN_KINDS = [*product(["token", "manifest"], _RESPONSES, ["logins"])]
@@ -115,8 +120,10 @@ def play(case, seed=0):
 
     async def start(node, repository, has_secret, turn):
         meanwhile = node.ask_as_guest if case.has_second_pod else None
-        for retry, back_off in enumerate((*BACK_OFFS, 0)):
+        for retry, back_off in enumerate((*case.back_offs, 0)):
             async with turn:
+                if retry == 2 and case.later_fault:
+                    registry.fault = case.later_fault
                 if await node.pull(repository, has_secret=has_secret, retry=retry, meanwhile=meanwhile):
                     return
             await trio.sleep(back_off)

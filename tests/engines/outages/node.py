@@ -103,7 +103,7 @@ class Node:
         for step in ("DNS", "connect", "challenge", "token", "manifest"):
             for _ in range(TRIES_AFTER_SILENCE):
                 with trio.move_on_after(TIMEOUT):
-                    if await self.registry.request(step, repository, is_guest=not has_secret):
+                    if await self.registry.request(step, repository, is_guest=not has_secret, is_pod=True):
                         return False
                     break
             else:

@@ -1,6 +1,7 @@
 """Enumerates partial outages. `scripts/test clusters -m ""` runs all of them, and CI a sample."""
 
 import random
+from bisect import bisect
 
 import pytest
 
@@ -68,9 +69,9 @@ def test_random_errors_are_no_outage(share):
 
 @pytest.mark.parametrize("step", ["challenge", "manifest"])
 def test_hanging_manifests_are_covered_by_the_first_retry_and_named_by_doctor(step):
-    story = play(Case(Fault(step, "silent"), pods=10))
+    story = play(Case(Fault(step, "silent"), pods=5))  # A longer queue meets the limit.
 
-    assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= 1) == 10
+    assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= 1) == 5
     assert any("sick/app" in one and "considered down" in one for one in story.findings)
     assert not any("considered down" in one for one in story.later_findings)
 
@@ -91,6 +92,33 @@ def test_thirty_pods_share_the_proof_of_a_whole_host(fault, failed, requests):
 
     assert [one.resolver for one in story.queue] == [None] * failed + ["cluster"] * 30
     assert story.requests <= requests
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Fault("manifest", "5xx"),
+        pytest.param(Fault("challenge", "5xx"), marks=pytest.mark.matrix),
+        pytest.param(Fault("manifest", "silent"), marks=pytest.mark.matrix),
+        pytest.param(Fault("manifest", "slow 5xx"), marks=pytest.mark.matrix),
+    ],
+    ids=str,
+)
+def test_thirty_pods_stay_within_the_limit_if_only_manifests_fail_and_are_all_covered_in_the_end(fault):
+    story = play(Case(fault, pods=30, back_offs=(10, 20, 40, 80, 160, *[300] * 5)))
+    times = story.node.registry.mirror_asked_at
+
+    assert sum(one.resolver == "cluster" for one in story.queue) == 30
+    assert max(bisect(times, at + 60) - index for index, at in enumerate(times)) <= 200
+    assert list(false_cover(story)) == []
+
+
+@pytest.mark.parametrize("later", [Fault("HTTP", "5xx"), Fault("connect", "refused")], ids=str)
+def test_the_limit_does_not_delay_the_cover_of_a_whole_host(later):
+    story = play(Case(Fault("manifest", "5xx"), pods=30, later_fault=later))
+
+    covered = [one.retry for one in story.queue if one.resolver == "cluster"]
+    assert covered == [1] * 6 + [2] * 24
 
 
 @pytest.mark.parametrize("logins", ["checked", "own"])
