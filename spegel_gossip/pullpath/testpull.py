@@ -3,7 +3,7 @@
 No registry has that digest, so the pull fails and stores nothing. A tag would not do, because containerd
 would store a web page as an image under it. For a probe with a login, the mirror redirects the request to the
 real name, because a registry may fail only for images that it has. No manifest matches the random digest, so
-that stores nothing either.
+that stores nothing either. That request is a `HEAD` if possible, because a `GET` counts as a pull.
 
 containerd normally tries every host and reports one error, so a cache's error could pass for the registry's.
 The pull's requests come to the mirror first, which therefore chooses their `Route`.
@@ -169,8 +169,10 @@ class _Pull:
             return _decline(request, head)
         containerd = ContainerdRelease.of(user_agent_of(head))
         hides_status = containerd is not None and not containerd.checks_resolving_get
-        if hides_status and self.host.failure.status >= 500 and not self.host.others:
-            self.route = Route.FIRST  # With one host, that is as exact, and saves a second pull.
+        # With one host, a `HEAD` is enough. It counts as no pull, and can save a second test pull.
+        prefers_head = self.host.failure.login or (hides_status and self.host.failure.status >= 500)
+        if prefers_head and not self.host.others:
+            self.route = Route.FIRST
         elif hides_status and self.host.is_asked_for_content:
             self.route = Route.FIRST
             # containerd would take the secret on to hosts that the pod's pull of a tag leaves out.

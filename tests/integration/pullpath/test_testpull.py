@@ -193,6 +193,20 @@ async def test_a_login_asks_for_the_real_name_but_pulls_a_random_digest(
     assert (containerd.image.tag, containerd.secret) == (None, LOGIN.secret)
 
 
+@pytest.mark.parametrize(
+    ("release", "others", "method"),
+    [("1.6.20", [], "HEAD"), ("2.4.3", [], "HEAD"), ("2.4.3", [CACHE], "GET")],
+)
+async def test_a_login_asks_with_a_head_unless_containerd_would_go_on_to_another_host(
+    release, others, method, autojump_clock
+):
+    containerd = Containerd(None, **{"user-agent": f"containerd/v{release}"})
+    await containerd.test(Route.ALONE, replace(BEHIND_LOGIN, others=others))
+
+    responses = zip(containerd.methods, containerd.responses, strict=True)
+    assert next(sent for sent, response in responses if "Location" in response.headers) == method
+
+
 @pytest.mark.parametrize(("error", "result"), [("not found", Result.FAILED), (None, Result.ANSWERED)])
 async def test_a_lost_route_counts_only_if_containerd_gets_the_404_for_the_root(
     error, result, autojump_clock
