@@ -166,7 +166,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     if containerd is not None and configuration is not None:
         pull_space = PullSpace(make_keeper(config, containerd, lookup, configuration.may_discard))
     pull_path = make_pull_path(config, configuration)
-    opinion = None if containerd is None else make_second_opinion(config, pull_path, containerd)
+    is_paused = declarations.is_paused
+    opinion = None if containerd is None else make_second_opinion(config, pull_path, containerd, is_paused)
     registry_config = _registry_config(config)
     resolver = make_resolver(
         config,
@@ -178,6 +179,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         second_opinion=opinion,
         pull_sources=None if containerd is None else containerd.pull_sources,
         clock=clock,
+        is_paused=is_paused,
+        pause_changed=pause_changed,
     )
 
     pump = Pump(drop_cache_above=config.drop_cache_above, thread_time=machine.thread_time)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import ParamSpec
+from typing import Final, ParamSpec
 
 import structlog
+import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
@@ -14,7 +15,9 @@ from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.membership.clock import ClusterClock
+from spegel_gossip.node.signals import AsyncSignal
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
@@ -33,6 +36,8 @@ log = structlog.get_logger(__name__)
 
 _Arguments = ParamSpec("_Arguments")
 
+_PAUSED: Final = "the mirror is paused"
+
 
 def make_resolver(
     config: NodeConfig,
@@ -45,12 +50,14 @@ def make_resolver(
     second_opinion: ContainerdOpinion | None,
     pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
     clock: ClusterClock,
+    is_paused: Callable[[], bool],
+    pause_changed: AsyncSignal[[]],
 ) -> Resolver:
-    return Resolver(
+    resolver = Resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=contain(path.probe),
+        probe=contain(_unless_paused(path.probe, is_paused)),
         second_opinion=None if second_opinion is None else second_opinion.ask,
         logins=second_opinion,
         endpoints_of=path.prober.endpoints_of,
@@ -62,7 +69,39 @@ def make_resolver(
         wall_clock=clock.local,
         clock_offset=clock.offset,
         saved_times=lookup.saved_tags.resolved,
+        is_paused=is_paused,
     )
+
+    async def resume_surveys() -> None:
+        resolver.upstreams.resume_surveys()
+
+    pause_changed.connect(resume_surveys)
+    return resolver
+
+
+def _unless_paused(
+    probe: Callable[_Arguments, Awaitable[ProbeResult]], is_paused: Callable[[], bool]
+) -> Callable[_Arguments, Awaitable[ProbeResult]]:
+    async def gated(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> ProbeResult:
+        if not is_paused():
+            return await probe(*args, **kwargs)
+        await trio.lowlevel.checkpoint()
+        return ProbeResult(ProbeOutcome.INCONCLUSIVE, _PAUSED)
+
+    return gated
+
+
+class _TestPuller(ContainerdPuller):
+    """Has threads of its own, so that test pulls do not wait behind prefetches, and obeys a pause."""
+
+    def __init__(self, config: NodeConfig, store: ContainerdStore, is_paused: Callable[[], bool]) -> None:
+        super().__init__(config.containerd, store.link, max_threads=MAX_TEST_PULLS)
+        self._is_paused = is_paused
+
+    async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
+        if self._is_paused():
+            raise PullFailedError(PullProblem.UNAVAILABLE, _PAUSED)
+        await super().pull(image, login)
 
 
 def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | None) -> PullPath:
@@ -75,9 +114,10 @@ def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | No
     )
 
 
-def make_second_opinion(config: NodeConfig, path: PullPath, store: ContainerdStore) -> ContainerdOpinion:
-    # A puller of its own, so that test pulls do not wait behind prefetches.
-    puller = ContainerdPuller(config.containerd, store.link, max_threads=MAX_TEST_PULLS)
+def make_second_opinion(
+    config: NodeConfig, path: PullPath, store: ContainerdStore, is_paused: Callable[[], bool]
+) -> ContainerdOpinion:
+    puller = _TestPuller(config, store, is_paused)
     return ContainerdOpinion(path, PullTester(puller, path.mirror.port), OwnLogins(path).of)
 
 

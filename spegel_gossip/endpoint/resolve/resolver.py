@@ -116,6 +116,7 @@ class Resolver:
         saved_times: Mapping[tuple[TagName, Digest], int],
         second_opinion: SecondOpinion | None = None,
         logins: LoginTester | None = None,
+        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._logins = logins
         self._store = store
@@ -139,7 +140,7 @@ class Resolver:
             sees_manifests=pull_sources is not None, is_writing=lambda digest: digest in store.partials()
         )
         self._probes = ProbeRunner(probe, endpoints_of, facts, self.catalog.cluster_ms, logins)
-        self.upstreams = Upstreams(self._probes, is_declared_down, second_opinion)
+        self.upstreams = Upstreams(self._probes, is_declared_down, second_opinion, is_paused)
         self.report = RegistryReporter(self._probes, self.upstreams, self._attempts, self._unix_ms)
         self._requested_as: BoundedTable[Digest, Reference] = BoundedTable(MAX_TRACKED_BLOBS)
         self._probe = probe

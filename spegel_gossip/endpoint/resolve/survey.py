@@ -24,12 +24,14 @@ SURVEY_RETRY_MS: Final = 600_000
 """The same after a survey whose probe did not complete."""
 
 MAX_SURVEYED: Final = 4_096
-"""At the limit, the oldest repository may be probed again."""
+"""At the limit, the oldest repository may be probed again, or a pause loses its survey."""
 
 
 class Surveyor:
-    def __init__(self, probes: ProbeRunner) -> None:
+    def __init__(self, probes: ProbeRunner, is_paused: Callable[[], bool]) -> None:
         self._probes = probes
+        self._is_paused = is_paused
+        self._postponed: BoundedTable[str, Callable[[], None]] = BoundedTable(MAX_SURVEYED)
         self._due_at_ms: BoundedTable[str, int] = BoundedTable(MAX_SURVEYED)
 
     def survey_repository(self, name: Reference) -> None:
@@ -42,9 +44,17 @@ class Surveyor:
         """Open a digest to every pod under the policy `login`, if the registry serves it to a guest."""
         self._queue(self._survey_image, image, str(image))
 
+    def resume(self) -> None:
+        """Start the surveys that a pause has postponed. Without them, an outage might not be covered."""
+        postponed, self._postponed = self._postponed, BoundedTable(MAX_SURVEYED)
+        for queue in postponed.values():
+            queue()
+
     def _queue(self, survey: Callable[[Reference], Awaitable[None]], name: Reference, subject: str) -> None:
         now_ms = self._probes.unix_ms()
-        if now_ms >= self._due_at_ms.get(subject, 0):
+        if self._is_paused():
+            self._postponed[subject] = partial(self._queue, survey, name, subject)
+        elif now_ms >= self._due_at_ms.get(subject, 0):
             self._due_at_ms[subject] = now_ms + SURVEY_RETRY_MS
             self._probes.start_soon(partial(survey, name))
 

@@ -52,6 +52,7 @@ class Upstreams:
         probes: ProbeRunner,
         is_declared_down: Callable[[Reference], bool],
         second_opinion: SecondOpinion | None,
+        is_paused: Callable[[], bool],
     ) -> None:
         self._probes = probes
         self.is_declared_down = is_declared_down
@@ -60,7 +61,8 @@ class Upstreams:
         self.has_had_root = probes.has_had_root
         self.send_probe = probes.send
         self._prover = OutageProver(probes, second_opinion)
-        self._surveyor = Surveyor(probes)
+        self._surveyor = Surveyor(probes, is_paused)
+        self.resume_surveys = self._surveyor.resume
         self.survey_image = self._surveyor.survey_image
 
     async def refresh(self, registry: str) -> None:
