@@ -94,6 +94,8 @@ class TwinNode(ShippedNode):
 
 
 class Twins:
+    node_type = TwinNode
+
     def __init__(self, scenario, version, stack):
         build, network = containerd_build(version), stack.enter_context(Network())
         self.directory = Path(tempfile.mkdtemp(prefix=f"{network.prefix}-"))
@@ -109,7 +111,7 @@ class Twins:
             containerd = Containerd(build, namespace, directory, directory)
             host = Node(name, namespace, containerd, directory, directory, key)
             platform = self._platform(scenario, name, is_old=build.version.startswith("1."))
-            self.all.append(TwinNode(lab, host, platform, scenario.setup))
+            self.all.append(self.node_type(lab, host, platform, scenario.setup))
             stack.callback(self.all[-1].delete)
         self.plain, self.mirrored, self.peer = self.all
 

@@ -5,6 +5,7 @@ PID namespace, with Python, this checkout and the rendered mounts.
 """
 
 import configparser
+import copy
 import json
 import re
 import shlex
@@ -51,15 +52,14 @@ def _under(top, path):
 
 
 @cache
-def _pod_spec(values, seeds):
+def _pod_spec(values, seeds, template="daemonset"):
     if not (helm := sorted(TOOLS.glob("helm3-*/helm"))):
         not_run("helm is not here: scripts/make helm")
     settings = f"cluster.key.existingSecret=key,discovery.kind=static,discovery.seeds={{{','.join(seeds)}}}"
-    flags = ["--kube-version=1.34.1", "--show-only=templates/daemonset.yaml", f"--set={settings}"]
+    flags = ["--kube-version=1.34.1", f"--show-only=templates/{template}.yaml", f"--set={settings}"]
     flags += [f"--values={DEPLOY / values}"] if values else []
-    return yaml.safe_load(run(str(helm[-1]), "template", str(DEPLOY / "chart"), *flags))["spec"]["template"][
-        "spec"
-    ]
+    objects = yaml.safe_load_all(run(str(helm[-1]), "template", str(DEPLOY / "chart"), *flags))
+    return next(one for one in objects if one and one["kind"] == "DaemonSet")["spec"]["template"]["spec"]
 
 
 class _PlatformContainerd(Containerd):
@@ -147,6 +147,13 @@ class ShippedNode(Node):
         self._process = Process([*main, *self.more_flags], log=self.log)
         self.wait_ready()
 
+    def begin_cleanup(self):
+        """Start the uninstall's pod. It does not wait for the DaemonSet to go, which takes an API server."""
+        spec = copy.deepcopy(_pod_spec(self.platform.shipped, tuple(self.seeds), "cleanup"))
+        (container,) = spec["containers"]
+        container["env"] = [one for one in container["env"] if one["name"] != "SPEGEL_GOSSIP_CLEANUP_AFTER"]
+        self._process = Process(*self._containers(spec), log=self.log)
+
     def doctor(self, *arguments):
         """Run `doctor` with the view that the mirror has, and return its output."""
         if self._is_unit:
@@ -189,6 +196,9 @@ class ShippedNode(Node):
     def _pod(self, seeds, command=None):
         spec = _pod_spec(self.platform.shipped, seeds)
         assert spec["hostNetwork"]
+        return self._containers(spec, command)
+
+    def _containers(self, spec, command=None):
         assert not spec.get("hostPID")
         volumes = {}
         for volume in spec["volumes"]:
