@@ -11,7 +11,7 @@ from integration.routing.lookup.nodes import Nodes
 
 
 @pytest.fixture
-async def nodes(virtual_time) -> AsyncIterator[Nodes]:
+async def nodes() -> AsyncIterator[Nodes]:
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
             yield Nodes(nursery, stack, make_keyring())

@@ -20,6 +20,8 @@ from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.routing.lookup import private_blobs
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 SHOWN = TagName("docker.io", "library/nginx", "1.27")
 HIDDEN = TagName("docker.io", "secret/app", "1")
 CONFIG, LAYER, SECRET = b"{}", b"layer", b"secret layer"

@@ -27,6 +27,8 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberJoined
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 BLOBS = [Digest.of(str(number).encode()) for number in range(100)]
 BLOB = BLOBS[0]
 TAG = TagName("docker.io", "library/nginx", "1.27")
