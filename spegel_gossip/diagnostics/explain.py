@@ -26,11 +26,12 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import MAX_CONCURRENT_LOOKUPS
-from spegel_gossip.endpoint.manifests import Tags
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.candidates import Candidate
-from spegel_gossip.endpoint.resolve.decision import UNKNOWN_LOGIN, covers_outages
+from spegel_gossip.endpoint.resolve.decision import covers_outages
 from spegel_gossip.endpoint.responses import TagPolicyError
 from spegel_gossip.endpoint.rules import ExcludedError, check_name
+from spegel_gossip.endpoint.tags import Tags
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_manifest
 from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
@@ -125,7 +126,7 @@ class Explainer:
 
     async def _bypass(self, name: Reference | None) -> DecisionShape | None:
         if self._parts.declarations.is_paused():
-            return from_registry("the mirror is paused", "run `spegel-gossip resume`")
+            return from_registry(DeclineReason.PAUSED.words(), "run `spegel-gossip resume`")
         if name is None or self._use is None:
             return None
         bypass_cause = await self._use.bypass_cause(name.registry)
@@ -222,7 +223,7 @@ class Explainer:
         elif situation.has_grant is False:
             decision["unknown_login"] = True
             if preview.was_refused:
-                decision |= {"why": UNKNOWN_LOGIN, "remedy": _USE_KNOWN_LOGIN}
+                decision |= {"why": DeclineReason.UNKNOWN_LOGIN.words(), "remedy": _USE_KNOWN_LOGIN}
         elif covers_outages(situation.policy):
             decision["outage_cover"] = True
         return decision, candidate

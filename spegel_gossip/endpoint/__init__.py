@@ -10,9 +10,12 @@ hooks       the other parts of the node that the server consults first
 clients     tells which clients can fall back to the registry
 mirror      chooses the response: the filters, then the local store, then peers
 resolve     resolves image names for container runtimes
-manifests   loads manifests, and resolves tags for other clients
+sticky      resolves them for podman, CRI-O and skopeo
+tags        resolves tags for other programs
+manifests   loads manifests
 renewals    leaves a manifest to the registry twice a day, so that the registry keeps the image
 blobs       serves blobs
+reasons     lists every reason for declining a request
 decline     declines a request so that a failed pull reports the registry's error
 responses   the response types, and the HTTP status of each exception
 
@@ -20,7 +23,6 @@ Beside that path:
 
 rules       the endpoint's settings and image filters
 pause       which requests a paused mirror still serves
-sticky      checks that the cluster has a whole image, for podman, CRI-O and skopeo
 standalone  a router and a fetcher for `serve`, which has no cluster
 tag_lists   lists tags for `serve`
 metrics     Prometheus metrics

@@ -41,6 +41,7 @@ from weakref import WeakKeyDictionary
 import trio
 
 from spegel_gossip.endpoint.clients import ContainerdRelease
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.probe import query_for
 from spegel_gossip.endpoint.responses import (
     DeferredToRegistryError,
@@ -228,7 +229,7 @@ def url_at(host: RegistryEndpoint, path: str, registry: str) -> str:
 def decline_test(request: ManifestRequest | BlobRequest, *, location: str = "") -> RegistryResponse:
     """Decline a request of one of the mirror's own test pulls, with a redirect or else with a 404."""
     kind = Kind.MANIFEST if isinstance(request, ManifestRequest) else Kind.BLOB
-    miss = error_response(DeferredToRegistryError("this is a test pull"), kind)
+    miss = error_response(DeferredToRegistryError(DeclineReason.TEST_PULL), kind)
     return _redirect(miss, location) if location else miss
 
 

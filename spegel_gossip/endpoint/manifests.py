@@ -1,10 +1,4 @@
-"""Loads manifests by digest, and resolves tags for clients other than runtimes.
-
-A manifest is verified before it is served or cached, because a client acts on it immediately.
-
-A tag resolves to the digest that the upstream registry most recently returned to any node. An image that is
-pulled through the mirror inherits the time of that response, so copying an image never makes it look newer.
-"""
+"""Loads manifests by digest. Each is verified before it is served or cached, because a client acts on it."""
 
 from __future__ import annotations
 
@@ -16,8 +10,7 @@ from dataclasses import dataclass, replace
 import structlog
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.resolve.candidates import Candidate, choose
-from spegel_gossip.endpoint.responses import NotAManifestError, ResponseOutcome, TagPolicyError
+from spegel_gossip.endpoint.responses import NotAManifestError, ResponseOutcome
 from spegel_gossip.interfaces.content import (
     BlobReader,
     ContentStore,
@@ -25,13 +18,11 @@ from spegel_gossip.interfaces.content import (
     is_committed,
     read_whole,
 )
-from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError, RoutingError, TagRouter
+from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError, InvalidRangeError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.oci.tag_policy import TagPolicy
 
 log = structlog.get_logger(__name__)
 
@@ -183,49 +174,3 @@ class Manifests:
         while self._cached_bytes > MAX_CACHED_BYTES:
             _, dropped = self._cached.popitem(last=False)
             self._cached_bytes -= len(dropped.content)
-
-
-class Tags:
-    """Resolves tags to digests, using the local store and the cluster's directory."""
-
-    def __init__(self, *, store: ContentStore, router: TagRouter) -> None:
-        self._store = store
-        self._router = router
-
-    async def acceptable(self, name: TagName, policy: TagPolicy, now: float) -> list[Candidate]:
-        """Return the tag's known digests that are recent enough for `policy`, newest first.
-
-        `now` is the current Unix time. The result is never empty.
-
-        Raises:
-            TagPolicyError: the policy accepts none of the digests.
-            RoutingError: no node knows the tag.
-        """
-        if policy.is_never:
-            raise TagPolicyError(name, "the policy for this tag is `never`")
-        known = await self._candidates(name)
-        if accepted := choose(known, policy, now):
-            return accepted
-        reason = policy.reason(choose(known)[0].confirmed_at, now)
-        raise TagPolicyError(name, f"the digest that the cluster has for the tag is too old ({reason})")
-
-    async def _candidates(self, name: TagName) -> list[Candidate]:
-        local = await self._local_candidates(name)
-        try:
-            found = await self._router.lookup_tag(name)
-        except RoutingError:
-            if not local:
-                raise
-            return local
-        # The directory includes this node's record, with its inherited timestamp.
-        others = [candidate for candidate in local if candidate.digest != found.digest]
-        return [Candidate.of_tag_record(found.digest, found.observed_at), *others]
-
-    async def _local_candidates(self, name: TagName) -> list[Candidate]:
-        try:
-            digest = (await self._store.resolve(name)).target.digest
-        except ContentStoreError as exc:
-            metrics.count_store_failure(exc)
-            return []
-        observed_at = self._router.tag_observed_at(name, digest)
-        return [] if observed_at is None else [Candidate.of_tag_record(digest, observed_at)]

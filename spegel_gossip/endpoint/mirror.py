@@ -6,15 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 
-from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
-from spegel_gossip.endpoint.manifests import Manifests, Tags, VerifiedManifest
+from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.renewals import Renewals
-from spegel_gossip.endpoint.resolve.candidates import Candidate
 from spegel_gossip.endpoint.resolve.login import LoginIdentity
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
@@ -22,14 +19,13 @@ from spegel_gossip.endpoint.responses import (
     PEER,
     DeferredToRegistryError,
     Kind,
-    MissingPlatformError,
     RegistryResponse,
     ResponseOutcome,
-    TagPolicyError,
     content_headers,
 )
 from spegel_gossip.endpoint.rules import FilteredError, RegistryConfig, check_name
 from spegel_gossip.endpoint.sticky import StickyPulls
+from spegel_gossip.endpoint.tags import Tags
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
 from spegel_gossip.interfaces.routing import RoutingError, TagRouter
@@ -38,9 +34,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
-from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
 _BY_DIGEST = {
     **dict.fromkeys(ResponseOutcome, "digest"),
@@ -75,7 +69,7 @@ class Mirror:
         self._wall_clock = wall_clock
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
-        self._sticky = StickyPulls(self._manifests, self._blobs)
+        self._sticky = StickyPulls(self._manifests, self._blobs, config)
         self._tags = Tags(store=store, router=router)
 
     async def respond(
@@ -121,7 +115,9 @@ class Mirror:
         if resolver is None:
             manifest, why = await self._manifest(request, client, is_head=is_head)
         elif client.is_sticky:
-            manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
+            manifest, why = await self._sticky.resolve(
+                request.name, client, resolver, partial(self._manifest, request, client, is_head=True)
+            )
         else:
             manifest, why = await self._manifest_for_runtime(
                 request, resolver, is_head=is_head, may_hang=may_hang, login=login, ns=ns
@@ -159,42 +155,13 @@ class Mirror:
             self._record_references(request, () if deferred.known is None else (deferred.known,))
             raise
 
-    async def _manifest_for_sticky_client(
-        self, request: ManifestRequest, resolver: Resolver, client: Client
-    ) -> tuple[VerifiedManifest, str]:
-        name = request.name
-        # The request names no platform. Assume this node's only if a retry can correct the guess.
-        platform = None if client is Client.STICKY_NO_RETRY else resolver.catalog.platform
-
-        async def load(digest: Digest) -> VerifiedManifest:
-            manifest = await self._manifests.get(digest, may_lease=False)
-            await self._sticky.require_complete(manifest, platform)
-            return manifest
-
-        if name.digest is not None and self._sticky.is_promised(name):
-            with suppress(RoutingError, DeferredToRegistryError):
-                if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
-                    why = "the manifest belongs to an image index that the mirror just served"
-                    return await load(name.digest), why
-            self._sticky.record_failure(name.digest)
-            raise MissingPlatformError(f"the cluster does not have a complete copy of {name}")
-        is_unqualified = client is Client.STICKY_UNQUALIFIED
-        if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
-            manifest, why = await self._manifest(request, client, is_head=True)
-            await self._sticky.require_complete(manifest, platform)
-        else:
-            manifest, why = await resolver.resolve_anonymously(name, load)
-        if not is_unqualified:
-            self._sticky.promise(name, manifest)
-        return manifest, why
-
     async def _blob(
         self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
     ) -> RegistryResponse:
         name, digest = request.name, request.digest
         resolver, requested, guard = self._resolver, parse_range_header(range_header), None
         if resolver is not None and client is Client.RUNTIME:
-            resolver.admit_blob(name, digest, is_head=is_head)
+            resolver.blobs.admit(name, digest, is_head=is_head)
             if resolver.handles(name):
                 guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
         if is_head:
@@ -228,36 +195,16 @@ class Mirror:
             manifest = await self._manifests.get(request.reference, may_lease=not is_head)
             return manifest, _BY_DIGEST[manifest.outcome]
         recorder = self._resolver if client is self._store_client else None
+        policy, now = self._config.tag_policies.policy_of(request.reference), self._wall_clock()
         try:
-            manifest, why, served = await self._manifest_of_tag(request.reference)
+            manifest, served = await self._tags.load(request.reference, policy, now, self._manifests)
         except SpegelGossipError:
             if recorder is not None:
                 await recorder.record_other_pull(request.name, None)
             raise
         if recorder is not None:
             await recorder.record_other_pull(request.name, served)
-        return manifest, why
-
-    async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str, Candidate]:
-        """Resolve a tag to an image that is complete on a node, for any platform.
-
-        The digests that the tag policy accepts are tried, newest first, until a manifest can be loaded.
-        """
-        policy, now = self._config.tag_policies.policy_of(name), self._wall_clock()
-        try:
-            candidates = await self._tags.acceptable(name, policy, now)
-        except TagPolicyError:
-            metrics.TAGS_REFUSED.labels(policy.kind).inc()
-            raise
-        failures: list[RoutingError] = []
-        for candidate in candidates:
-            try:
-                manifest = await self._manifests.get(candidate.digest, may_lease=False)
-            except RoutingError as exc:
-                failures.append(exc)
-            else:
-                return manifest, policy.reason(candidate.confirmed_at, now), candidate
-        raise failures[-1]
+        return manifest, policy.reason(served.confirmed_at, now)
 
 
 def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import DeferredToRegistryError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
@@ -56,7 +57,7 @@ class PauseGate:
         if pull is not None and pull.is_idle_for(SUCCESSOR_IDLE_TIMEOUT if is_first else IDLE_TIMEOUT):
             del self._pulls[key]
         if is_first or client is Client.OTHER or key not in self._pulls:
-            raise DeferredToRegistryError("the mirror is paused until `spegel-gossip resume`")
+            raise DeferredToRegistryError(DeclineReason.PAUSED, "until `spegel-gossip resume`")
 
     def served(self, request: DistributionRequest, client: Client, *, is_head: bool) -> None:
         """Record that the mirror has the content for a request."""

@@ -27,6 +27,7 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.manifests import VerifiedManifest
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import DeferredToRegistryError
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
@@ -121,7 +122,7 @@ class Renewals:
             raise
         # A client that asks for a stored manifest writes to another store, where no result would be seen.
         if not manifest.is_stored and await self._renews(name, digest):
-            raise DeferredToRegistryError("the registry must see a download, or it may delete the image")
+            raise DeferredToRegistryError(DeclineReason.RENEWAL)
         return manifest
 
     async def on_content(self, event: ContentEvent) -> None:

@@ -15,6 +15,7 @@ from http import HTTPStatus
 from typing import Self
 from urllib.parse import quote
 
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.rules import FilteredError, OutOfScopeError
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobReader
@@ -102,6 +103,8 @@ class RegistryResponse:
     has_length: bool = True
     """Whether the response has a Content-Length. Only a response to `HEAD` may lack one."""
 
+    declined: DeclineReason | None = None
+
     @property
     def reason(self) -> str:
         """The reason phrase, or "" for the standard one. Tools match the standard words, so they stay."""
@@ -114,22 +117,26 @@ class RegistryResponse:
 class TagPolicyError(SpegelGossipError):
     """The tag policy forbids resolving this tag in the cluster, or the cluster's digest for it is too old."""
 
-    def __init__(self, name: TagName, why: str) -> None:
-        self.why = why
-        super().__init__(f"--tag-policy requires the registry to resolve {name}: {why}")
+    def __init__(self, name: TagName, reason: DeclineReason, detail: str = "") -> None:
+        self.reason, self.why = reason, reason.words(detail)
+        super().__init__(f"--tag-policy requires the registry to resolve {name}: {self.why}")
 
 
 class DeferredToRegistryError(SpegelGossipError):
     """The mirror declines a request, so that the client falls back to the upstream registry."""
 
-    def __init__(self, why: str, known: Digest | None = None) -> None:
-        self.known = known
+    def __init__(self, reason: DeclineReason, detail: str = "", *, known: Digest | None = None) -> None:
+        self.reason, self.known = reason, known
         """The digest that the cluster has for the requested image name, if any."""
-        super().__init__(why)
+        super().__init__(reason.words(detail))
 
 
 class RegistryDownError(SpegelGossipError):
     """A probe of the registry failed. containerd shows this error if its own attempt fails too."""
+
+    def __init__(self, reason: DeclineReason, message: str) -> None:
+        self.reason = reason
+        super().__init__(message)
 
 
 class MissingPlatformError(SpegelGossipError):
@@ -247,6 +254,18 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
 )
 """The response for each exception type. The first match wins, and the last row catches bugs."""
 
+_DECLINE_REASONS = {
+    FilteredError: DeclineReason.FILTERED,
+    OutOfScopeError: DeclineReason.OUT_OF_SCOPE,
+    NoHolderError: DeclineReason.NO_HOLDER,
+    OwnersUnreachableError: DeclineReason.PEERS_FAILED,
+    AllHoldersFailedError: DeclineReason.PEERS_FAILED,
+    NotAManifestError: DeclineReason.NOT_A_MANIFEST,
+    ForeignManifestError: DeclineReason.FOREIGN_MANIFEST,
+    MissingPlatformError: DeclineReason.MISSING_PLATFORM,
+}
+"""The reasons of the errors that do not carry one."""
+
 _UNKNOWN_CODES = {Kind.MANIFEST: "MANIFEST_UNKNOWN", Kind.BLOB: "BLOB_UNKNOWN", Kind.OTHER: "UNSUPPORTED"}
 
 
@@ -274,4 +293,12 @@ def error_response(failure: Exception, kind: Kind) -> RegistryResponse:
         headers["Allow"] = "GET, HEAD"
     body = json.dumps({"errors": [error]}).encode()
     message = str(failure) if isinstance(failure, RegistryDownError) else ""
-    return RegistryResponse(kind, response.status, headers, body, response.outcome, message)
+    return RegistryResponse(
+        kind, response.status, headers, body, response.outcome, message, declined=_decline_reason(failure)
+    )
+
+
+def _decline_reason(failure: Exception) -> DeclineReason | None:
+    if isinstance(failure, DeferredToRegistryError | RegistryDownError | TagPolicyError):
+        return failure.reason
+    return next((reason for kind, reason in _DECLINE_REASONS.items() if isinstance(failure, kind)), None)

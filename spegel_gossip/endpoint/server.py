@@ -24,6 +24,7 @@ from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
 from spegel_gossip.endpoint.logins import TOKEN_PATH, Logins, is_download
 from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.pause import PauseGate
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.login import LoginIdentity
 from spegel_gossip.endpoint.resolve.resolver import Resolver
@@ -67,10 +68,6 @@ log = structlog.get_logger(__name__)
 
 METHODS = frozenset({"GET", "HEAD"})
 
-_LAZY_SNAPSHOTTERS = (
-    "lazy-loading snapshotters must read layers from the registry, so that running containers do not depend "
-    "on the mirror"
-)
 _KINDS = {ApiRequest: Kind.OTHER, BlobRequest: Kind.BLOB, ManifestRequest: Kind.MANIFEST}
 
 
@@ -165,7 +162,8 @@ class RegistryServer:
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
         counts.requests.inc()
         counts.first_byte_seconds.observe(trio.current_time() - started_at)
-        log.debug("sending response", method=method, target=request.target, status=response.status)
+        why = {} if response.declined is None else {"declined": response.declined.words()}
+        log.debug("sending response", method=method, target=request.target, status=response.status, **why)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
         exchange.is_chunked = (client is Client.RUNTIME and response.status == 206) or not response.has_length
@@ -230,7 +228,7 @@ class RegistryServer:
                     if response := await interceptor.intercept(parsed, request):
                         return response
                 if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
-                    return error_response(DeferredToRegistryError(_LAZY_SNAPSHOTTERS), kind)
+                    return error_response(DeferredToRegistryError(DeclineReason.LAZY_LOADING), kind)
                 if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):
                     return response
                 if containerd and token is None and (response := self._logins.challenge(parsed, request)):

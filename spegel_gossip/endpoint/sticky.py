@@ -1,7 +1,7 @@
-"""Checks that the cluster has a whole image before serving its manifest to podman, CRI-O or skopeo.
+"""Serves a manifest to podman, CRI-O or skopeo only if its image is public, and whole in the cluster.
 
 These *sticky* clients download everything from the host that served the first manifest, so a later 404 would
-fail the pull.
+fail the pull, and the registry would never check their credentials.
 
 skopeo does not retry either, so it gets a multi-platform image only if the cluster has every platform. All of
 them get only the digest that the registry itself has returned to a probe without credentials. Any other
@@ -11,19 +11,33 @@ program on the node, such as `curl`, gets any complete image, subject to the tag
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
 
 from spegel_gossip.endpoint.blobs import Blobs
+from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
-from spegel_gossip.endpoint.responses import DeferredToRegistryError
+from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.resolve.decision import effective_policy
+from spegel_gossip.endpoint.resolve.probe import ProbeOutcome
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.responses import (
+    DeferredToRegistryError,
+    ForeignManifestError,
+    MissingPlatformError,
+)
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.walk import walk
+from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 
@@ -43,26 +57,59 @@ MAX_TRACKED: Final = 4_096
 
 
 class StickyPulls:
-    def __init__(self, manifests: Manifests, blobs: Blobs) -> None:
+    def __init__(self, manifests: Manifests, blobs: Blobs, config: RegistryConfig) -> None:
+        self._config = config
         self._manifests = manifests
         self._blobs = blobs
         self._promised_until: BoundedTable[Reference, float] = BoundedTable(MAX_TRACKED)
         self._failed_until: BoundedTable[Digest, float] = BoundedTable(MAX_TRACKED)
 
-    def promise(self, name: Reference, manifest: VerifiedManifest) -> None:
+    async def resolve(
+        self,
+        name: Reference,
+        client: Client,
+        resolver: Resolver,
+        by_tag_policy: Callable[[], Awaitable[tuple[VerifiedManifest, str]]],
+    ) -> tuple[VerifiedManifest, str]:
+        """Return a name's manifest, and why it is served. `by_tag_policy` resolves it as for any program."""
+        # The request names no platform. Assume this node's only if a retry can correct the guess.
+        platform = None if client is Client.STICKY_NO_RETRY else resolver.catalog.platform
+
+        async def load(digest: Digest) -> VerifiedManifest:
+            manifest = await self._manifests.get(digest, may_lease=False)
+            await self._require_complete(manifest, platform)
+            return manifest
+
+        if name.digest is not None and trio.current_time() < self._promised_until.get(name, -math.inf):
+            with suppress(RoutingError, DeferredToRegistryError):
+                if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
+                    why = "the manifest belongs to an image index that the mirror just served"
+                    return await load(name.digest), why
+            self.record_failure(name.digest)
+            raise MissingPlatformError(f"the cluster does not have a complete copy of {name}")
+        is_unqualified = client is Client.STICKY_UNQUALIFIED
+        if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
+            manifest, why = await by_tag_policy()
+            await self._require_complete(manifest, platform)
+        elif effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
+            raise DeferredToRegistryError(DeclineReason.ONLY_THE_REGISTRY)
+        else:
+            manifest, why = await _resolve_if_public(name, resolver, load)
+        if not is_unqualified:
+            self._promise(name, manifest)
+        return manifest, why
+
+    def _promise(self, name: Reference, manifest: VerifiedManifest) -> None:
         for entry in parse_manifest_untrusted(manifest.content).manifests:
             self._promised_until[pinned(name, entry.descriptor.digest)] = (
                 trio.current_time() + PROMISE_INTERVAL
             )
 
-    def is_promised(self, name: Reference) -> bool:
-        return trio.current_time() < self._promised_until.get(name, -math.inf)
-
     def record_failure(self, digest: Digest) -> None:
         """Decline manifests that reference `digest` for a while, so that a retry uses the registry."""
         self._failed_until[digest] = trio.current_time() + RETRY_INTERVAL
 
-    async def require_complete(self, root: VerifiedManifest, platform: Platform | None) -> None:
+    async def _require_complete(self, root: VerifiedManifest, platform: Platform | None) -> None:
         """Check that the cluster can serve an image for `platform`, or for all platforms if that is None.
 
         Raises:
@@ -73,9 +120,7 @@ class StickyPulls:
             # Contact the nodes directly, because the directory may still list a node that has just died.
             await map_concurrently(self._blobs.head, blobs, limit=CONCURRENT_CHECKS)
             return
-        raise DeferredToRegistryError(
-            f"the nodes that hold the image did not respond within {CHECK_TIMEOUT:g} s"
-        )
+        raise DeferredToRegistryError(DeclineReason.HOLDERS_SILENT, f"within {CHECK_TIMEOUT:g} s")
 
     async def _blobs_of(self, root: VerifiedManifest, platform: Platform | None) -> set[Digest]:
         now = trio.current_time()
@@ -83,7 +128,7 @@ class StickyPulls:
         async def read(digest: Digest) -> Manifest:
             found = root if digest == root.digest else await self._manifests.get(digest, may_lease=False)
             if any(now < self._failed_until.get(child, -math.inf) for child in found.children):
-                raise DeferredToRegistryError("a recent pull of this image from the cluster failed")
+                raise DeferredToRegistryError(DeclineReason.FAILED_RECENTLY)
             return parse_manifest_untrusted(found.content)
 
         def follow(index: Manifest) -> Sequence[IndexEntry]:
@@ -94,10 +139,54 @@ class StickyPulls:
         blobs: set[Digest] = set()
         for visit in await walk(root.digest, read, follow):
             if visit.manifest is None:
-                raise DeferredToRegistryError("the image has too many manifests, or nests them too deeply")
+                raise DeferredToRegistryError(DeclineReason.TOO_MANY_MANIFESTS)
             if not visit.manifest.manifests:
                 blobs.update(part.digest for part in visit.manifest.children)
         return blobs
+
+
+async def _resolve_if_public(
+    name: Reference, resolver: Resolver, load: Callable[[Digest], Awaitable[VerifiedManifest]]
+) -> tuple[VerifiedManifest, str]:
+    """Serve what the registry returns to a probe, or in an outage what it has returned before."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(resolver.upstreams.refresh, name.registry)
+        known = await resolver.catalog.find(name)
+    version, began_at = resolver.catalog.next_version(name, known), trio.current_time()
+    probe = await resolver.upstreams.probe(name)
+
+    async def load_in_scope(digest: Digest) -> VerifiedManifest:
+        if not await resolver.scope.allows(name, digest):
+            raise ForeignManifestError(pinned(name, digest))
+        return await load(digest)
+
+    if probe.proves_public and (digest := name.digest or probe.digest):
+        resolver.catalog.confirm(name, digest, version)
+        manifest = await load_in_scope(digest)
+        await _require_unsigned(name, manifest, resolver)
+        return manifest, "the registry confirmed this public image"
+    if known and (
+        served := await resolver.cover_only_attempt(name, known[0], load_in_scope, probe, began_at)
+    ):
+        return served
+    raise DeferredToRegistryError(DeclineReason.NOT_PUBLIC, probe.detail)
+
+
+async def _require_unsigned(name: Reference, manifest: VerifiedManifest, resolver: Resolver) -> None:
+    """Leave an image to the registry unless the registry says that it has no cosign signature."""
+    entries = parse_manifest_untrusted(manifest.content).manifests[:MAX_MANIFESTS_VISITED]
+    outcomes: set[ProbeOutcome] = set()
+
+    async def look_up(digest: Digest) -> None:
+        if digest == manifest.digest or await resolver.scope.allows(name, digest):
+            signature = Reference(name.registry, name.repository, f"{digest}.sig".replace(":", "-"), None)
+            outcomes.add((await resolver.upstreams.probe(signature)).outcome)
+
+    async with trio.open_nursery() as nursery:
+        for digest in {manifest.digest, *(entry.descriptor.digest for entry in entries)}:
+            nursery.start_soon(look_up, digest)
+    if outcomes != {ProbeOutcome.NOT_FOUND}:
+        raise DeferredToRegistryError(DeclineReason.MAY_BE_SIGNED)
 
 
 def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:

@@ -26,12 +26,12 @@ RESPONSE_ROUND_TRIPS: Final = 4
 
 async def probe_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
     """In doubt, trust only a registry that has just resolved the image."""
-    if resolver.lacks_registry(probe.digest):
-        return BlobAccess(await resolver.serves_blob(probe.digest))
+    if resolver.blobs.lacks_registry(probe.digest):
+        return BlobAccess(await resolver.blobs.is_served_upstream(probe.digest))
     if probe.is_timed:
         return await _time_registry(resolver, probe)
     with trio.move_on_after(PROBE_TIMEOUT):
-        return _access(await resolver.probe_blob(probe.digest, ProbeKind.BLOB))
+        return _access(await resolver.blobs.probe(probe.digest, ProbeKind.BLOB))
     return BlobAccess()
 
 
@@ -49,7 +49,7 @@ async def _time_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
 
     has_connected = resolver.upstreams.distance(probe.pull.upstream.registry) > 0
     with trio.move_on_after(HANDSHAKE_TIMEOUT if has_connected else PROBE_TIMEOUT) as scope:
-        return _access(await resolver.probe_blob(probe.digest, ProbeKind.SAMPLE, on_progress))
+        return _access(await resolver.blobs.probe(probe.digest, ProbeKind.SAMPLE, on_progress))
     return BlobAccess(rate=SAMPLE_BYTES / PATIENCE if contact >= Contact.RESPONDED else math.inf)
 
 

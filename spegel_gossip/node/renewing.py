@@ -45,7 +45,7 @@ def _can_use_registry(resolver: Resolver, name: Reference) -> bool:
     Probes that always fail, as behind a proxy that only containerd knows, say nothing about the registry.
     """
     known = resolver.upstreams.recall(name, Situation(policy=ResolvePolicy.FALLBACK, origin=Origin.PULLED))
-    if name.digest is None or resolver.lacks_registry(name.digest) or known.is_declared_down:
+    if name.digest is None or resolver.blobs.lacks_registry(name.digest) or known.is_declared_down:
         return False
     if known.are_probes_blocked or not known.furthest:
         return True

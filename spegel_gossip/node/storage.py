@@ -38,7 +38,7 @@ async def settle_downloads(store: ContainerdStore, resolver: Resolver, name: Ref
     """Discard any corrupt download that an earlier pull from the repository of `name` has left."""
 
     def is_needed(digest: Digest) -> bool:
-        earlier = resolver.requested_as(digest)
+        earlier = resolver.blobs.name_of(digest)
         return earlier is not None and (earlier.registry, earlier.repository) == (
             name.registry,
             name.repository,

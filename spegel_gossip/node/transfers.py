@@ -6,6 +6,7 @@ from functools import partial
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
+from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.content import BlobRemoved, ContentStore
 from spegel_gossip.ledger.pulls import Ledger
@@ -74,7 +75,7 @@ def make_transfers(
         peers=peers,
         copied=ledger.background,
         send=lookup.send_swarm_message,
-        upstream_of=partial(_upstream_of, resolver, config),
+        upstream_of=partial(_upstream_of, resolver.blobs, config),
         layers_after=ledger.layers_after,
         probe_registry=partial(probe_registry, resolver),
         save_history=saved_history.run,
@@ -95,10 +96,10 @@ def make_transfers(
     return PeerBlobFetcher(peers, swarm), swarm
 
 
-def _upstream_of(resolver: Resolver, config: NodeConfig, digest: Digest) -> Upstream:
-    if (name := resolver.requested_as(digest)) is None:
+def _upstream_of(blobs: RequestedBlobs, config: NodeConfig, digest: Digest) -> Upstream:
+    if (name := blobs.name_of(digest)) is None:
         return Upstream()
-    if resolver.lacks_registry(digest):
+    if blobs.lacks_registry(digest):
         return Upstream(name.registry, name.repository, Fallback.LAST_RESORT)
     fallback = Fallback.WHEN_LATE if config.bypass_slow_peers else Fallback.WHEN_STALLED
     return Upstream(name.registry, name.repository, fallback)

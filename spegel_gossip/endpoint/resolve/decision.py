@@ -2,27 +2,33 @@
 
 `decide` takes a `Situation`, which holds everything that the decision depends on. Some of that costs a
 request, so `decide` asks for it only where it matters. `upstreams` gathers it. This module does no I/O.
+
+A retry gets an image that the cluster has pulled if all of this holds:
+
+1. It is one: `ledger/attempts.py` has found a failed attempt, which `Situation.retry_age` lets count.
+2. Its own probe fails, at a step that probes have passed before (`_state_of_failure`).
+3. Under the policy `login`, its login has a grant. A node supplies the manifest (`decide`).
+4. `outages/proof.py` proves that the failure is part of an outage.
+
+A rate limit replaces 2 and 4 for a public image (`_is_rate_limited`). A first attempt needs only 2 to 4, but
+only a retry is covered where the failure may spare pods, as it may behind the login.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from typing import Final
 
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.outage import MEMORY, TEST_INTERVAL
 from spegel_gossip.endpoint.resolve.probe import NO_RESULT, Contact, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.ledger.attempts import Probed
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
-
-REGISTRY_DECIDES: Final = (
-    "the upstream registry resolves image names and checks credentials unless it is down"
-)
-ONLY_THE_REGISTRY: Final = "--resolve-policy allows only the registry to resolve this image"
-UNKNOWN_LOGIN: Final = "no node has pulled this image with this pull secret, as the policy `login` requires"
 
 _RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)[\w-]*/", re.IGNORECASE)
 
@@ -100,7 +106,15 @@ class Need(Enum):
 @dataclass(frozen=True, slots=True)
 class NameDecision:
     action: Action
-    why: str
+
+    reason: DeclineReason | None = None
+    """None if the cluster responds."""
+
+    detail: str = ""
+
+    @property
+    def why(self) -> str:
+        return self.reason.words(self.detail) if self.reason else self.detail or _WHY_SERVED[self.action]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,10 +124,13 @@ class Situation:
     origin: Origin
 
     failed_ago: float | None = None
-    """Seconds since the failed attempt that this pull retries, or None for a first attempt."""
+    """Seconds since the pod's last attempt, if that has failed."""
 
-    has_failed: bool = False
-    """Whether the pod's last attempt has failed, even if that says nothing about a guest's failure."""
+    failed_beside: Probed = Probed.UNKNOWN
+    """What the mirror's own request met just before that attempt."""
+
+    is_only_attempt: bool = False
+    """Whether the client does not come back after a failure, as with podman."""
 
     may_hang: bool = False
     """Whether containerd would wait forever for a silent registry, so that no retry would follow."""
@@ -143,6 +160,9 @@ class Situation:
     check: ProbeResult | None = None
     probe: ProbeResult | None = None
 
+    recovered_ago: float = math.inf
+    """Seconds since the registry was last seen to recover. Gathered with the probe."""
+
     is_login_tested: bool = False
     """Whether `probe` has been repeated with the pull's login, if the mirror may use that."""
 
@@ -159,8 +179,24 @@ class Situation:
     is_proved: bool | None = None
 
     @property
-    def is_retry(self) -> bool:
+    def has_failed(self) -> bool:
         return self.failed_ago is not None
+
+    @property
+    def retry_age(self) -> float | None:
+        """Seconds since the failure that makes this pull a retry, or None if it counts as a first attempt."""
+        if self.is_only_attempt:
+            return 0.0
+        # After an answered probe, a rate limit may have given the probe the pull's turn. If the next attempt
+        # were probed as a retry, each would fail in the same way.
+        if self.failed_ago is None or self.failed_beside is Probed.ANSWER:
+            return None
+        # A failure from before a recovery says nothing about the present.
+        return None if self.failed_ago > self.recovered_ago else self.failed_ago
+
+    @property
+    def is_retry(self) -> bool:
+        return self.retry_age is not None
 
     @property
     def result(self) -> ProbeResult:
@@ -180,7 +216,7 @@ class Situation:
 
     def describe(self) -> dict[str, str]:
         """Return the inputs in words. Those that are absent or false are left out."""
-        attempt = "first" if self.failed_ago is None else f"retry of one {self.failed_ago:.0f} s ago"
+        attempt = "first" if self.retry_age is None else f"retry of one {self.retry_age:.0f} s ago"
         inputs = {
             "policy": self.policy.value,
             "image": self.origin.name.lower(),
@@ -208,7 +244,7 @@ _TABLE: Final = {
 }
 # fmt: on
 
-_REASONS: Final = {
+_WHY_SERVED: Final = {
     _IMPORT: "the image was imported on a node, and the registry is not known to have it",
     _OUTAGE: "the registry is down",
     _LIMIT: "the registry is rate limiting a public repository",
@@ -218,22 +254,23 @@ _REASONS: Final = {
 
 def decide(situation: Situation) -> NameDecision | Need:
     if situation.policy is ResolvePolicy.REGISTRY:
-        return NameDecision(_DEFER, ONLY_THE_REGISTRY)
+        return NameDecision(_DEFER, DeclineReason.ONLY_THE_REGISTRY)
     if request := _next_request(situation):
         return request
     action = _action(situation)
     if not action.is_served:
-        return NameDecision(action, REGISTRY_DECIDES)
+        return NameDecision(action, DeclineReason.REGISTRY_DECIDES)
     refusal = _action(replace(situation, origin=Origin.ABSENT))
     if situation.policy is ResolvePolicy.LOGIN and not situation.has_grant:
-        return Need.GRANT if situation.has_grant is None else NameDecision(refusal, UNKNOWN_LOGIN)
+        unknown = NameDecision(refusal, DeclineReason.UNKNOWN_LOGIN)
+        return Need.GRANT if situation.has_grant is None else unknown
     if not situation.has_manifest:
-        missing = NameDecision(refusal, "no node could supply the manifest")
+        missing = NameDecision(refusal, DeclineReason.NO_MANIFEST)
         return Need.MANIFEST if situation.has_manifest is None else missing
     # A proof is the most expensive input, so it comes last, and only if the decision turns on it.
     if situation.is_proved is None and _action(replace(situation, is_proved=False)) is not action:
         return Need.PROOF
-    return NameDecision(action, _REASONS[action])
+    return NameDecision(action)
 
 
 def _next_request(situation: Situation) -> Need | None:
@@ -283,7 +320,7 @@ def registry_state(situation: Situation) -> RegistryState:
 
 def _is_rate_limited(situation: Situation) -> bool:
     """The limit may apply only to anonymous requests, so containerd must just have met it too."""
-    has_failed = situation.failed_ago is not None and situation.failed_ago < MEMORY
+    has_failed = situation.retry_age is not None and situation.retry_age < MEMORY
     is_usable = situation.is_public and not situation.result.has_unknown_hosts
     return is_usable and has_failed and not situation.is_under_way
 

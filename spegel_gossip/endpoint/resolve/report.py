@@ -66,7 +66,7 @@ class RegistryReporter:
 
     def outage_of(self, name: Reference) -> str | None:
         """Return the registry's error, if the cluster would serve a retry of `name` because of it."""
-        retry = Situation(policy=ResolvePolicy.FALLBACK, origin=Origin.PULLED, failed_ago=0.0)
+        retry = Situation(policy=ResolvePolicy.FALLBACK, origin=Origin.PULLED, is_only_attempt=True)
         situation = self._upstreams.assume(name, self._upstreams.recall(name, retry))
         return situation.detail if registry_state(situation) is RegistryState.DOWN else None
 

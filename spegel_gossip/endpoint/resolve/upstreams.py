@@ -203,8 +203,7 @@ class Upstreams:
         name, access, now = run.name, self._probes.access, trio.current_time()
         result = await self._wait(run, situation, deadline)
         evidence, is_listed = self._probes.registry(name.registry).evidence, False
-        if situation.failed_ago and now - situation.failed_ago < evidence.recovered_at(name.repository):
-            situation = replace(situation, failed_ago=None)
+        recovered_ago = min(situation.recovered_ago, now - evidence.recovered_at(name.repository))
         if situation.origin.is_local and result.outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
             self._probes.start_soon(partial(access.record_listing, name, result, self._probes.unix_ms()))
         elif situation.origin.is_local:
@@ -212,6 +211,7 @@ class Upstreams:
         return replace(
             situation,
             probe=result,
+            recovered_ago=recovered_ago,
             furthest=await self._furthest(name, result),
             are_probes_blocked=evidence.are_probes_blocked,
             is_public=result.outcome is ProbeOutcome.THROTTLED and await access.is_public(name),

@@ -87,8 +87,8 @@ class Node:
             await self._mirror.fetch_manifest(name)
             if meanwhile and resolver == "cluster":
                 await meanwhile(name)
-                self.resolver.admit_blob(pinned(name, LAYER), LAYER, is_head=False)
-                is_left = not self.resolver.lacks_registry(LAYER)
+                self.resolver.blobs.admit(pinned(name, LAYER), LAYER, is_head=False)
+                is_left = not self.resolver.blobs.lacks_registry(LAYER)
             await trio.sleep(0.05)
             await self._mirror.finish_pull(name)
         self.attempts.append(Attempt(repository, has_secret, retry, resolver, began_at, decided_at, is_left))

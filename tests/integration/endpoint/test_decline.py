@@ -8,6 +8,7 @@ import trio
 from fakes.memory_store import MemoryStore
 from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.decline import STORE_LAG, Decliner
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import DeferredToRegistryError, Kind, error_response
 from spegel_gossip.net.http.head import parse_head_untrusted
 from spegel_gossip.oci.digest import Digest
@@ -33,7 +34,7 @@ class Pull:
         return parsed, SimpleNamespace(request=request, connection=self)
 
     async def download(self, layer):
-        miss = error_response(DeferredToRegistryError("no node has it"), Kind.BLOB)
+        miss = error_response(DeferredToRegistryError(DeclineReason.NO_HOLDER), Kind.BLOB)
         request = self._request("GET", f"blobs/{Digest.of(layer)}")
         return (await self._decliner.decline(miss, *request, ContainerdRelease(2, 4))).status
 

@@ -7,9 +7,9 @@ import pytest
 from fakes.memory_peers import MemoryRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.config.values import parse_default_registry
-from spegel_gossip.endpoint.manifests import Tags
 from spegel_gossip.endpoint.resolve.candidates import Candidate
 from spegel_gossip.endpoint.responses import TagPolicyError
+from spegel_gossip.endpoint.tags import Tags
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types

@@ -7,7 +7,7 @@ from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
 from kubectl_spegel_gossip.kubelet import missing_pull_secrets, pulls_of
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
-from spegel_gossip.endpoint.resolve.decision import UNKNOWN_LOGIN
+from spegel_gossip.endpoint.reasons import DeclineReason
 
 IMAGE = "registry.test/app:v1"
 MB = 1_000_000
@@ -335,7 +335,7 @@ def test_a_refusal_by_the_policy_comes_before_the_outage():
     refusal = {
         "source": "upstream",
         "unknown_login": True,
-        "why": UNKNOWN_LOGIN,
+        "why": DeclineReason.UNKNOWN_LOGIN.words(),
         "remedy": "use another secret",
     }
     explained = {"unfinished": 5, "resolution": refusal, "parts": []}

@@ -683,7 +683,7 @@ async def test_only_the_blobs_of_a_running_pull_that_the_cluster_resolved_lack_a
         layer = Digest.parse(image.blobs[1].digest)
         await mirror.request("GET", f"blobs/{layer}")
         found = mirror.resolver
-        return found.lacks_registry(layer), await found.serves_blob(layer)
+        return found.blobs.lacks_registry(layer), await found.blobs.is_served_upstream(layer)
 
     assert await mirror.resolve() == index.root.digest
     await mirror.resolve("v2")

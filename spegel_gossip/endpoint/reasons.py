@@ -1,0 +1,92 @@
+"""Every reason for which the mirror leaves a request to the registry, in the order in which they are checked.
+
+Responses, the log and `explain` take their words from here. `decline.py` words the response for containerd.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class DeclineReason(Enum):
+    # -- any request: `server.py`, `pause.py` and `rules.py`
+    TEST_PULL = "this is a test pull"
+    """The mirror has started the pull itself, to see how containerd fares at the registry."""
+
+    LAZY_LOADING = (
+        "lazy-loading snapshotters must read layers from the registry, so that running containers do not "
+        "depend on the mirror"
+    )
+    """The request is the probe with which such a snapshotter chooses its host."""
+
+    PAUSED = "the mirror is paused"
+    """It still finishes the pulls whose name it has resolved."""
+
+    FILTERED = "a filter excludes the image"
+    """This also covers a stored blob that only excluded images have."""
+
+    OUT_OF_SCOPE = "--repository-scope allows only the digests of this repository's images"
+    """No image of the requested repository on this node references the digest."""
+
+    # -- a name that must be resolved: `resolve/choice.py` and `resolve/decision.py`
+    ONLY_THE_REGISTRY = "--resolve-policy allows only the registry to resolve this image"
+    """The policy is `registry`, so not even an outage counts."""
+
+    TAG_NEVER = "the policy for this tag is `never`"
+    """This and the next two apply where the cluster resolves tags by choice, and not because of an outage."""
+
+    TAG_TOO_OLD = "the digest that the cluster has for the tag is too old"
+    """The registry has not confirmed it within the age that the tag policy allows."""
+
+    TAG_INCOMPLETE = "no node has a complete image with this tag"
+    """Serving the manifest would start a pull that peers cannot finish."""
+
+    REGISTRY_DECIDES = "the upstream registry resolves image names and checks credentials unless it is down"
+    """The usual case, and also that of an outage that is not proved or of an image that no node has.
+
+    containerd can resolve a name with a request for a blob too, which is declined alike.
+    """
+
+    UNKNOWN_LOGIN = "no node has pulled this image with this pull secret, as the policy `login` requires"
+    """The cluster would have served a pod whose login has a grant."""
+
+    NO_MANIFEST = "no node could supply the manifest"
+    """The cluster would have resolved the name, but its holders are gone or do not respond."""
+
+    # -- a download by digest: `manifests.py`, `blobs.py`, `resolve/scope.py` and `renewals.py`
+    NO_HOLDER = "no peer sends it"
+    """No node has it and this one should fetch it for all, or the registry is likely to be faster."""
+
+    PEERS_FAILED = "the peers that might have it have failed"
+    """Its owners or all of its holders do not respond."""
+
+    NOT_A_MANIFEST = "the digest is not that of a manifest"
+    """Only the registry can say what error that deserves."""
+
+    FOREIGN_MANIFEST = "no node holds the manifest for this repository"
+    """Otherwise a login for one repository would open the manifests of all others."""
+
+    RENEWAL = "the registry must see a download, or it may delete the image"
+    """The mirror has the manifest, but the registry has not sent it for twelve hours."""
+
+    # -- podman and its relatives, which cannot fall back once they have a manifest: `sticky.py`
+    NOT_PUBLIC = "the image is not known to be public"
+    """The registry would never check this client's login."""
+
+    MAY_BE_SIGNED = "the image may have a signature, which only the registry has"
+    """The client looks for signatures only on the host that served the manifest."""
+
+    TOO_MANY_MANIFESTS = "the image has too many manifests, or nests them too deeply"
+    """The mirror cannot check that the cluster has all of it."""
+
+    FAILED_RECENTLY = "a recent pull of this image from the cluster failed"
+    """The retry must not fail in the same way."""
+
+    HOLDERS_SILENT = "the nodes that hold the image did not respond"
+    """The directory may still list a node that has just died."""
+
+    MISSING_PLATFORM = "the cluster lacks the image for this platform"
+    """The mirror has served the index, so this attempt fails, and its retry uses the registry."""
+
+    def words(self, detail: str = "") -> str:
+        return f"{self.value} ({detail})" if detail else self.value

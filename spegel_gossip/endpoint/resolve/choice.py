@@ -1,0 +1,88 @@
+"""Looks up the images that a name could mean, and chooses the one that the cluster may serve."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import trio
+
+from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.resolve.candidates import Candidate
+from spegel_gossip.endpoint.resolve.catalog import Catalog
+from spegel_gossip.endpoint.resolve.decision import NameDecision, effective_policy
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
+from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    known: Sequence[Candidate]
+    """The images that the name could mean, best first."""
+
+    candidate: Candidate | None = None
+
+    refusal: DeclineReason | None = None
+    """Why a tag policy leaves no candidate."""
+
+    detail: str = ""
+    """What the tag policy says of the image's age."""
+
+    def explain(self, decision: NameDecision) -> NameDecision:
+        """Put the tag policy's words into a decision that rests on it."""
+        is_relevant = self.refusal is not None or decision.action.is_served
+        return replace(decision, reason=self.refusal, detail=self.detail) if is_relevant else decision
+
+
+@dataclass(frozen=True, slots=True)
+class Chooser:
+    catalog: Catalog
+    upstreams: Upstreams
+    config: RegistryConfig
+
+    async def choose(self, name: Reference) -> Choice:
+        match effective_policy(name, self.config):
+            case ResolvePolicy.REGISTRY:
+                return Choice([])
+            case ResolvePolicy.CLUSTER:
+                return await self._by_tag_policy(name, await self.catalog.find(name))
+            case ResolvePolicy.FALLBACK | ResolvePolicy.LOGIN:
+                return await self._for_an_outage(name)
+
+    def count_refusal(self, name: Reference, choice: Choice) -> None:
+        if choice.refusal is not None and (tag := name.tag_name) is not None:
+            policy = self.config.tag_policies.policy_of(tag)
+            if policy.is_never or (choice.known and policy.max_age is not None):
+                metrics.TAGS_REFUSED.labels(policy.kind).inc()
+
+    async def _for_an_outage(self, name: Reference) -> Choice:
+        known: list[Candidate] = []
+
+        async def find() -> None:
+            known.extend(await self.catalog.find(name))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.upstreams.refresh, name.registry)
+            nursery.start_soon(find)
+            is_in_scope = name.digest is None or await self.catalog.scope.allows(name, name.digest)
+        return Choice(known, next(iter(known), None) if is_in_scope else None)
+
+    async def _by_tag_policy(self, name: Reference, known: Sequence[Candidate]) -> Choice:
+        """Choose the best image that a node holds, unless the tag policy refuses a better one."""
+        if (tag := name.tag_name) is None:
+            return Choice(known, known[0])
+        policy, now = self.config.tag_policies.policy_of(tag), self.catalog.cluster_ms() / 1000
+        if policy.is_never:
+            return Choice(known, refusal=DeclineReason.TAG_NEVER)
+        for candidate in known:
+            # An estimated time does not make an image fresh.
+            confirmed_at = 0.0 if candidate.is_presumed else candidate.confirmed_at
+            detail = policy.reason(confirmed_at, now)
+            if not candidate.is_accepted(policy, now) or not policy.accepts(confirmed_at, now):
+                return Choice(known, refusal=DeclineReason.TAG_TOO_OLD, detail=detail)
+            if await self.catalog.is_held(tag, candidate.digest):
+                return Choice(known, candidate, detail=detail)
+        return Choice(known, refusal=DeclineReason.TAG_INCOMPLETE)
