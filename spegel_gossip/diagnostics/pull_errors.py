@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
-from spegel_gossip.endpoint.resolve.probe import ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.results import ProbeKind, ProbeOutcome, ProbeResult
 
 _STAGE: Final = re.compile(r'failed to pull and unpack image "[^"]*": (failed to resolve )?')
 """Only the start of an error counts, because a verifier's reason can quote a failed pull of its own."""

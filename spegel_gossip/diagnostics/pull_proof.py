@@ -24,7 +24,6 @@ from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.mirror_use import check_port
 from spegel_gossip.diagnostics.pull_errors import is_unresolved
 from spegel_gossip.endpoint.decline import decline_test
-from spegel_gossip.endpoint.resolve.probe import Probe, ProbeOutcome
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
@@ -33,6 +32,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.probes.results import Probe, ProbeOutcome
 from spegel_gossip.pullpath.hosts.checks import BYPASSED, has_other_hosts
 from spegel_gossip.pullpath.hosts.document import mirror_url
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER

@@ -42,7 +42,6 @@ import trio
 
 from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.resolve.probe import query_for
 from spegel_gossip.endpoint.responses import (
     DeferredToRegistryError,
     Kind,
@@ -58,6 +57,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.probes.results import query_for
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.util.bounded import BoundedTable
 

@@ -18,7 +18,6 @@ from urllib.parse import parse_qsl, urlencode
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, LoginIdentity, login_key
 from spegel_gossip.endpoint.responses import Kind, RegistryResponse, ResponseOutcome
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.net.http.connection import Exchange
@@ -26,6 +25,7 @@ from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity, login_key
 from spegel_gossip.util.bounded import BoundedTable
 
 TOKEN_PATH: Final = "/login"  # noqa: S105 - a path

@@ -12,7 +12,6 @@ from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.renewals import Renewals
-from spegel_gossip.endpoint.resolve.login import LoginIdentity
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
     LOCAL,
@@ -35,6 +34,7 @@ from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.probes.login import LoginIdentity
 
 _BY_DIGEST = {
     **dict.fromkeys(ResponseOutcome, "digest"),

@@ -26,7 +26,6 @@ from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.pause import PauseGate
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.renewals import Renewals
-from spegel_gossip.endpoint.resolve.login import LoginIdentity
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
     BlobBody,
@@ -62,6 +61,7 @@ from spegel_gossip.oci.request import (
     ManifestRequest,
     parse_request_untrusted,
 )
+from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.util.health import HealthCheck
 
 log = structlog.get_logger(__name__)

@@ -22,7 +22,6 @@ from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.decision import effective_policy
-from spegel_gossip.endpoint.resolve.probe import ProbeOutcome
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
     DeferredToRegistryError,
@@ -38,6 +37,7 @@ from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
+from spegel_gossip.probes.results import ProbeOutcome
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 

@@ -7,9 +7,9 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind, ProbeResult
 from spegel_gossip.endpoint.resolve.resolver import Resolver
-from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES
+from spegel_gossip.probes.results import Contact, ProbeKind, ProbeResult
+from spegel_gossip.probes.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.estimate import PATIENCE
 from spegel_gossip.swarm.pulls import BlobProbe
 from spegel_gossip.transfer.swarm import BlobAccess

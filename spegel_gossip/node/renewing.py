@@ -9,11 +9,11 @@ from urllib.parse import urlsplit
 
 from spegel_gossip.endpoint.renewals import Renewals, RenewalTimes
 from spegel_gossip.endpoint.resolve.decision import Origin, Situation
-from spegel_gossip.endpoint.resolve.probe import EndpointsOf, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, normalize_registry
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.probes.results import EndpointsOf, ProbeOutcome, ProbeResult
 
 _DOCKER_DOMAINS: Final = (".docker.io", ".docker.com")
 """Docker Hub has several names in these, such as `registry-1.docker.io` and `registry.hub.docker.com`."""

@@ -10,7 +10,6 @@ import structlog
 import trio
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
@@ -22,6 +21,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.results import ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins

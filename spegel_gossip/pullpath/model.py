@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from spegel_gossip.endpoint.resolve.dial import RuntimeView
-from spegel_gossip.endpoint.resolve.probe import OnProgress, ProbeKind, ProbeOutcome, ProbeResult
-from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.dial import RuntimeView
+from spegel_gossip.probes.results import OnProgress, ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.containerd_config.checks import Configuration
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of, split_path
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.containerd_config import config_toml
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.resources import run_in_thread

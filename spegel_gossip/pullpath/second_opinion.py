@@ -26,9 +26,14 @@ from typing import Final, NamedTuple
 
 import trio
 
-from spegel_gossip.endpoint.resolve.host_probe import host_of
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, LoginIdentity
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.interfaces.pulling import PullLogin
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
+from spegel_gossip.probes.one_host import host_of
+from spegel_gossip.probes.results import (
     PROBE_PATIENCE,
     TEST_TIMEOUT,
     Contact,
@@ -38,11 +43,6 @@ from spegel_gossip.endpoint.resolve.probe import (
     ProbeResult,
     ResolveStep,
 )
-from spegel_gossip.endpoint.resolve.prober import RegistryProber
-from spegel_gossip.interfaces.pulling import PullLogin
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.refusals import Refusals
 from spegel_gossip.pullpath.testpull import FailedHost, PullTester, Result, Route

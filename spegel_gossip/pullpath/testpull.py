@@ -25,8 +25,6 @@ import trio
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
 from spegel_gossip.endpoint.decline import MESSAGE_SCHEME, decline_test, loses_headers, url_at
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, LoginIdentity
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeResult, ResolveStep
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
@@ -34,6 +32,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
+from spegel_gossip.probes.results import Contact, ProbeResult, ResolveStep
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)

@@ -168,10 +168,10 @@ PROBE = """
 import pathlib, sys, trio
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.endpoint.resolve import dial, prober
+from spegel_gossip.probes import all_hosts, dial
 
 view = dial.RuntimeView([RegistryEndpoint(sys.argv[1])], {}, pathlib.Path(sys.argv[2]))
-print(trio.run(prober.RegistryProber(lambda _: view).probe, Reference.parse("registry.lab/app:v1")).detail)
+print(trio.run(all_hosts.RegistryProber(lambda _: view).probe, Reference.parse("registry.lab/app:v1")).detail)
 """
 
 

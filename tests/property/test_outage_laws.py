@@ -10,9 +10,12 @@ from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from fakes.lone_resolver import LoneResolver
-from spegel_gossip.endpoint.resolve.dial import CONNECT_TIMEOUT
-from spegel_gossip.endpoint.resolve.outage import IDLE_TIMEOUT, MEMORY, RUN_LENGTH, TEST_INTERVAL
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.endpoint.resolve.outages.evidence import IDLE_TIMEOUT, MEMORY, RUN_LENGTH, TEST_INTERVAL
+from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.dial import CONNECT_TIMEOUT
+from spegel_gossip.probes.results import (
     PROBE_PATIENCE,
     TEST_TIMEOUT,
     Contact,
@@ -22,9 +25,6 @@ from spegel_gossip.endpoint.resolve.probe import (
     ProbeResult,
     ResolveStep,
 )
-from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.reference import Reference
 
 SERVER = RegistryEndpoint("https://registry.test/v2")
 KUBELET_BACKOFF = (10, 20)

@@ -6,7 +6,7 @@ from simulation import late_pulls
 from simulation.oracle import judge
 from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, Scenario, layers
 from simulation.verdict import EXCEPTED
-from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES
+from spegel_gossip.probes.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.schedule import SLACK
 
 SITUATIONS = {name: value for name, value in vars(late_pulls).items() if isinstance(value, Scenario)}

@@ -22,7 +22,12 @@ CORE = [
     "util/health.py",
     "util/findings.py",
 ]
-CORE += ["endpoint/resolve/outage.py", "endpoint/resolve/probe.py", "endpoint/resolve/decision.py"]
+CORE += [
+    "endpoint/reasons.py",
+    "endpoint/resolve/outages/evidence.py",
+    "probes/results.py",
+    "endpoint/resolve/decision.py",
+]
 PORTS = ["interfaces"]
 PURE_PACKAGES = {"spegel_gossip", "msgpack", "msgspec"}
 IMPURE = {

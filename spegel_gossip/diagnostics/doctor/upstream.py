@@ -16,11 +16,11 @@ import trio
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer, is_trusted_by_containerd
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind, ProbeOutcome, ProbeResult
-from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.endpoint.resolve.report import BLOCKED_REMEDY
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
 from spegel_gossip.pullpath.hosts.values import ConfigPath

@@ -3,19 +3,21 @@
 While the upstream registry is up, it resolves names and checks credentials, and peers only supply the
 content. While the registry is down, the cluster resolves the names of the images that it holds.
 
-- `decision`: decides whether the registry or the cluster resolves a name, without I/O.
-- `upstreams`: gathers the inputs that the decision asks for.
-- `resolver`: finds the image for a request, and applies the decision.
-- `outage`: keeps the evidence about a registry, without I/O.
-- `proof`: turns a run of failures into the proof of an outage, with more probes and with test pulls.
-- `login`, `grants`: define logins, and remember those with which the registry has served each image.
-- `probe`, `probe_runner`, `prober`, `host_probe`, `dial`, `node_dns`: define, share and send probes.
-- `survey`: learns what an outage requires while the registry is up.
-- `report`: tells `doctor` about registries.
-- `access`: remembers what the responses prove about a repository.
-- `reachability`: remembers how far the cluster's probes of a registry have got.
-- `catalog`: finds the image, and determines whether it was pulled or imported.
-- `candidates`: chooses among the images that a name could mean.
-- `local_images`: publishes this node's images to the catalog.
-- `scope`: serves a manifest only under the repositories that it was pulled from.
+In the order in which a name passes through:
+
+resolver      takes a request through the next three, and records the result
+choice        finds the image that the cluster could serve
+decision      decides whether the registry or the cluster resolves the name, without I/O
+upstreams     gathers the inputs that the decision asks for
+outages/      keeps the evidence about registries, and proves an outage
+
+What they rely on:
+
+catalog       looks up images by name, and knows whether each was pulled or imported
+candidates    ranks the images that a name could mean
+local_images  publishes this node's images to the catalog
+grants        remembers the logins with which the registry has served each image
+scope         serves a manifest only under the repositories that it was pulled from
+requested     remembers the name under which each blob was requested
+report        tells `doctor` about registries
 """

@@ -23,12 +23,12 @@ from enum import Enum, StrEnum, auto
 from typing import Final
 
 from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.resolve.outage import MEMORY, TEST_INTERVAL
-from spegel_gossip.endpoint.resolve.probe import NO_RESULT, Contact, ProbeOutcome, ProbeResult
+from spegel_gossip.endpoint.resolve.outages.evidence import MEMORY, TEST_INTERVAL
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.ledger.attempts import Probed
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeOutcome, ProbeResult
 
 _RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)[\w-]*/", re.IGNORECASE)
 
@@ -191,8 +191,8 @@ class Situation:
         # were probed as a retry, each would fail in the same way.
         if self.failed_ago is None or self.failed_beside is Probed.ANSWER:
             return None
-        # A failure from before a recovery says nothing about the present.
-        return None if self.failed_ago > self.recovered_ago else self.failed_ago
+        # A failure from before a recovery says nothing about the present. The ledger counts milliseconds.
+        return None if self.failed_ago - 0.001 > self.recovered_ago else self.failed_ago
 
     @property
     def is_retry(self) -> bool:

@@ -21,13 +21,13 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.ledger.attempts import MAX_COMMIT_MS
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.resources import run_in_thread
 

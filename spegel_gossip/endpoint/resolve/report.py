@@ -9,14 +9,19 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.decision import Origin, RegistryState, Situation, registry_state
-from spegel_gossip.endpoint.resolve.outage import HOST
-from spegel_gossip.endpoint.resolve.probe import Contact, Opinion, ProbeKind
-from spegel_gossip.endpoint.resolve.probe_runner import MAX_REGISTRIES, KnownRegistry, ProbeRun, ProbeRunner
+from spegel_gossip.endpoint.resolve.outages.evidence import HOST
+from spegel_gossip.endpoint.resolve.outages.shared_probes import (
+    MAX_REGISTRIES,
+    KnownRegistry,
+    ProbeRun,
+    ProbeRunner,
+)
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.ledger.attempts import Attempts
 from spegel_gossip.oci.outage_scope import how_to_declare, start_command
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.probes.results import Contact, Opinion, ProbeKind
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, format_names
 

@@ -14,7 +14,6 @@ import trio
 
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.decision import effective_policy
-from spegel_gossip.endpoint.resolve.probe import OnProgress, Probe, ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.endpoint.responses import DeferredToRegistryError
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.ledger.attempts import Attempts, Cover, PullAttempt
@@ -22,6 +21,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.probes.results import OnProgress, Probe, ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.util.bounded import BoundedTable
 
 BLOB_PROBE_TIMEOUT: Final = 5.0

@@ -35,15 +35,7 @@ from spegel_gossip.endpoint.resolve.decision import (
 )
 from spegel_gossip.endpoint.resolve.grants import Grants
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, LoginIdentity
-from spegel_gossip.endpoint.resolve.probe import (
-    EndpointsOf,
-    LoginTester,
-    Probe,
-    ProbeResult,
-    SecondOpinion,
-)
-from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
+from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.report import RegistryReporter
 from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
@@ -67,6 +59,14 @@ from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
+from spegel_gossip.probes.results import (
+    EndpointsOf,
+    LoginTester,
+    Probe,
+    ProbeResult,
+    SecondOpinion,
+)
 
 log = structlog.get_logger(__name__)
 

@@ -10,8 +10,12 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.decision import NameDecision, Need, Origin, Situation, decide
-from spegel_gossip.endpoint.resolve.login import LoginIdentity
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.endpoint.resolve.outages.proof import OutageProver
+from spegel_gossip.endpoint.resolve.outages.shared_probes import SKIPPED, ProbeRun, ProbeRunner
+from spegel_gossip.endpoint.resolve.outages.survey import Surveyor
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.login import LoginIdentity
+from spegel_gossip.probes.results import (
     CHECK_PATIENCE,
     NO_RESULT,
     PROBE_WAIT,
@@ -23,10 +27,6 @@ from spegel_gossip.endpoint.resolve.probe import (
     ResolveStep,
     SecondOpinion,
 )
-from spegel_gossip.endpoint.resolve.probe_runner import SKIPPED, ProbeRun, ProbeRunner
-from spegel_gossip.endpoint.resolve.proof import OutageProver
-from spegel_gossip.endpoint.resolve.survey import Surveyor
-from spegel_gossip.oci.reference import Reference
 
 CHECK_INTERVAL: Final = 10.0
 """Seconds for which a check that did not fail serves all pulls from its registry."""

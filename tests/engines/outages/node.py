@@ -7,16 +7,16 @@ import trio
 
 from engines.outages.registry import HOST
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
-from spegel_gossip.endpoint.resolve.dial import RuntimeView
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, LoginIdentity
-from spegel_gossip.endpoint.resolve.probe import Contact
-from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
+from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.dial import RuntimeView
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
+from spegel_gossip.probes.results import Contact
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
 from spegel_gossip.pullpath.testpull import Result
 

@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 import httpcore
 import trio
 
-from spegel_gossip.endpoint.resolve import dial, prober
+from spegel_gossip.probes import all_hosts, dial
 
 HOST = "registry.test"
 ROUND_TRIP = 0.002
@@ -103,7 +103,7 @@ class Registry:
                 (dial, "round_trip_of", lambda _: ROUND_TRIP),
                 (httpcore, "AsyncConnectionPool", lambda network_backend, **_: _Pool(self, network_backend)),
                 (trio.to_thread, "run_sync", run_sync),
-                (prober, "LAG_SAMPLE_INTERVAL", 1e6),  # A virtual clock never lags.
+                (all_hosts, "LAG_SAMPLE_INTERVAL", 1e6),  # A virtual clock never lags.
             ):
                 stack.enter_context(mock.patch.object(target, name, value))
             yield

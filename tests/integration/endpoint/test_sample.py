@@ -5,12 +5,12 @@ import httpcore
 import pytest
 import trio
 
-from spegel_gossip.endpoint.resolve import dial
-from spegel_gossip.endpoint.resolve.host_probe import probe_host
-from spegel_gossip.endpoint.resolve.probe import ProbeKind
-from spegel_gossip.endpoint.resolve.sample import INITIAL_WINDOW, SAMPLE_BYTES, SAMPLE_TIMEOUT, time_sample
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes import dial
+from spegel_gossip.probes.one_host import probe_host
+from spegel_gossip.probes.results import ProbeKind
+from spegel_gossip.probes.sample import INITIAL_WINDOW, SAMPLE_BYTES, SAMPLE_TIMEOUT, time_sample
 
 
 async def body(*, rate=math.inf, round_trip=0.0, size=math.inf):

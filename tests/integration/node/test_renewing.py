@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from spegel_gossip.endpoint.resolve.probe import NO_RESULT
 from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.node.renewing import make_renewals
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.results import NO_RESULT
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.swim.address import Address
 

@@ -3,10 +3,10 @@ import trio
 from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
-from spegel_gossip.endpoint.resolve.probe import ProbeOutcome
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.resolution import contain
 from spegel_gossip.node.tasks import FAILURE_TTL, Supervisor, TaskFailures
+from spegel_gossip.probes.results import ProbeOutcome
 from spegel_gossip.util.findings import Check, Diagnosis
 
 

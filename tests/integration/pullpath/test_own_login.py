@@ -4,7 +4,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
+from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
 from spegel_gossip.pullpath.refusals import Refusals

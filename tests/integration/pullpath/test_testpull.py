@@ -7,13 +7,13 @@ from http import HTTPStatus
 import pytest
 import trio
 
-from spegel_gossip.endpoint.resolve.login import LoginIdentity
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.request import parse_request_untrusted
+from spegel_gossip.probes.login import LoginIdentity
+from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.testpull import FailedHost, PullTester, Result, Route
 from spegel_gossip.stores.containerd.puller import _translate_error
 

@@ -3,9 +3,9 @@ from types import SimpleNamespace
 import pytest
 
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
-from spegel_gossip.endpoint.resolve.probe import ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.results import ProbeOutcome, ProbeResult
 
 PULL = 'failed to pull and unpack image "registry.lab/app:v1": '
 

@@ -18,11 +18,10 @@ from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.endpoint.decline import Decliner
-from spegel_gossip.endpoint.resolve import grants, probe_runner, upstreams
-from spegel_gossip.endpoint.resolve.access import Access
-from spegel_gossip.endpoint.resolve.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
-from spegel_gossip.endpoint.resolve.outage import MEMORY
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind, ProbeOutcome, ProbeResult, ResolveStep
+from spegel_gossip.endpoint.resolve import grants, upstreams
+from spegel_gossip.endpoint.resolve.outages import shared_probes
+from spegel_gossip.endpoint.resolve.outages.access import Access
+from spegel_gossip.endpoint.resolve.outages.evidence import MEMORY
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
@@ -40,6 +39,8 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
+from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ProbeResult, ResolveStep
 from spegel_gossip.swim.address import Address
 
 NAME = Reference.parse("registry.test:5000/team/app:v1")
@@ -652,7 +653,7 @@ async def test_an_import_is_not_served_for_lack_of_room_for_a_probe(start, monke
     mirror = await start()
     mirror.outcome = ProbeOutcome.FOUND
     await mirror.add(OLD)
-    monkeypatch.setattr(probe_runner, "MAX_PROBES", 0)
+    monkeypatch.setattr(shared_probes, "MAX_PROBES", 0)
 
     assert await mirror.resolve() == 404
 
@@ -743,7 +744,7 @@ async def test_a_request_is_declined_with_the_response_that_hides_least(
 
 
 async def test_a_registry_that_has_just_been_slow_to_fail_is_not_waited_for_twice(start, monkeypatch):
-    monkeypatch.setattr(probe_runner, "SLOW_FAILURE", -1)
+    monkeypatch.setattr(shared_probes, "SLOW_FAILURE", -1)
     mirror = await start()
     assert await declined(mirror, "HEAD", "manifests/v1") == SERVER
 

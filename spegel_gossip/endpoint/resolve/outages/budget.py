@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from spegel_gossip.endpoint.resolve.outage import FailureRun
+from spegel_gossip.endpoint.resolve.outages.evidence import FailureRun
 
 BURST: Final = 90
 """Tokens in a full bucket, which lets four proofs run at once."""

@@ -8,17 +8,17 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.dial import RuntimeView
-from spegel_gossip.endpoint.resolve.host_probe import NOT_TLS, host_of, pending_at, probe_host
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.dial import RuntimeView
+from spegel_gossip.probes.one_host import NOT_TLS, host_of, pending_at, probe_host
+from spegel_gossip.probes.results import (
     Contact,
     OnProgress,
     ProbeKind,
     ProbeOutcome,
     ProbeResult,
 )
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.resources import run_in_thread
 
 NEXT_ENDPOINT_AFTER: Final = 0.5

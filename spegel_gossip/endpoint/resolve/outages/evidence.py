@@ -14,8 +14,8 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from spegel_gossip.endpoint.resolve.probe import TEST_TIMEOUT, Contact, Opinion, ProbeResult, ResolveStep
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.probes.results import TEST_TIMEOUT, Contact, Opinion, ProbeResult, ResolveStep
 from spegel_gossip.util.bounded import BoundedTable
 
 RUN_LENGTH: Final = 12

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeResult
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
+from spegel_gossip.probes.results import Contact, ProbeResult
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,15 @@ import structlog
 import trio
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.resolve.access import Access
-from spegel_gossip.endpoint.resolve.budget import ProofBudget
-from spegel_gossip.endpoint.resolve.host_probe import pending_at
-from spegel_gossip.endpoint.resolve.outage import HOST, MAX_PLACES, Evidence, Place
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.endpoint.resolve.outages.access import Access
+from spegel_gossip.endpoint.resolve.outages.budget import ProofBudget
+from spegel_gossip.endpoint.resolve.outages.evidence import HOST, MAX_PLACES, Evidence, Place
+from spegel_gossip.endpoint.resolve.outages.reachability import Reachability
+from spegel_gossip.interfaces.routing import Facts
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.all_hosts import combine_hosts
+from spegel_gossip.probes.one_host import pending_at
+from spegel_gossip.probes.results import (
     CHECK_PATIENCE,
     NO_RESULT,
     SLOW_FAILURE,
@@ -31,10 +35,6 @@ from spegel_gossip.endpoint.resolve.probe import (
     ProbeResult,
     ResolveStep,
 )
-from spegel_gossip.endpoint.resolve.prober import combine_hosts
-from spegel_gossip.endpoint.resolve.reachability import Reachability
-from spegel_gossip.interfaces.routing import Facts
-from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)

@@ -176,7 +176,7 @@ def _look_up_on_node(host: str, root: Path) -> list[str]:
     if not (root / "etc/resolv.conf").exists():
         return []
     # Imported on demand, because dnspython takes several megabytes.
-    from spegel_gossip.endpoint.resolve.node_dns import addresses_of
+    from spegel_gossip.probes.node_dns import addresses_of
 
     return addresses_of(host, root / "etc/resolv.conf")
 

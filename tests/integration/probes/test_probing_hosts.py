@@ -11,11 +11,11 @@ import trio.testing
 from integration.net.wire.certificates import Authority
 from lab.ports import free_port
 from lab.process import WAIT_TIMEOUT
-from spegel_gossip.endpoint.resolve.dial import OWN_ROOT, RuntimeView
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind, ProbeOutcome, ResolveStep
-from spegel_gossip.endpoint.resolve.prober import RegistryProber
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.dial import OWN_ROOT, RuntimeView
+from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ResolveStep
 
 NAME = Reference.parse("registry.test/team/app:v1")
 

@@ -26,8 +26,16 @@ from urllib.request import parse_http_list
 import httpcore
 import trio
 
-from spegel_gossip.endpoint.resolve.dial import Dialer, RuntimeView, SlowLookupError
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.net.handshakes import HandshakeGuard
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.errors import InvalidManifestError
+from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
+from spegel_gossip.oci.media_type import MANIFESTS
+from spegel_gossip.oci.platforms import choose, platform_of_machine
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.dial import Dialer, RuntimeView, SlowLookupError
+from spegel_gossip.probes.results import (
     CHECK_PATIENCE,
     PROBE_PATIENCE,
     PROBE_WAIT,
@@ -40,15 +48,7 @@ from spegel_gossip.endpoint.resolve.probe import (
     ResolveStep,
     query_for,
 )
-from spegel_gossip.endpoint.resolve.sample import SAMPLE_BYTES, time_sample
-from spegel_gossip.net.handshakes import HandshakeGuard
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.oci.errors import InvalidManifestError
-from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
-from spegel_gossip.oci.media_type import MANIFESTS
-from spegel_gossip.oci.platforms import choose, platform_of_machine
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.sample import SAMPLE_BYTES, time_sample
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.version import __version__
 

@@ -13,10 +13,10 @@ from enum import Enum, IntEnum, auto
 from typing import Final, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from spegel_gossip.endpoint.resolve.login import LoginIdentity
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
+from spegel_gossip.probes.login import LoginIdentity
 
 PULL_WAIT: Final = 28.0
 """Seconds that a pull waits for evidence in all. From 2.3, containerd waits 30 s for the mirror."""

@@ -7,7 +7,7 @@ import dns.message
 import dns.rdatatype
 import dns.rrset
 
-from spegel_gossip.endpoint.resolve.node_dns import addresses_of
+from spegel_gossip.probes.node_dns import addresses_of
 
 
 def answer_both_queries(server: socket.socket) -> None:

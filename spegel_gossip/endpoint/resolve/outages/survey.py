@@ -11,10 +11,10 @@ from functools import partial
 from typing import Final
 
 from spegel_gossip.endpoint.resolve.grants import open_key
-from spegel_gossip.endpoint.resolve.probe import Contact, ProbeKind
-from spegel_gossip.endpoint.resolve.probe_runner import ProbeRunner
+from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.interfaces.facts import Fact
 from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.probes.results import Contact, ProbeKind
 from spegel_gossip.util.bounded import BoundedTable
 
 SURVEY_INTERVAL_MS: Final = 3_600_000

@@ -10,8 +10,16 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.endpoint.resolve.outage import HOST, IDLE_TIMEOUT, RUN_LENGTH, TEST_INTERVAL, FailureRun
-from spegel_gossip.endpoint.resolve.probe import (
+from spegel_gossip.endpoint.resolve.outages.evidence import (
+    HOST,
+    IDLE_TIMEOUT,
+    RUN_LENGTH,
+    TEST_INTERVAL,
+    FailureRun,
+)
+from spegel_gossip.endpoint.resolve.outages.shared_probes import KnownRegistry, ProbeRun, ProbeRunner
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.results import (
     PULL_WAIT,
     TEST_TIMEOUT,
     Opinion,
@@ -20,8 +28,6 @@ from spegel_gossip.endpoint.resolve.probe import (
     ResolveStep,
     SecondOpinion,
 )
-from spegel_gossip.endpoint.resolve.probe_runner import KnownRegistry, ProbeRun, ProbeRunner
-from spegel_gossip.oci.reference import Reference
 
 log = structlog.get_logger(__name__)
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from spegel_gossip.endpoint.resolve.probe import EndpointsOf, ProbeOutcome, ProbeResult
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.probes.results import EndpointsOf, ProbeOutcome, ProbeResult
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,10 @@
+"""Sends probes: small requests of the mirror's own that test a registry. Nothing here knows of pulls.
+
+results    the kinds of probe, and what they can find
+all_hosts  probes every host that containerd uses for a registry, and combines the results
+one_host   sends a pull's first requests to one host
+sample     times the beginning of a blob
+dial       connects as containerd does
+node_dns   resolves a host's name with the node's nameservers
+login      identifies the login with which containerd repeats a probe
+"""
