@@ -58,6 +58,7 @@ def mounted(node, directory, *arguments):
 
 
 def pull(lab, node, image, repository="team/app"):
+    """Push an image, and assert that the node can pull it."""
     outcome = kubelet.pull(node, lab.registry.push(image, repository))
     assert outcome.image_id, outcome.error
 
@@ -203,8 +204,11 @@ def test_a_warm_snapshot_has_the_labels_of_a_pulled_one(lab):
         infos = (json.loads(node.containerd.ctr("snapshots", "info", name)) for name in names)
         return {(info["Name"], *label) for info in infos for label in info["Labels"].items()}
 
-    # containerd 1.6 sets fewer labels, and ignores the others.
-    assert labels(a) < labels(b) if lab.build.version.startswith("1.") else labels(a) == labels(b)
+    pulled, warmed = labels(a), labels(b)
+    if lab.build.version.startswith("1."):
+        assert pulled < warmed  # This containerd sets fewer labels, and ignores the others.
+    else:
+        assert pulled == warmed
 
 
 def test_the_pull_of_a_killed_containerd_does_not_hold_up_warming(lab):
@@ -242,18 +246,25 @@ def test_giving_way_shows_in_doctor_holds_up_no_spare_and_ends(lab):
     wait_warm(b, image)
 
 
+def snapshots_ever_begun(node):
+    """containerd numbers the directories of snapshots from 1, and never reuses a number."""
+    return max(int(name) for name in snapshots(node))
+
+
 @pytest.mark.matrix
 def test_frequent_small_pulls_restart_a_large_layer_at_most_once(lab):
     a, b = boot(lab)
     lab.start_nodes(WARM, ROOMY)
     pull(lab, a, image := images.image(5307, [400 * MIB]))
     wait_until(lambda: snapshots(b), what="the unpacking to start", logs=[b.log])
-    pulls = []
+    small_pulls = 0
 
     def pull_until_warm():
-        pull(lab, b, images.image(5400 + len(pulls), [8 * MIB]), "other")
-        pulls.append(None)
+        nonlocal small_pulls
+        pull(lab, b, images.image(5400 + small_pulls, [8 * MIB]), "other")
+        small_pulls += 1
         return warm(b) == [image.root.digest]
 
     wait_until(pull_until_warm, what="the image to be warm", logs=[b.log])
-    assert max(map(int, snapshots(b))) <= len(pulls) + 2  # Each attempt takes the next number.
+    attempts_at_the_large_layer = snapshots_ever_begun(b) - small_pulls
+    assert attempts_at_the_large_layer <= 2
