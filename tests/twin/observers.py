@@ -9,6 +9,7 @@ import re
 import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -53,11 +54,12 @@ class ContainerdProxy(grpc.GenericRpcHandler):
         name = details.method.rpartition(".")[2]
 
         def record(requests):
-            for request in requests:
-                if not _READING_CALL.search(name):
-                    subjects = _SUBJECTS.get(name, lambda _data: [])(request) or ["anything"]
-                    self.actions.extend(f"calls {name} for {subject}" for subject in subjects)
-                yield request
+            with suppress(grpc.RpcError):  # The mirror has cancelled the call.
+                for request in requests:
+                    if not _READING_CALL.search(name):
+                        subjects = _SUBJECTS.get(name, lambda _data: [])(request) or ["anything"]
+                        self.actions.extend(f"calls {name} for {subject}" for subject in subjects)
+                    yield request
 
         def forward(requests, context):
             metadata = [one for one in details.invocation_metadata if one.key.startswith("containerd-")]
