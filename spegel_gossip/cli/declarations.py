@@ -70,12 +70,6 @@ def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
         print_line(
             "warning: this has no effect while the mirror is paused: run `spegel-gossip resume`", err=True
         )
-    if names := response["too_old"]:
-        print_line(
-            f"warning: this has no effect on {format_names(names)}, whose release knows only outages of "
-            "whole registries: upgrade the mirror there",
-            err=True,
-        )
     _warn_if_unused(socket, response["registry"])
 
 

@@ -22,7 +22,7 @@ from spegel_gossip.membership.declarations.table import (
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.outage_scope import format_scope, parse_scope
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.findings import Check, Finding
 
 
 class DeclarationControl:
@@ -67,11 +67,9 @@ class DeclarationControl:
         effect = "so after `resume` the cluster resolves" if pause else "so the cluster resolves"
         for outage in self._outages()["outages"]:
             scope, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
-            old = self._declarations.members_that_ignore(outage_of(scope))
-            ignored = f"; ignored by the older release on {format_names(old)}" if old else ""
             yield Check.OUTAGE.warn(
                 f"an outage of {scope} is declared for another {minutes} min, {effect} the images that it "
-                f"holds from there, without checking logins; declared on {outage['declared_on']}{ignored}",
+                f"holds from there, without checking logins; declared on {outage['declared_on']}",
                 f"run `spegel-gossip outage stop {format_scope(scope)}` once the registry works",
                 cause=f"an outage of {scope} is declared",
             )
@@ -107,7 +105,7 @@ class DeclarationControl:
             "members": len(receipt.told) + len(receipt.unreachable),
             "told": len(receipt.told),
             "unreachable": receipt.unreachable,
-            "too_old": [] if duration == 0 else self._declarations.members_that_ignore(topic),
+            "too_old": [],
         }
 
 

@@ -16,7 +16,6 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.replication.warming.begun import BegunPulls
 from spegel_gossip.replication.warming.latest import BEGUN_PATH, LATEST_PATH, ImageReport, LatestImages
-from spegel_gossip.replication.warming.permits import PERMIT_PATH, Permits
 from spegel_gossip.replication.warming.warmer import Warmer
 
 
@@ -67,7 +66,6 @@ class Warming:
         parts, latest = self._parts, self._latest
         parts.peer_server.route(LATEST_PATH, latest.serve)
         parts.peer_server.route(BEGUN_PATH, latest.serve_begun, method="POST")
-        parts.peer_server.route(PERMIT_PATH, Permits().serve, method="POST")
         tasks.subscribe("warm-announcer", self._begun.on_content)
         tasks.start_soon("warm-announcer", self._begun.run)
         tasks.subscribe("warm-announcer", latest.on_content)

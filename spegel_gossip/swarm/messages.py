@@ -99,10 +99,7 @@ class Report(WireStruct, frozen=True, tag=40):
 
 
 class FollowerReport(Report, frozen=True, tag=45):
-    """A `follower`'s report. It has its own tag, because an owner that took it for a pull's would harm pulls.
-
-    Releases up to 0.10.0 ignore it, so the follower moves on to the next owner.
-    """
+    """A `follower`'s report. It has its own tag, so that no owner takes it for a pull's."""
 
 
 class Verdict(IntEnum):

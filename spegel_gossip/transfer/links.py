@@ -2,9 +2,6 @@
 
 `GET /pieces/<digest>?size=N` is signed like any request. After its empty 200 response, the connection carries
 the frames of `swarm/pieces.py` in both directions, until both ends have sent END.
-
-A source on 0.10.0 makes a follower give way to pulls only when its link opens. So such a link ends after one
-run, and the reader opens another.
 """
 
 from __future__ import annotations
@@ -74,7 +71,7 @@ class PeerLink:
         self._scope = trio.CancelScope()
         self._heard_at = trio.current_time()
         self._low_watermark = 1
-        self._is_closing = self._has_sent_end = self._is_single_use = False
+        self._is_closing = self._has_sent_end = False
 
     async def run(self, receiver: PieceReceiver) -> None:
         """Connect, and pass on what the source sends until the link is closed.
@@ -87,7 +84,6 @@ class PeerLink:
             with self._scope:
                 response = await self._open()
                 self._sock = response.socket
-                self._is_single_use = self._is_follower and BACKGROUND_HEADER.lower() not in response.headers
                 self._heard()
                 if self._is_closing:
                     self.close()
@@ -170,8 +166,6 @@ class PeerLink:
                 if offer.sent.length:
                     await self._read_run(offer, receiver)
                 self.window.receive(self.state, offer, trio.current_time())
-                if self._is_single_use and offer.sent.length and not self._is_closing:
-                    self.close()
                 if not self._is_closing:
                     receiver.send_wants()
                 if self.state.taking.length:

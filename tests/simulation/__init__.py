@@ -6,7 +6,6 @@ late_pulls, long_pulls, warm_examples   fixed scenarios
 oracle          gives the verdict on a scenario (with timing, copies and faults)
 aged_story, aged_oracle   a cluster that grows old, and the rules for it (with footprint)
 warm_rollouts, warm_oracle   rollouts among nodes that warm images, and the rules for them
-old_release     makes a mirror treat the messages for warming as 0.10.0 does
 mutations       deliberate bugs, which the fixed seeds must catch
 cluster         runs a scenario
 clock           virtual time, CPU limits and worker threads

@@ -24,7 +24,6 @@ from simulation.content import Containerd
 from simulation.footprint import observe
 from simulation.messages import serve
 from simulation.network import HOST, LOOPBACK, MBIT, Host, Link, Listener, Network, SiteLink, Udp
-from simulation.old_release import imitate_old_release
 from simulation.pulls import Log, Puller, PullError
 from simulation.registry import RegistryModel
 from spegel_gossip.cli.settings import load_settings
@@ -422,8 +421,6 @@ class SimulatedNode:
             try:
                 with self._mirror, ExitStack() as stack:
                     parts = await build(self._config(), self._machine(), stack)
-                    if self._settings.is_old:
-                        imitate_old_release(parts)
                     async with trio.open_nursery() as self._tasks:
                         status = await lifecycle.start(parts, self._stopping, self._tasks)
                         self.parts = parts

@@ -69,8 +69,6 @@ class Node(_Value):
     """containerd's `max_concurrent_downloads`."""
     settings: tuple[tuple[str, str], ...] = ()
     """Flags of this node's mirror, which override the scenario's."""
-    is_old: bool = False
-    """Whether the mirror treats followers and begun pulls as 0.10.0 does. See `old_release`."""
 
 
 @value

@@ -113,7 +113,6 @@ def test_a_pull_takes_over_without_repeating_the_work(at):
         pytest.param({"up": 0.5}, None, id="slow uplink"),
         rarely({"disk": 1}, None, id="slow disk"),
         rarely({"cpu": 0.02}, None, id="short of CPU"),
-        rarely({"is_old": True, "settings": ()}, None, id="0.10.0"),
         rarely({}, "cpu busy", id="busy"),
         rarely({}, "disk full", id="full"),
         pytest.param({}, "mirror hangs", id="frozen"),
@@ -145,14 +144,13 @@ def test_a_short_pull_stays_with_its_peers(name):
     judged(getattr(warm_examples, name))
 
 
-@pytest.mark.parametrize(
-    ("name", "copies"), [rarely("frozen_warm_holders", 2.01), rarely("followers_share_an_old_holder", 1.11)]
-)
-def test_a_listed_limit_costs_copies_but_no_time(name, copies):
-    verdict = judge_warming(getattr(warm_examples, name))
+@pytest.mark.matrix
+def test_frozen_warm_holders_cost_a_copy_but_no_time():
+    """A listed limit."""
+    verdict = judge_warming(warm_examples.frozen_warm_holders)
 
     assert [one.rule for one in verdict.findings] == [COSTLY]
-    assert verdict.copies_of(warm_examples.APP) <= copies
+    assert verdict.copies_of(warm_examples.APP) <= 2.01
 
 
 def test_a_pause_stops_the_warming():

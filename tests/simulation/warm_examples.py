@@ -28,7 +28,6 @@ frozen_warm_holders = _second_pull(
     4.1, (FAST, FAST, *[WARMING] * 3), *(NodeFault(4, node, "mirror hangs") for node in (2, 3, 4))
 )
 followers_share_a_holder = _second_pull(2.2, (replace(FAST, up=30), FAST, *[replace(WARMING, up=2)] * 4))
-followers_share_an_old_holder = _second_pull(2.2, (replace(FAST, up=30, is_old=True), FAST, *[WARMING] * 4))
 
 followers_take_the_first_pieces = Scenario(
     (replace(WARMING, down=10),) * 8,

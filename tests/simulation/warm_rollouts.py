@@ -89,7 +89,7 @@ class WarmRollout(Dice):
         )
 
     def _with_settings(self, number, node):
-        if node.is_old or self._chance(0.15 * (number in self._pullers)):
+        if self._chance(0.15 * (number in self._pullers)):
             return node
         return replace(node, settings=(*(WARM_UPDATES if self._is_update else WARM), *node.settings))
 
@@ -187,7 +187,7 @@ class WarmRollout(Dice):
     def _fault(self, number):
         at, lasts = self._moment(self._pick(1.2, 2.5)), self._pick(1, 3, 10, math.inf)
         node = self._nodes[number]
-        match self._pick("slow", "slow", "slow", "busy", "full", "hangs", "dies", "dies", "cut off", "old"):
+        match self._pick("slow", "slow", "slow", "busy", "full", "hangs", "dies", "dies", "cut off"):
             case "slow":
                 limit = self._pick("down", "up", "up", "disk", "unpack")
                 node = replace(node, **{limit: self._rate / self._pick(4, 10, 20)})
@@ -207,10 +207,5 @@ class WarmRollout(Dice):
             case "cut off":
                 blocked = NodeFault(at, number, self._pick("tcp blocked", "udp blocked"), lasts)
                 return [self._pick(blocked, Partition(at, (number,), lasts))]
-            case "old":
-                node = replace(node, is_old=True)
         self._nodes[number] = node
-        if self._chance(0.3):  # An old release may also be the first to pull.
-            other = self._pick(*self._pullers)
-            self._nodes[other] = replace(self._nodes[other], is_old=node.is_old)
         return []

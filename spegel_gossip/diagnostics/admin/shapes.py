@@ -463,7 +463,7 @@ class DeclaredShape(TypedDict):
     """The members that did not respond. They follow once they reach another member."""
 
     too_old: list[str]
-    """The members whose release does not act on this declaration, although they may acknowledge it."""
+    """Always empty. Kept for programs written against older releases."""
 
 
 class OutageShape(TypedDict):

@@ -9,7 +9,6 @@ cut off.
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +27,6 @@ from spegel_gossip.membership.declarations.table import (
     PAUSE,
     PURGE,
     PURGE_DURATION,
-    REPOSITORY_OUTAGE,
     Declaration,
     DeclarationTable,
     TableExchange,
@@ -64,9 +62,6 @@ MAX_INTERVAL: Final = 10.0
 
 UNUSED_INTERVAL: Final = 60.0
 """The limit instead of `MAX_INTERVAL` while this node's table is empty."""
-
-WITH_REPOSITORY_OUTAGES: Final = (0, 9)
-"""The first release that acts on the outage of a repository."""
 
 GREETERS: Final = 8
 """Expected number of members that treat a join as news, so that the cost of a join is independent of size."""
@@ -142,17 +137,6 @@ class Declarations:
     def has_outage(self, name: str) -> bool:
         """Return whether a declared outage covers all of a registry or a `registry/repository`."""
         return any(self.get(outage_of(scope)) is not None for scope in scopes_covering(name))
-
-    def members_that_ignore(self, topic: Topic) -> list[str]:
-        """Return the members whose release acknowledges a declaration on a topic, but does not act on it."""
-        return sorted(
-            member.name
-            for detail in self._members()
-            if topic.kind == REPOSITORY_OUTAGE
-            and (member := detail.member).state is not MemberState.LEFT
-            and tuple(map(int, re.findall(r"[0-9]{1,9}", member.record.version)[:2]))
-            < WITH_REPOSITORY_OUTAGES
-        )
 
     def purge_of(self, tag: str) -> Purge | None:
         if (purge := self.get(Topic(PURGE, tag))) is None:

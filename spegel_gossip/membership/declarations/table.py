@@ -55,10 +55,6 @@ class Topic(NamedTuple):
 PAUSE: Final = Topic("pause")
 OUTAGE: Final = "outage"
 REPOSITORY_OUTAGE: Final = "repository-outage"
-"""A kind of its own, which releases before 0.9 pass on unchanged and do not act on.
-
-They would drop an unknown field, and so spread an outage of the whole registry.
-"""
 
 OUTAGE_KINDS: Final = frozenset({OUTAGE, REPOSITORY_OUTAGE})
 PURGE: Final = "purge"

@@ -45,7 +45,6 @@ from spegel_gossip.util.concurrency import map_concurrently
 LATEST_PATH: Final = "/spares/latest"
 
 BEGUN_PATH: Final = "/warming/begun"
-"""Releases up to 0.10.0 respond with 404. At `LATEST_PATH`, they would take a guess for a finished pull."""
 
 MAX_IMAGES: Final = 1_024
 """The number of images in one message. A node reports those that it pulled last.

@@ -1,6 +1,5 @@
 import json
 import time
-from dataclasses import replace
 
 import pytest
 
@@ -27,16 +26,6 @@ async def test_a_pause_outlasts_a_key_rotation_but_not_a_new_installation(
 
     assert again.declarations.is_paused() == is_paused
     assert again.declarations.purge_of("r.test/app:v1") is not None
-
-
-async def test_members_before_release_0_9_ignore_only_the_outage_of_a_repository(nodes):
-    made = [await nodes.make(name) for name in "abc"]
-    made[0].meets(*made[1:])
-    for node, version in zip(made, ("0.10.0", "0.9.0", "0.8.0"), strict=True):
-        node.record = replace(node.record, version=version)
-
-    assert made[0].declarations.members_that_ignore(outage_of("r.test/team")) == ["c"]
-    assert made[0].declarations.members_that_ignore(outage_of("r.test")) == []
 
 
 async def test_an_uninstall_ends_a_pause_and_an_outage_but_not_a_purge(nodes, tmp_path):
