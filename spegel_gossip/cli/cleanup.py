@@ -166,9 +166,9 @@ def _parse_daemonset(text: str) -> tuple[str, str]:
 
 def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -> None:
     # Imported here because grpc is slow to import.
-    from spegel_gossip.stores.containerd.copy_kind import remove_all
+    from spegel_gossip.stores.containerd.copies.deletion import delete_copies, delete_pulled_names
+    from spegel_gossip.stores.containerd.copies.pull_journal import PullJournal
     from spegel_gossip.stores.containerd.disk.labels import release_all
-    from spegel_gossip.stores.containerd.pull_journal import PullJournal
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
 
     config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
@@ -176,8 +176,8 @@ def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -
         raise SpegelGossipError(problem)
     with closing(ContainerdService(config)) as service:
         if state_dir is not None and (pull := PullJournal(state_dir).pull) is not None:
-            pull.delete_names(service)
-        print_line(f"spare copies removed: {remove_all(service)}")
+            delete_pulled_names(service, pull)
+        print_line(f"spare copies removed: {delete_copies(service)}")
         print_line(f"layer labels removed: {release_all(service)}")
 
 

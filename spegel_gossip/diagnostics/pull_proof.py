@@ -153,8 +153,8 @@ class PullProof:
     async def _images(self) -> dict[Reference, Set[Digest]]:
         """Return some unpacked images, each of another repository, with their parts."""
         # Imported on demand, so that an idle node does not load the gRPC stubs for snapshots.
-        from spegel_gossip.stores.containerd.unpack import Unpacker
-        from spegel_gossip.stores.containerd.unpacked import unpacked_parts
+        from spegel_gossip.stores.containerd.copies.unpack import Unpacker
+        from spegel_gossip.stores.containerd.copies.unpacked import unpacked_parts
 
         unpacker, names = Unpacker(self._containerd.link, wall_clock=time.time), await self._pulled_names()
         chosen: dict[Reference, Set[Digest]] = {}

@@ -64,7 +64,7 @@ from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.renewal_schedule import RenewalSchedule
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.containerd.copier import ImageCopier
+from spegel_gossip.stores.containerd.copies.copier import ImageCopier
 from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig

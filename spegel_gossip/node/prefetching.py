@@ -6,7 +6,7 @@ from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.replication.prefetch.private import PrivateImages
-from spegel_gossip.stores.containerd.prefetched import PrefetchedImages
+from spegel_gossip.stores.containerd.copies.prefetched import PrefetchedImages
 
 
 def make_private_images(parts: Parts, tasks: Supervisor) -> PrivateImages | None:

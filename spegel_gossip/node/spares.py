@@ -22,9 +22,10 @@ from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.ring.ring import MAX_MEMBERS
-from spegel_gossip.stores.containerd.copier import ImageCopier
-from spegel_gossip.stores.containerd.copy_kind import CopyKind, remove_all
-from spegel_gossip.stores.containerd.spares import ContainerdSpares
+from spegel_gossip.stores.containerd.copies.copier import ImageCopier
+from spegel_gossip.stores.containerd.copies.deletion import delete_copies
+from spegel_gossip.stores.containerd.copies.records import CopyKind
+from spegel_gossip.stores.containerd.copies.spares import ContainerdSpares
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -142,7 +143,7 @@ class _Cluster:
 async def _remove_leftovers(store: ContainerdStore, config: NodeConfig) -> None:
     """Delete the kinds of spares that only an earlier run was set to keep, once containerd is reachable."""
     is_kept = {CopyKind.PACKED: config.min_copies > 1, CopyKind.WARM: config.warms_images}
-    remove = partial(remove_all, kinds=frozenset(kind for kind in is_kept if not is_kept[kind]))
+    remove = partial(delete_copies, kinds=frozenset(kind for kind in is_kept if not is_kept[kind]))
     while True:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):

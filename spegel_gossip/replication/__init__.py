@@ -1,4 +1,4 @@
-"""Decides which images to copy to a node before a pod needs them. `stores/containerd/copier.py` copies them.
+"""Decides which images to copy to a node before a pod needs them. `stores/containerd/copies/` copies them.
 
 prefetch  pulls an image onto selected nodes, on an operator's command
 spares    keeps further copies for `--min-copies`

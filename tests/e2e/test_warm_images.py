@@ -10,7 +10,7 @@ from lab.images import MIB
 from lab.process import wait_until
 from lab.tokens import LOGIN
 from lab.warming import ROOMY, boot, placeholder_id, snapshots, wait_idle, wait_warm, warm
-from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.copies.records import CopyKind
 
 CONTAINERD_VERSIONS = BOTH
 

@@ -10,7 +10,7 @@ from lab.images import MIB
 from lab.pacing import PacedDecompressor
 from lab.process import wait_until
 from lab.warming import ROOMY, boot, snapshots, wait_idle, wait_warm, warm
-from spegel_gossip.stores.containerd.unpack import HANDOVER_INTERVAL
+from spegel_gossip.stores.containerd.copies.unpack import HANDOVER_INTERVAL
 
 NODES = 2
 IS_STOCK = True

@@ -33,7 +33,7 @@ from spegel_gossip.node import lifecycle
 from spegel_gossip.node.assembly import build
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.machine import Machine
-from spegel_gossip.stores.containerd import writeback
+from spegel_gossip.stores.containerd.copies import writeback
 
 EPOCH = 1_800_000_000
 MIRROR = (LOOPBACK, 29500)

@@ -29,7 +29,7 @@ from spegel_gossip.stores.containerd.api import (
     types_pb2,
     version_pb2,
 )
-from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL
+from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL
 
 Code = grpc.StatusCode
 

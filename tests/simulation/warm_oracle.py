@@ -15,7 +15,7 @@ from simulation.registry import Catalog
 from simulation.scenario import Import, Inspect, NodeFault, Partition, Pull, Push
 from simulation.timing import Timing
 from simulation.verdict import COSTLY, LATE, LEFT, UNSAFE, WRONG, Finding
-from spegel_gossip.stores.containerd.spare_label import SPARE_PREFIX
+from spegel_gossip.stores.containerd.copies.records import SPARE_PREFIX
 
 CLEANUP_SECONDS = 100
 """How long a node may keep parts of an image after the last attempt to pull it has failed."""

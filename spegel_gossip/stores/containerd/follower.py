@@ -22,7 +22,7 @@ from spegel_gossip.interfaces.content import Availability, BlobAdded, ContentSto
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
-from spegel_gossip.stores.containerd.hidden import HiddenManifests
+from spegel_gossip.stores.containerd.copies.hidden import HiddenManifests
 from spegel_gossip.stores.containerd.listing import ContentReader, Listing, list_content
 from spegel_gossip.stores.containerd.service import (
     ContainerdLink,

@@ -49,7 +49,7 @@ from spegel_gossip.stores.containerd.api import (
     version_pb2_grpc,
 )
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, decode_spare
+from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL, decode_spare
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.selinux import permission_remedy

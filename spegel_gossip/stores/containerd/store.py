@@ -25,8 +25,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import DOCKER_HUB, TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.copies.hidden import UnwrappingReader
 from spegel_gossip.stores.containerd.follower import ContainerdFollower
-from spegel_gossip.stores.containerd.hidden import UnwrappingReader
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdLink
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot

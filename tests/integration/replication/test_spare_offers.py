@@ -15,7 +15,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted, encode_offer
 from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.room import REMOVAL_BACKOFF, Room
-from spegel_gossip.stores.containerd.spare_label import decode_spare, encode_spare
+from spegel_gossip.stores.containerd.copies.records import decode_spare, encode_spare
 
 MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")
 IMAGE = Image(name=Reference.parse("r.example/app:v1"), manifests=(MANIFEST,), parts=(LAYER,), updated_at=1.5)

@@ -15,8 +15,8 @@ from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ContentNotF
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.containerd.hidden import hide
-from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, decode_spare, encode_spare
+from spegel_gossip.stores.containerd.copies.hidden import hide
+from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL, decode_spare, encode_spare
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 RECORD = "spare.invalid/app/warm-1"

@@ -13,7 +13,7 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.containerd import prefetched, pull_journal
+from spegel_gossip.stores.containerd.copies import prefetched, pull_journal
 from spegel_gossip.stores.inventory import ImageRecord
 
 ROOT = Descriptor(Digest.of(b"manifest"), 8, "application/vnd.oci.image.manifest.v1+json")

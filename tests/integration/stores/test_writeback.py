@@ -4,7 +4,7 @@ import os
 
 import trio
 
-from spegel_gossip.stores.containerd import writeback
+from spegel_gossip.stores.containerd.copies import writeback
 
 
 async def test_files_and_directories_are_flushed_without_opening_links_or_special_files(

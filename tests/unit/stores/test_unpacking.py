@@ -11,10 +11,10 @@ from spegel_gossip.config.values import parse_free_space
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import parse_image_config_untrusted
+from spegel_gossip.stores.containerd.copies.snapshots import Snapshotter
+from spegel_gossip.stores.containerd.copies.spares import unix_time
+from spegel_gossip.stores.containerd.copies.unpack import plan_layers
 from spegel_gossip.stores.containerd.disk.space import DiskSpace
-from spegel_gossip.stores.containerd.snapshots import Snapshotter
-from spegel_gossip.stores.containerd.spares import unix_time
-from spegel_gossip.stores.containerd.unpack import plan_layers
 
 IMAGE = images.image(1)
 USUAL = Snapshotter(name="overlayfs", root=Path("/snapshots"), directory=Path("/snapshots"), can_sync=True)

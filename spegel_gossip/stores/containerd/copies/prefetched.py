@@ -34,15 +34,15 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig
 from spegel_gossip.oci.reference import Reference, pinned
-from spegel_gossip.stores.containerd.copier import ImageCopier
-from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.copies.copier import ImageCopier
+from spegel_gossip.stores.containerd.copies.deletion import CLEANUP_TIMEOUT, delete_pulled_names
+from spegel_gossip.stores.containerd.copies.pull_journal import PrivatePull, PullJournal
+from spegel_gossip.stores.containerd.copies.records import CopyKind
 from spegel_gossip.stores.containerd.disk.pulls import PullSpace
-from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT
-from spegel_gossip.stores.containerd.pull_journal import PrivatePull, PullJournal
 from spegel_gossip.stores.containerd.service import ContainerdService
 
 if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.unpack import Layer
+    from spegel_gossip.stores.containerd.copies.unpack import Layer
 
 log = structlog.get_logger(__name__)
 
@@ -140,7 +140,7 @@ class PrefetchedImages:
                 await self._copier.adopt(await describe(name, own[-1].target.digest), CopyKind.PREFETCHED)
         finally:
             with trio.CancelScope(shield=True):
-                await self._link.call(pull.delete_names)
+                await self._link.call(partial(delete_pulled_names, pull=pull))
                 await self._journal.save(None)
         return next((one.target.digest for one in records if one.name == pull.name), None)
 
@@ -209,7 +209,5 @@ class PrefetchedImages:
         pulled = {record.target.digest for record in records if record.spare_of is None}
         for record in records:
             if CopyKind.of(record.name) is CopyKind.PREFETCHED and record.target.digest in pulled:
-                # The pull requested no layers, so `--keep-layers` has not protected them.
-                for visit in await walk_local(self._store, record.target.digest):
-                    await self._copier.keeper.keep(visit.digest)
-                await self._link.call(partial(ContainerdService.delete_image, name=record.name))
+                manifests = [visit.digest for visit in await walk_local(self._store, record.target.digest)]
+                await self._copier.deleter.delete_record(record.name, keep_layers_of=manifests)

@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Final
 
 import trio
 
 from spegel_gossip.interfaces.content import ContentStoreError, PartialBlob
 from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.stores.containerd import writeback
+from spegel_gossip.stores.containerd.copies import writeback
 from spegel_gossip.stores.containerd.service import BlobWriter
 from spegel_gossip.stores.containerd.store import ContainerdStore
-
-CLEANUP_TIMEOUT: Final = 2.0
-"""Seconds for which a copy that has failed or is cancelled waits for containerd to delete its leftovers."""
 
 
 @dataclass(frozen=True, slots=True)

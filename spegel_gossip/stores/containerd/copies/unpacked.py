@@ -15,8 +15,8 @@ from spegel_gossip.oci.image_config import parse_image_config_untrusted
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.walk import image_entries
+from spegel_gossip.stores.containerd.copies.unpack import Unpacker
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.containerd.unpack import Unpacker
 
 
 async def unpacked_parts(

@@ -15,7 +15,7 @@ import msgspec
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
-from spegel_gossip.stores.containerd.service import MAX_MESSAGE_BYTES, ContainerdService
+from spegel_gossip.stores.containerd.service import MAX_MESSAGE_BYTES
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.durable import StateFile, replace_file, sync_directory
 from spegel_gossip.util.resources import run_in_thread
@@ -55,14 +55,6 @@ class PrivatePull(msgspec.Struct, frozen=True):
             if not (is_id and one.name in self.before):
                 own.append(one)
         return sorted(own, key=lambda one: one.name == self.name)
-
-    def delete_names(self, service: ContainerdService) -> None:
-        """This call blocks."""
-        names = [one.name for one in self.own_records(service.images())]
-        # A container is the only sign of a pod's pull beside the prefetch's, or after a crash in its middle.
-        if names and service.images_in_use().isdisjoint(names):
-            for name in names:
-                service.delete_image(name)
 
 
 class PullJournal:

@@ -15,8 +15,8 @@ unpacked copy it sees a `placeholder`, and the image's own manifests are `hidden
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -28,7 +28,6 @@ from spegel_gossip.errors import one_failure
 from spegel_gossip.interfaces.content import (
     ContentMismatchError,
     ContentStoreError,
-    ContentStoreUnavailableError,
     local_document,
 )
 from spegel_gossip.interfaces.routing import NoHolderError
@@ -38,18 +37,18 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.image_config import ImageConfig, parse_image_config_untrusted
 from spegel_gossip.oci.manifest import Platform
-from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.copies.deletion import CLEANUP_TIMEOUT, CopyDeleter
+from spegel_gossip.stores.containerd.copies.hidden import hide
+from spegel_gossip.stores.containerd.copies.ingest import CopyIngest, open_ingest
+from spegel_gossip.stores.containerd.copies.placeholder import placeholder
+from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL, CopyKind, encode_spare
 from spegel_gossip.stores.containerd.disk.keeper import DiskKeeper
-from spegel_gossip.stores.containerd.hidden import hide
-from spegel_gossip.stores.containerd.ingest import CLEANUP_TIMEOUT, CopyIngest, open_ingest
-from spegel_gossip.stores.containerd.placeholder import placeholder
-from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
-from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, encode_spare
+from spegel_gossip.stores.containerd.service import GC_REFERENCE
 from spegel_gossip.stores.inventory import HiddenManifest
 from spegel_gossip.util.concurrency import map_concurrently
 
 if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.unpack import Layer, Unpacker
+    from spegel_gossip.stores.containerd.copies.unpack import Layer, Unpacker
 
 COPIED_BYTES = Counter(
     "spegel_gossip_spare_copied_bytes", "Bytes downloaded from peers for spare copies and warm images."
@@ -112,14 +111,12 @@ class ImageCopier:
         self._writes = trio.CapacityLimiter(MAX_WRITES)
         self._downloads: dict[Digest, trio.Event] = {}
         self._ingests: dict[Digest, CopyIngest] = {}
-        self._deleting = trio.Lock()
-        self._stale_leases = {kind.lease for kind in CopyKind}
-        """The leases of unfinished copies that a crash, or an outage of containerd, may have left."""
+        self.deleter = CopyDeleter(self.keeper)
 
     @cached_property
     def unpacker(self) -> Unpacker:
         # Imported on demand, so that a node that unpacks nothing does not load the gRPC stubs for snapshots.
-        from spegel_gossip.stores.containerd.unpack import Unpacker
+        from spegel_gossip.stores.containerd.copies.unpack import Unpacker
 
         return Unpacker(self._link, wall_clock=self.wall_clock)
 
@@ -142,7 +139,7 @@ class ImageCopier:
         self.share(image)
         self._jobs.append(job := _Job(image, kind))
         try:
-            async with self._lease(kind):
+            async with self.deleter.protecting(kind):
                 try:
                     with one_failure():
                         async with trio.open_nursery() as nursery:
@@ -168,7 +165,7 @@ class ImageCopier:
 
     async def adopt(self, image: Image, kind: CopyKind) -> None:
         """Record a stored image as a copy. If a pull has unpacked it, its config protects the snapshots."""
-        async with self._lease(kind):
+        async with self.deleter.protecting(kind):
             await self._record(image, kind, await self._read_manifests(image), {})
 
     async def hand_over(self, manifest: Digest) -> bool:
@@ -195,23 +192,6 @@ class ImageCopier:
                 return await self.source.fetch_manifest(digest, may_lease=False)
             await trio.sleep(delay)
         return await self.source.fetch_manifest(digest, may_lease=False)
-
-    async def delete_stale_leases(self) -> None:
-        async with self._deleting:
-            for lease in sorted(self._stale_leases):
-                await self._link.call(partial(ContainerdService.delete_lease, lease=lease))
-                self._stale_leases.discard(lease)
-
-    @asynccontextmanager
-    async def _lease(self, kind: CopyKind) -> AsyncIterator[None]:
-        await self.delete_stale_leases()
-        try:
-            await self._link.call(lambda service: service.create_lease(kind.lease))
-            yield
-        finally:
-            self._stale_leases.add(kind.lease)
-            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await self.delete_stale_leases()
 
     def _check_pause(self) -> None:
         if self.is_paused():

@@ -1,4 +1,4 @@
-"""Encodes and decodes the label that marks a containerd image as an extra copy made for `--min-copies`.
+"""The kinds of copy, the names of their image records, and the label that marks such a record.
 
 The label is a JSON array that other releases also read, so fields may only be appended.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Sequence
+from enum import Enum
 from typing import Final
 
 from spegel_gossip.errors import SpegelGossipError
@@ -21,14 +22,41 @@ SPARE_PREFIX: Final = "spare.invalid/"
 SPARE_LABEL: Final = "spegel-gossip/spare-of"
 
 
-def spare_name(image: Image, kind: str, separator: str = "/") -> str:
-    """Return the containerd image name under which a copy of `image` is stored.
+class CopyKind(Enum):
+    """`prefix` begins the last part of a record's name. A longer one could exceed the limit of a name.
 
-    The name includes the repository, so that operators recognize the copy in `ctr images ls`. A long
-    repository is truncated, because names are limited to 255 characters.
+    `lease` protects an unfinished copy from garbage collection. Every copy of a kind uses the same name, so
+    that it can find and delete a lease that a crash has left.
     """
-    repository = image.name.repository[:200].rstrip("/._-")
-    return f"{SPARE_PREFIX}{repository}{separator}{kind}{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
+
+    PACKED = "", "spegel-gossip-spare"
+    WARM = "warm-", "spegel-gossip-warm"
+    PREFETCHED = "pre-", "spegel-gossip-prefetch"
+
+    def __init__(self, prefix: str, lease: str) -> None:
+        self.prefix, self.lease = prefix, lease
+
+    @classmethod
+    def of(cls, record_name: str) -> CopyKind | None:
+        """Return None unless the record is a copy. One with a tag is a spare, as 0.3.0 named them."""
+        if not record_name.startswith(SPARE_PREFIX):
+            return None
+        last = "" if ":" in record_name else record_name.rpartition("/")[2]
+        return next(kind for kind in reversed(cls) if last.startswith(kind.prefix))
+
+    @property
+    def is_unpacked(self) -> bool:
+        return self is not CopyKind.PACKED
+
+    def record_name(self, image: Image, separator: str = "/") -> str:
+        """Return the containerd image name under which a copy of `image` is stored.
+
+        The name includes the repository, so that operators recognize the copy in `ctr images ls`. A long
+        repository is truncated, because names are limited to 255 characters.
+        """
+        repository = image.name.repository[:200].rstrip("/._-")
+        suffix = hashlib.sha256(image.key.encode()).hexdigest()[:32]
+        return f"{SPARE_PREFIX}{repository}{separator}{self.prefix}{suffix}"
 
 
 def encode_spare(

@@ -36,9 +36,9 @@ from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
-from spegel_gossip.stores.containerd import writeback
+from spegel_gossip.stores.containerd.copies import writeback
+from spegel_gossip.stores.containerd.copies.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 from spegel_gossip.stores.containerd.service import AlreadyExistsError, ContainerdLink
-from spegel_gossip.stores.containerd.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 
 T = TypeVar("T")
 

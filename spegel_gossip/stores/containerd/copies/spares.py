@@ -27,8 +27,8 @@ from spegel_gossip.oci.manifest import Manifest, ManifestKind, parse_manifest_un
 from spegel_gossip.oci.platforms import normalize, runs
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.walk import image_entries, walk
-from spegel_gossip.stores.containerd.copier import ImageCopier
-from spegel_gossip.stores.containerd.copy_kind import CopyKind
+from spegel_gossip.stores.containerd.copies.copier import ImageCopier
+from spegel_gossip.stores.containerd.copies.records import CopyKind
 from spegel_gossip.stores.containerd.disk.rule import (
     Rank,
     StoredCopy,
@@ -42,8 +42,8 @@ from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.findings import Finding
 
 if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.snapshots import Snapshotter, Usage
-    from spegel_gossip.stores.containerd.unpack import Layer
+    from spegel_gossip.stores.containerd.copies.snapshots import Snapshotter, Usage
+    from spegel_gossip.stores.containerd.copies.unpack import Layer
 
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
 
@@ -84,7 +84,7 @@ class ContainerdSpares:
         self._snapshotter: Snapshotter | None = None
         self._unpacked: dict[str, dict[Digest, Usage]] = {}
         """The disk usage of each layer's snapshot, by the key of the warm image."""
-        self._keeper, self._store = copier.keeper, copier.keeper.store
+        self._keeper, self._store, self._deleter = copier.keeper, copier.keeper.store, copier.deleter
         self._on_evicted, self._on_given_up = on_evicted, on_given_up
         self._has_budget = has_budget
         self._ranks: dict[str, tuple[Priority, float]] = {}
@@ -133,7 +133,7 @@ class ContainerdSpares:
                 raise ContentStoreUnavailableError(
                     "the mirror is not connected to containerd, or has not listed its content yet"
                 )
-            await self._copier.delete_stale_leases()
+            await self._deleter.delete_stale_leases()
             if self._unpacker is not None:
                 with suppress(ContentStoreError):  # CRI may still be starting. Unpacking asks again.
                     self._snapshotter = await self._unpacker.snapshotter()
@@ -149,7 +149,7 @@ class ContainerdSpares:
                     with suppress(ContentStoreError):  # The estimate stands until the next refresh.
                         await self._measure(spare)
                 if spare.key in images and await self._is_kept_by_containerd(spare):
-                    await self._delete(spare)
+                    await self._deleter.delete_record(_kind_of(spare).record_name(spare))
                 else:
                     images[spare.key] = self._local(spare, is_spare=True, is_used=spare.key in images)
             remaining = {local.image.manifest.digest for local in images.values()}
@@ -208,10 +208,9 @@ class ContainerdSpares:
         return image
 
     async def remove(self, image: Image) -> None:
-        if image.is_warm:  # If it was pulled, `--keep-layers` saw no request for its layers.
-            await self._keeper.keep(image.manifest.digest)
+        unpacked = [image.manifest.digest] if image.is_warm else []
         async with self._refreshing:
-            await self._delete(image)
+            await self._deleter.delete_record(_kind_of(image).record_name(image), keep_layers_of=unpacked)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
 
@@ -301,14 +300,11 @@ class ContainerdSpares:
             image = replace(packed, is_warm=CopyKind.of(record.name) is CopyKind.WARM)
             if record.name == CopyKind.PACKED.record_name(image, ":"):
                 await self._copier.create_record(image, CopyKind.PACKED)
-                await self._store.link.call(lambda service: service.delete_image(record.name))
+                await self._deleter.delete_record(record.name)
                 return image
             if record.name == _kind_of(image).record_name(image):
                 return image
         return None
-
-    async def _delete(self, image: Image) -> None:
-        await self._store.link.call(lambda service: service.delete_image(_kind_of(image).record_name(image)))
 
     def _local(self, image: Image, *, is_spare: bool, is_used: bool) -> LocalImage:
         is_complete = all(blob.digest in self._store.blobs() for blob in image.parts)

@@ -1,0 +1,16 @@
+"""The images that the mirror stores in containerd, under names that no pod can use. Start at `copier`.
+
+spares        lists the images, and accounts for the spares and warm images among them
+prefetched    keeps a privately prefetched image without its name
+pull_journal  remembers a private prefetch's pull until its names are deleted
+copier        brings an image from peers, as any kind of copy
+ingest        writes one blob of a copy
+unpack        unpacks a copy into the snapshotter
+unpacked      tells whether a pull would have anything to download or unpack
+snapshots     the calls to the snapshotter
+writeback     flushes a snapshot to disk
+records       the kinds of copy, and the names and label of their records
+placeholder   the image that CRI lists in place of an unpacked copy
+hidden        keeps an unpacked copy's manifests out of containerd's sight
+deletion      deletes records and containerd leases
+"""
