@@ -189,8 +189,8 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
     from spegel_gossip.client.endpoint import endpoints_of
     from spegel_gossip.client.pull import Puller
     from spegel_gossip.stores.layout.directory import LayoutDirectory
-    from spegel_gossip.stores.layout.follower import LayoutConfig
     from spegel_gossip.stores.layout.store import LayoutStore
+    from spegel_gossip.stores.layout.watcher import LayoutConfig
     from spegel_gossip.stores.layout.writer import LayoutWriter
 
     platform = None if flags["all_platforms"] else platform_option(flags["platform"])

@@ -19,7 +19,7 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.ledger.pulls import Bypass, Ledger
-from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, UNREADABLE, ConfigurationFollower
+from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, UNREADABLE, ConfigurationWatcher
 from spegel_gossip.pullpath.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
 from spegel_gossip.pullpath.hosts.document import mirror_url
 from spegel_gossip.pullpath.model import PullPath
@@ -41,7 +41,7 @@ class MirrorUse:
     def __init__(
         self,
         config: NodeConfig,
-        configuration: ConfigurationFollower,
+        configuration: ConfigurationWatcher,
         path: PullPath,
         pulls: Ledger,
         is_paused: Callable[[], bool] = lambda: False,

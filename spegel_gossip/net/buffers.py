@@ -81,7 +81,8 @@ class _Share:
 class ReceiveBuffers:
     """Sizes the receive buffers of streams, which the kernel would let grow to 32 MiB each.
 
-    A buffer never shrinks: the kernel would drop bytes that it has invited, and the sender would back off.
+    A buffer never shrinks. The kernel would drop bytes that fit the TCP window it has already advertised, and
+    the sender would back off.
     """
 
     def __init__(self, budget: int = RECEIVE_BUDGET) -> None:

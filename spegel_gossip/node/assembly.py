@@ -47,10 +47,10 @@ from spegel_gossip.node.ledger import LedgerListeners
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.node.renewing import make_renewals
 from spegel_gossip.node.resolution import (
-    follow_configuration,
     make_pull_path,
     make_resolver,
     make_second_opinion,
+    watch_configuration,
 )
 from spegel_gossip.node.signals import AsyncSignal, Signal
 from spegel_gossip.node.storage import make_keeper, settle_downloads
@@ -59,7 +59,7 @@ from spegel_gossip.node.transfers import make_transfers
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import repository_of
-from spegel_gossip.pullpath.containerd_config.checks import ConfigurationFollower
+from spegel_gossip.pullpath.containerd_config.checks import ConfigurationWatcher
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.renewal_schedule import RenewalSchedule
@@ -67,9 +67,9 @@ from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.copies.copier import ImageCopier
 from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 from spegel_gossip.stores.layout.writer import LayoutWriter
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
@@ -88,7 +88,7 @@ class Parts(InspectedParts):
     containerd: ContainerdStore | None
     """The same object as `store`, or None on a node that serves an image layout."""
 
-    configuration: ConfigurationFollower | None
+    configuration: ConfigurationWatcher | None
     pull_space: PullSpace | None
     copier: ImageCopier | None
     pull_proof: PullProof | None
@@ -161,7 +161,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         config, machine, membership, indexer if needs_reach else None, pause_changed
     )
 
-    configuration = None if containerd is None else follow_configuration(config, containerd)
+    configuration = None if containerd is None else watch_configuration(config, containerd)
     pull_space = None
     if containerd is not None and configuration is not None:
         pull_space = PullSpace(make_keeper(config, containerd, lookup, configuration.may_discard))
@@ -213,7 +213,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         preparation = replace(
             preparation,
             settle_downloads=partial(settle_downloads, containerd, resolver),
-            take_over_copy=copier.hand_over,
+            take_over_copy=copier.let_pull_take_over,
             protect_blob=pull_space.protect,
         )
         proof = PullProof(config, containerd, pull_path.prober.probe, declarations.is_paused, platform)

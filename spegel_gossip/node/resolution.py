@@ -22,7 +22,7 @@ from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.results import ProbeOutcome, ProbeResult
-from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationFollower
+from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationWatcher
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
@@ -104,7 +104,7 @@ class _TestPuller(ContainerdPuller):
         await super().pull(image, login)
 
 
-def make_pull_path(config: NodeConfig, configuration: ConfigurationFollower | None) -> PullPath:
+def make_pull_path(config: NodeConfig, configuration: ConfigurationWatcher | None) -> PullPath:
     is_cri = config.containerd_namespace == CRI_NAMESPACE
     return PullPath(
         hosts_dirs=config.hosts_dir.directories,
@@ -121,10 +121,10 @@ def make_second_opinion(
     return ContainerdOpinion(path, PullTester(puller, path.mirror.port), OwnLogins(path).of)
 
 
-def follow_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationFollower:
+def watch_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationWatcher:
     writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE
     directories = config.hosts_dir.directories if writes_for_cri else ()
-    return ConfigurationFollower(
+    return ConfigurationWatcher(
         store.link, config.containerd.address, directories, keeps_layers=config.keep_layers
     )
 

@@ -252,7 +252,7 @@ class SwarmNode(Reading):
         # Until the response has ended, containerd writes the peers' bytes, and `fetch.offset` may trail them.
         if lease is not None and not lease.fetch.is_open and offset > max(lease.offset, lease.fetch.offset):
             # An interruption may be reported late, after another pull has resumed the download.
-            lease.is_active, lease.is_announced, self._progress_at = True, True, now
+            lease.is_active, lease.has_declined, self._progress_at = True, True, now
             self.pulls.ingested(lease, offset, now)
             if lease.is_queued and lease.is_unfinished:
                 self._report_lease(lease, now)
@@ -465,7 +465,7 @@ class SwarmNode(Reading):
     def _take_lease(self, fetch: Fetch, now: float) -> Lease:
         self._finish(fetch, Ending.REGISTRY)
         self._directory.defer(fetch.key, now)
-        lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, is_announced=False)
+        lease = Lease(fetch=fetch, offset=fetch.offset, queued_at=now, has_declined=False)
         self.slots.leases[fetch.digest], self._progress_at = lease, now
         self._report_lease(lease, now)
         return lease
@@ -474,9 +474,9 @@ class SwarmNode(Reading):
         lease.is_queued = self.slots.is_queued(lease)
         self._tell(lease.fetch, NodeRole.FETCHING, now, lease)
 
-    def announced(self, fetch: Fetch) -> None:
+    def declined(self, fetch: Fetch) -> None:
         if (lease := self.slots.leases.get(fetch.digest)) is not None:
-            lease.is_announced = True
+            lease.has_declined = True
 
     def _report_ingests(self, now: float) -> None:
         """Report the downloads that containerd continues without a request, and forget stale ones."""

@@ -142,7 +142,7 @@ class Pull:
         self._judge_trial(now)
 
     def lease_failed(self, lease: Lease, now: float) -> None:
-        if self.trial and self.trial.lease is lease and lease.is_announced and not lease.has_bytes:
+        if self.trial and self.trial.lease is lease and lease.has_declined and not lease.has_bytes:
             self._move(Reason.REGISTRY_FAILED, now)
 
     def answered(self, turn: Turn, now: float) -> None:

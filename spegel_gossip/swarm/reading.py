@@ -63,7 +63,7 @@ class Reading(ABC):
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
         """Record bytes from a peer as they arrive. Those of a stream go straight on to containerd."""
 
-    def announced(self, fetch: Fetch) -> None:  # noqa: B027 - only a pull has leases
+    def declined(self, fetch: Fetch) -> None:  # noqa: B027 - only a pull has leases
         """Record that containerd learns of this request's lease, because the mirror declines the request."""
 
     def found(self, digest: Digest, holders: Iterable[str], now: float) -> None:

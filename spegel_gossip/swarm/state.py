@@ -153,7 +153,7 @@ class Lease:
     queued_at: float
     """When the download last joined containerd's queue."""
 
-    is_announced: bool
+    has_declined: bool
     """Whether the mirror has declined a request for the blob, which sends containerd to the registry.
 
     A response that has begun cannot be declined. It ends early, and the next request is declined.
@@ -180,7 +180,7 @@ class Lease:
         challenge or a 429.
         """
         is_repeated = not self.has_bytes and (fetch.pull_id, fetch.start) == (self.fetch.pull_id, self.offset)
-        return self.is_active and (is_repeated or not self.is_announced)
+        return self.is_active and (is_repeated or not self.has_declined)
 
     @property
     def rates(self) -> Rates | None:

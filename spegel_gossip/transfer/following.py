@@ -70,7 +70,7 @@ class Following:
         """Open the file of a blob that is being copied, if there is one."""
         return copy.sink.open() if (copy := self._copies.get(digest)) else None
 
-    def hand_over(self, digest: Digest, *, start: int) -> CopiedBytes | None:
+    def end_for_pull(self, digest: Digest, *, start: int) -> CopiedBytes | None:
         """End a blob's copy because a pull requests the blob, and return what it has from `start` on."""
         if (copy := self._copies.get(digest)) is None:
             return None

@@ -67,7 +67,7 @@ class Reader:
         if fetch.ending is Ending.STEP_ASIDE:
             raise SlotYieldedError(self._digest, self.size)
         if not (fetch.has_bytes or self._has_begun):
-            self._engine.announced(fetch)
+            self._engine.declined(fetch)
         if self._attempts:
             raise AllHoldersFailedError(self._digest, list(self._attempts.values()))
         raise FetchLeasedError(self._digest)

@@ -139,7 +139,7 @@ class Swarm:
         status, can_serve = await self._ingest_of(digest)
         if status is None or start >= status.total or digest in self.engine.fetches:
             return None
-        if not is_manifest and (copied := self.following.hand_over(digest, start=start)) is not None:
+        if not is_manifest and (copied := self.following.end_for_pull(digest, start=start)) is not None:
             return copied
         fetch = self.engine.begin(
             digest,

@@ -101,7 +101,7 @@ def test_a_joining_node_warms_the_latest_matching_image_and_leaves_nothing_behin
         b.cli("cleanup", "content", f"--containerd-address={b.containerd.socket}")
     else:
         b.stop()
-        b.containerd.ctr("leases", "create", f"--id={CopyKind.WARM.lease}")  # as after a crash
+        b.containerd.ctr("leases", "create", f"--id={CopyKind.WARM.containerd_lease}")  # as after a crash
         b.start(*([] if ending == "no --warm" else ["--warm=/team/", ending]), seeds=[a.address])
     wait_until(lambda: not b.containerd.digests() and not snapshots(b), what="the space", logs=[b.log])
     assert not b.containerd.images()

@@ -10,7 +10,7 @@ from lab.images import MIB
 from lab.pacing import PacedDecompressor
 from lab.process import wait_until
 from lab.warming import ROOMY, boot, snapshots, wait_idle, wait_warm, warm
-from spegel_gossip.stores.containerd.copies.unpack import HANDOVER_INTERVAL
+from spegel_gossip.stores.containerd.copies.unpack import TAKEOVER_INTERVAL
 
 NODES = 2
 IS_STOCK = True
@@ -86,7 +86,7 @@ def test_a_pull_takes_over_the_bytes_of_a_layer_that_is_arriving(lab):
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("seconds", [5, 2 * HANDOVER_INTERVAL + 5])
+@pytest.mark.parametrize("seconds", [5, 2 * TAKEOVER_INTERVAL + 5])
 def test_a_pull_waits_for_the_layer_that_is_being_unpacked(lab, seconds, tmp_path, monkeypatch):
     image = images.image(5603 + int(seconds), [2 * MIB, 0], compressed=True)
     name, size = lab.registry.push(image, "team/app"), sum(layer.size for layer in image.blobs[1:])

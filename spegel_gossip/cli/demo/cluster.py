@@ -35,8 +35,8 @@ from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.wire.keyring import new_key
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 from spegel_gossip.stores.layout.writer import LayoutWriter
 from spegel_gossip.swim.address import Address
 

@@ -66,7 +66,7 @@ class MissingReports:
     """The members that run a release too old to provide the report."""
 
     unchecked: list[str] = field(default_factory=list)
-    """The members for which the poll had no time left. Nothing is known against them."""
+    """The members for which the poll had no time left. They do not count as failed."""
 
     @property
     def count(self) -> int:

@@ -104,8 +104,8 @@ def _duration(pulls: Sequence[PullProgress]) -> float | None:
 def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:
     """Return the nodes that download much more slowly than the others.
 
-    Until the first download has ended, the image must come from the registry. Its pace is no fault of the
-    nodes that read from it then, nor of those that follow them.
+    Until the first download has ended, the image must come from the registry. The registry's speed limits
+    every node that downloads in that time, even through peers, so that speed does not make a node an outlier.
     """
     downloads = {
         name: pull for name, pull in pulls.items() if pull.download_ms and pull.received and not pull.is_warm

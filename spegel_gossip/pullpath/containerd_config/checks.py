@@ -366,7 +366,7 @@ def _joined(directories: Sequence[Path]) -> str:
 
 
 @dataclass(eq=False)
-class ConfigurationFollower:
+class ConfigurationWatcher:
     """Reloads containerd's configuration periodically and on each reconnect."""
 
     link: ContainerdLink

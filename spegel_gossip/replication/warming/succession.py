@@ -85,7 +85,7 @@ def _numbers(text: str) -> tuple[tuple[int, ...], ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class ImageRelease:
-    """An image, and the evidence of its place in its series. `image.updated_at` is its latest pull."""
+    """An image, and what orders it among the versions of its series. `image.updated_at` is its last pull."""
 
     image: Image
 

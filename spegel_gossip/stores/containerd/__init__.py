@@ -1,7 +1,7 @@
 """This node's containerd as a content store.
 
 store     the `ContentStore` implementation
-follower  keeps the inventory in sync, reconnecting as needed
+watcher   keeps the inventory in sync, reconnecting as needed
 listing   lists and looks up content
 service   the gRPC client
 copies/   the images that the mirror itself stores: spares, warm images and private prefetches

@@ -517,7 +517,7 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
 
 
 class ContainerdLink:
-    """The shared async connection to containerd, which `ContainerdFollower` opens and closes."""
+    """The shared async connection to containerd, which `ContainerdWatcher` opens and closes."""
 
     def __init__(self, config: ContainerdConfig) -> None:
         self.config = config

@@ -26,9 +26,9 @@ from spegel_gossip.oci.reference import DOCKER_HUB, TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.copies.hidden import UnwrappingReader
-from spegel_gossip.stores.containerd.follower import ContainerdFollower
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdLink
+from spegel_gossip.stores.containerd.watcher import ContainerdWatcher
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.ingests import GrowingFile
 from spegel_gossip.stores.inventory import InventoriedStore
@@ -50,9 +50,9 @@ class ContainerdStore(InventoriedStore):
         self, config: ContainerdConfig, *, on_wrong_blob: Callable[[Digest], None] = lambda _digest: None
     ) -> None:
         super().__init__(f"not yet connected to containerd at {config.address}")
-        self._follower = ContainerdFollower(config, self._inventory, on_wrong_blob=on_wrong_blob)
-        self.link = self._follower.link
-        self.verifier = self._follower.verifier
+        self._watcher = ContainerdWatcher(config, self._inventory, on_wrong_blob=on_wrong_blob)
+        self.link = self._watcher.link
+        self.verifier = self._watcher.verifier
         """Its task is not part of `run`."""
 
         self.puller = ContainerdPuller(config, self.link)
@@ -60,23 +60,23 @@ class ContainerdStore(InventoriedStore):
     async def run(self, emit: Emit) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
-            await self._follower.run()
+            await self._watcher.run()
 
     def content_directory(self) -> Path | None:
         """Return the content store's directory, or None if it is not mounted."""
-        root = self._follower.disk.root
+        root = self._watcher.disk.root
         return None if root is None else root.path
 
     async def open(self, digest: Digest) -> BlobReader:
         size = await self.size(digest)
         # The wrapper comes first, because containerd may have collected the manifest itself unnoticed.
-        if (wrapper := self._follower.hidden.wrapper_of(digest)) is not None:
+        if (wrapper := self._watcher.hidden.wrapper_of(digest)) is not None:
             with suppress(ContentNotFoundError):
                 return UnwrappingReader(self._open_stored(wrapper, await self.size(wrapper)), size)
         return self._open_stored(digest, size)
 
     def _open_stored(self, digest: Digest, size: int) -> BlobReader:
-        root = self._follower.disk.root
+        root = self._watcher.disk.root
         if root is not None:
             try:
                 return root.open_blob(digest, size)
@@ -87,24 +87,24 @@ class ContainerdStore(InventoriedStore):
                     digest=str(digest),
                     reason=exc.reason,
                 )
-                self._follower.remove_blobs([digest])
+                self._watcher.remove_blobs([digest])
                 raise
         if not self.link.is_up:
             raise ContentStoreUnavailableError(self.availability().reason)
         return ServiceReader(self.link, digest, size)
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        root = self._follower.disk.root
+        root = self._watcher.disk.root
         if root is None:
             # An ingest's bytes can only be read from disk. The API still lists it, so update `partials`.
             if digest not in self._inventory.partials and self.link.is_up:
-                self._follower.ingests.replace_all(await self.link.call(lambda service: service.ingests()))
+                self._watcher.ingests.replace_all(await self.link.call(lambda service: service.ingests()))
             raise ContentNotFoundError(digest)
-        return self._follower.ingests.open(root, digest)
+        return self._watcher.ingests.open(root, digest)
 
     def open_ingest(self, ref: str, size: int) -> PartialBlob | None:
         """Open the file of a download by its name, or return None if there is none that can be read."""
-        if (root := self._follower.disk.root) is not None:
+        if (root := self._watcher.disk.root) is not None:
             with suppress(OSError):
                 for ingest_id in root.ingest_ids():
                     if root.ingest_ref(ingest_id).endswith(f"/{ref}"):
@@ -113,18 +113,18 @@ class ContainerdStore(InventoriedStore):
 
     async def resolve(self, name: TagName) -> TagChanged:
         if name not in self._inventory.tags:
-            await self._follower.refresh_image(str(name))
+            await self._watcher.refresh_image(str(name))
         if name not in self._inventory.tags:
             raise ContentNotFoundError(name)
         return self._inventory.tags[name]
 
     async def refresh_image(self, name: str) -> None:
         """List an image record and its hidden manifests, without waiting for containerd's event."""
-        await self._follower.refresh_image(name)
+        await self._watcher.refresh_image(name)
 
     async def stored_at(self, digest: Digest) -> float | None:
         """Return the Unix time at which a blob arrived, or None if the store lacks it."""
-        stored = self._follower.hidden.wrapper_of(digest) or digest
+        stored = self._watcher.hidden.wrapper_of(digest) or digest
         return await self.link.call(lambda service: service.blob_created_at(stored))
 
     async def pull_sources(self, digest: Digest) -> set[str]:
@@ -140,11 +140,11 @@ class ContainerdStore(InventoriedStore):
         }
 
     async def _size_from_backend(self, digest: Digest) -> int:
-        root = self._follower.disk.root
+        root = self._watcher.disk.root
         # The common miss needs no gRPC call: the file does not exist.
         if root is not None and self._size_on_disk(root, digest) is None:
             raise ContentNotFoundError(digest)
-        await self._follower.refresh_blobs([digest])
+        await self._watcher.refresh_blobs([digest])
         if digest not in self._inventory.blobs:
             raise ContentNotFoundError(digest)
         return self._inventory.blobs[digest]

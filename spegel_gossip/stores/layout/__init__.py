@@ -1,7 +1,7 @@
 """An OCI image layout on disk, which `pull` and other programs may write while a node serves it.
 
 store       the content store
-follower    tracks changes on disk
+watcher     tracks changes on disk
 directory   creation, locking and atomic index updates
 index       parses and edits `index.json`
 writer      adds blobs and tags

@@ -21,8 +21,8 @@ from spegel_gossip.stores import metrics
 from spegel_gossip.stores.content_root import BlobVanishedError, FileReader
 from spegel_gossip.stores.inventory import InventoriedStore
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, in_thread
-from spegel_gossip.stores.layout.follower import LayoutConfig, LayoutFollower
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES
+from spegel_gossip.stores.layout.watcher import LayoutConfig, LayoutWatcher
 
 
 class LayoutStore(InventoriedStore):
@@ -35,13 +35,13 @@ class LayoutStore(InventoriedStore):
     def __init__(self, config: LayoutConfig) -> None:
         super().__init__(f"the image layout at {config.root} has not been read yet")
         self._layout = LayoutDirectory(config.root)
-        self._follower = LayoutFollower(config, self._layout, self._inventory)
+        self._watcher = LayoutWatcher(config, self._layout, self._inventory)
 
     async def run(self, emit: Emit) -> None:
         """Watch the layout until cancelled, even if it disappears for a while."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
-            await self._follower.run()
+            await self._watcher.run()
 
     async def open(self, digest: Digest) -> BlobReader:
         size = await self.size(digest)
@@ -49,12 +49,12 @@ class LayoutStore(InventoriedStore):
             return self._layout.content.open_blob(digest, size)
         except BlobVanishedError:
             metrics.BLOBS_VANISHED.inc()
-            self._follower.reverify(digest)
+            self._watcher.reverify(digest)
             raise
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
         await trio.lowlevel.checkpoint()
-        return self._follower.ingests.open(self._layout.content, digest)
+        return self._watcher.ingests.open(self._layout.content, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
         await trio.lowlevel.checkpoint()
@@ -66,7 +66,7 @@ class LayoutStore(InventoriedStore):
         raise ContentNotFoundError(name)
 
     async def _size_from_backend(self, digest: Digest) -> int:
-        size = await self._follower.size(digest) if self._follower.may_exist(digest) else None
+        size = await self._watcher.size(digest) if self._watcher.may_exist(digest) else None
         if size is not None:
             return size
         self._layout.check_blobs()

@@ -198,7 +198,7 @@ class SimMirror:
             if fetch.ending is Ending.STEP_ASIDE or fetch.has_bytes:
                 containerd.ended_early(response.ingest, is_empty=not fetch.has_bytes)
             else:
-                self.engine.announced(fetch)
+                self.engine.declined(fetch)
                 containerd.not_found(response.ingest)
             return
         is_stream = fetch.window is None

@@ -20,8 +20,8 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 Start = Callable[[Script], Awaitable[ScriptedRegistry]]

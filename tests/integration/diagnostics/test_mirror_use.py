@@ -13,7 +13,7 @@ from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.ledger.pulls import Bypass
 from spegel_gossip.node.resolution import make_pull_path
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.pullpath.containerd_config.checks import Configuration, ConfigurationFollower
+from spegel_gossip.pullpath.containerd_config.checks import Configuration, ConfigurationWatcher
 from spegel_gossip.pullpath.containerd_config.config_toml import RegistrySettings, default_table
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
@@ -43,15 +43,15 @@ class Node:
             **settings,
         )
         link = SimpleNamespace(connected=trio.Event(), call=call)
-        follower = ConfigurationFollower(link, Path("/missing"), [self.directory] if write_hosts else [])
+        watcher = ConfigurationWatcher(link, Path("/missing"), [self.directory] if write_hosts else [])
         self.use = MirrorUse(
             config,
-            follower,
-            make_pull_path(config, follower),
+            watcher,
+            make_pull_path(config, watcher),
             self.pulls,
             lambda: trio.current_time() < self.paused_until,
         )
-        self.nursery.start_soon(follower.run)
+        self.nursery.start_soon(watcher.run)
         await wait_all_tasks_blocked()
 
     def configure(self, registry):

@@ -11,8 +11,8 @@ from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 from spegel_gossip.stores.layout.writer import LayoutIngest, LayoutWriter
 from spegel_gossip.util.durable import replace_file
 

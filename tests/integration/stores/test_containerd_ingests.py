@@ -16,7 +16,7 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import disk_watch
-from spegel_gossip.stores.containerd import follower
+from spegel_gossip.stores.containerd import watcher
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
 DATA = b"the bytes of a layer"
@@ -132,7 +132,7 @@ async def test_a_restarted_ingest_reports_its_lower_offset(shelf: Shelf) -> None
 async def test_an_unconfirmed_commit_eventually_stops_being_partial(
     shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(follower, "BLOB_RETRIES", 3)
+    monkeypatch.setattr(watcher, "BLOB_RETRIES", 3)
     shelf.containerd.start()
     await shelf.follow("")
     await shelf.witness.until(lambda: shelf.store.availability().is_connected)

@@ -25,9 +25,9 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores import disk_watch
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.index import ImageIndex
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 from spegel_gossip.util.inotify import FileEvent, Inotify
 
 MIB = 1024 * 1024

@@ -17,8 +17,8 @@ from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ContentNotFoundError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.layout.directory import LayoutDirectory
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 PARENTS = 2

@@ -2,7 +2,7 @@ import trio
 from trio.testing import MockClock
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.containerd.follower import WorkQueue
+from spegel_gossip.stores.containerd.watcher import WorkQueue
 
 DIGEST = Digest.of(b"")
 

@@ -141,7 +141,7 @@ async def test_a_copy_ends_cleanly_if_a_pull_takes_over_just_as_a_write_returns(
     await until_true(lambda: copy.is_paused)
 
     copy.resume.set()
-    node.swarm.following.hand_over(Digest.of(data), start=SIZE)
+    node.swarm.following.end_for_pull(Digest.of(data), start=SIZE)
 
     await until_true(lambda: copy.result is False)
 

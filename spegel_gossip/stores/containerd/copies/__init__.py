@@ -11,6 +11,6 @@ snapshots     the calls to the snapshotter
 writeback     flushes a snapshot to disk
 records       the kinds of copy, and the names and label of their records
 placeholder   the image that CRI lists in place of an unpacked copy
-hidden        keeps an unpacked copy's manifests out of containerd's sight
+hidden        hides an unpacked copy's manifests from containerd
 deletion      deletes records and containerd leases
 """

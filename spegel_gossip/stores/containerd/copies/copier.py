@@ -2,7 +2,7 @@
 
 The layers are read as the swarm's follower, so they may still be arriving at the first node. One is unpacked
 while the next arrives. The manifests and the record come last, so an unfinished copy has no name, and the end
-of its lease leaves nothing behind.
+of its containerd lease leaves nothing behind.
 
 The record is a containerd image named `spare.invalid/...`. Under its real name, a pod could use the copy
 without a pull, and so without the registry's access checks. The record's labels hold the real name and
@@ -55,12 +55,12 @@ COPIED_BYTES = Counter(
 )
 
 MAX_DOWNLOADS: Final = 8
-"""Layers of one image that are requested at once. The first node's containerd takes them in any order."""
+"""Layers of one image that are requested at once. The first node may download them in any order."""
 
 MAX_WRITES: Final = 2
 
 COPY_STALL_TIMEOUT: Final = 30.0
-"""Seconds without a byte of any blob after which a copy fails, as it does if the first node's pull has."""
+"""Seconds without a byte of any blob after which a copy fails. The first node's pull may have failed."""
 
 WATCH_INTERVAL: Final = 0.1
 """Seconds between checks of a copy's progress and disk space."""
@@ -103,7 +103,7 @@ class ImageCopier:
     """Lets the filters pass an image's blobs before it has a record, so that other copies can read them."""
 
     prepare: Callable[[Image], Awaitable[None]]
-    """Looks up when the original was pulled or imported, so that this node advertises its copy alike."""
+    """Looks up when the original was pulled or imported, so that the copy is advertised with that time."""
 
     def __post_init__(self) -> None:
         self._store, self._link = self.keeper.store, self.keeper.store.link
@@ -168,11 +168,11 @@ class ImageCopier:
         async with self.deleter.protecting(kind):
             await self._record(image, kind, await self._read_manifests(image), {})
 
-    async def hand_over(self, manifest: Digest) -> bool:
-        """Let a pull that has requested a manifest take over its image. See `Unpacker.hand_over`."""
+    async def let_pull_take_over(self, manifest: Digest) -> bool:
+        """Return whether the pull that has requested a manifest may go on, or should ask again."""
         jobs = (job for job in self._jobs if manifest in {one.digest for one in job.image.manifests})
-        leases = [job.kind.lease for job in jobs if job.kind.is_unpacked]
-        return not leases or await self.unpacker.hand_over(leases)
+        leases = [job.kind.containerd_lease for job in jobs if job.kind.is_unpacked]
+        return not leases or await self.unpacker.wait_for_current_layer(leases)
 
     def progress(self, blobs: Sequence[Descriptor]) -> int:
         """Return how many bytes of these blobs are stored, by a copy or by a pull."""
@@ -226,10 +226,10 @@ class ImageCopier:
         missing = [layer.blob for layer in await self.unpacker.missing(layers)]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(map_concurrently, download, missing, limit=MAX_DOWNLOADS))
-            return await self.unpacker.unpack(layers, lease=job.kind.lease, fetch=download)
+            return await self.unpacker.unpack(layers, lease=job.kind.containerd_lease, fetch=download)
 
     async def _download(self, job: _Job, blob: Descriptor) -> None:
-        """Return once a blob is stored under the job's lease, whether this job or another writes it."""
+        """Return once a blob is stored under the job's containerd lease, whichever job writes it."""
         digest = blob.digest
         job.awaited.append(blob)
         try:
@@ -257,7 +257,7 @@ class ImageCopier:
 
     async def _follow(self, job: _Job, blob: Descriptor) -> bool:
         """Copy a blob from peers. Return False if a pull on this node is downloading it instead."""
-        async with open_ingest(self._store, blob, job.kind.lease, self._writes) as ingest:
+        async with open_ingest(self._store, blob, job.kind.containerd_lease, self._writes) as ingest:
             if ingest.offset >= blob.size:
                 await ingest.commit()
                 return True
@@ -279,7 +279,7 @@ class ImageCopier:
         hidden, documents = hide(manifests) if kind.is_unpacked else ([], dict(manifests))
         stand_in = placeholder(image, self.platform) if kind.is_unpacked else {}
         for blob, content in reversed({**stand_in, **documents}.items()):
-            async with open_ingest(self._store, blob, kind.lease, self._writes) as ingest:
+            async with open_ingest(self._store, blob, kind.containerd_lease, self._writes) as ingest:
                 await ingest.write(content[ingest.offset :])
                 await ingest.commit()
         await self.create_record(image, kind, tuple(stand_in), snapshot_labels, hidden)
@@ -292,7 +292,7 @@ class ImageCopier:
         snapshot_labels: Mapping[str, str] | None = None,
         hidden: Sequence[HiddenManifest] = (),
     ) -> None:
-        """Name a copy whose blobs are protected. `stand_in` is the manifest and config that CRI lists."""
+        """Create the record of a stored copy. `stand_in` is the manifest and config that CRI lists."""
         wrappers = {one.digest: one.wrapper for one in hidden}
         stored = (wrappers.get(blob.digest, blob.digest) for blob in (*image.blobs, *stand_in))
         labels = {f"{GC_REFERENCE}{n}": str(digest) for n, digest in enumerate(stored)}
@@ -301,5 +301,5 @@ class ImageCopier:
         # A packed copy's target is the platform's manifest: CRI would not list another architecture's index.
         name, target = kind.record_name(image), stand_in[0] if stand_in else image.manifest
         await self._link.call(lambda service: service.create_image(name, target, labels))
-        if hidden:  # The caller may look for the manifests at once, or let containerd collect its own.
+        if hidden:  # The store must list them before the caller reads them, or deletes the originals.
             await self._store.refresh_image(name)

@@ -30,7 +30,7 @@ class CopyDeleter:
     def __init__(self, keeper: DiskKeeper) -> None:
         self._keeper, self._link = keeper, keeper.store.link
         self._deleting = trio.Lock()
-        self._stale_leases = {kind.lease for kind in CopyKind}
+        self._stale_leases = {kind.containerd_lease for kind in CopyKind}
         """The leases of unfinished copies that a crash, or an outage of containerd, may have left."""
 
     @asynccontextmanager
@@ -38,10 +38,10 @@ class CopyDeleter:
         """Hold the kind's containerd lease within the block. What has no record afterwards is deleted."""
         await self.delete_stale_leases()
         try:
-            await self._link.call(lambda service: service.create_lease(kind.lease))
+            await self._link.call(lambda service: service.create_lease(kind.containerd_lease))
             yield
         finally:
-            self._stale_leases.add(kind.lease)
+            self._stale_leases.add(kind.containerd_lease)
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await self.delete_stale_leases()
 
@@ -76,5 +76,5 @@ def delete_copies(service: ContainerdService, kinds: frozenset[CopyKind] = froze
     for name in names:
         service.delete_image(name)
     for kind in kinds:
-        service.delete_lease(kind.lease)
+        service.delete_lease(kind.containerd_lease)
     return len(names)

@@ -1,4 +1,4 @@
-"""Keeps the manifests of a warm or prefetched image out of containerd's sight until a pod pulls.
+"""Keeps the manifests of a warm or prefetched image hidden from containerd until a pod pulls it.
 
 containerd does not request a manifest that it stores, but only that request earns a login its grant, or
 renews the image at its registry. So the manifest is stored in a *wrapper*: a blob with the same bytes and a

@@ -17,7 +17,7 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 
 @dataclass(frozen=True, slots=True)
 class CopyIngest:
-    """A `BlobSink`. The store reports no events for it, so nothing takes it for a pull's download."""
+    """A `BlobSink`. The store reports no events for it, so it is not mistaken for a pull's download."""
 
     store: ContainerdStore
     blob: Descriptor
@@ -59,7 +59,7 @@ class CopyIngest:
 async def open_ingest(
     store: ContainerdStore, blob: Descriptor, lease: str, turns: trio.CapacityLimiter
 ) -> AsyncIterator[CopyIngest]:
-    """Begin a blob under a lease, which protects it from garbage collection.
+    """Begin a blob under a containerd lease, which protects it from garbage collection.
 
     A blob that already exists is only added to the lease, and its ingest is complete from the start.
     """

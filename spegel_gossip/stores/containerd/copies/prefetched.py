@@ -118,14 +118,14 @@ class PrefetchedImages:
             has_ended = is_refused = exc.problem in _REFUSALS
             raise
         finally:
-            with trio.CancelScope(shield=True), suppress(ContentStoreError):  # The first entry will do.
+            with trio.CancelScope(shield=True), suppress(ContentStoreError):  # The earlier entry suffices.
                 await trio.sleep(0 if has_ended else CANCEL_DELAY)
                 await self._journal.save(
                     None if is_refused else replace(entry, ended_at=self._copier.wall_clock())
                 )
 
     async def _replace_names(self, describe: DescribeImage) -> Digest | None:
-        """Swap the records of the journal's pull for a placeholder. They go even if that cannot be made.
+        """Replace the records of the journal's pull with a placeholder. Delete them even if that fails.
 
         Return the digest of the image that had the pull's name, if any.
         """

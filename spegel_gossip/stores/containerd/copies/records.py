@@ -23,18 +23,18 @@ SPARE_LABEL: Final = "spegel-gossip/spare-of"
 
 
 class CopyKind(Enum):
-    """`prefix` begins the last part of a record's name. A longer one could exceed the limit of a name.
+    """`prefix` begins the last part of a record's name. It is short, because names are limited in length.
 
-    `lease` protects an unfinished copy from garbage collection. Every copy of a kind uses the same name, so
-    that it can find and delete a lease that a crash has left.
+    `containerd_lease` protects an unfinished copy from garbage collection. Every copy of a kind uses the same
+    name, so that the mirror can find and delete a lease that a crash has left.
     """
 
     PACKED = "", "spegel-gossip-spare"
     WARM = "warm-", "spegel-gossip-warm"
     PREFETCHED = "pre-", "spegel-gossip-prefetch"
 
-    def __init__(self, prefix: str, lease: str) -> None:
-        self.prefix, self.lease = prefix, lease
+    def __init__(self, prefix: str, containerd_lease: str) -> None:
+        self.prefix, self.containerd_lease = prefix, containerd_lease
 
     @classmethod
     def of(cls, record_name: str) -> CopyKind | None:

@@ -280,7 +280,7 @@ class ContainerdSpares:
         return copies
 
     def _is_native(self, config: ImageConfig) -> bool:
-        """A fallback architecture also runs here, but containerd prefers the native one."""
+        """Exclude fallback architectures, which also run here: containerd prefers the native one."""
         is_same = normalize(config.platform).architecture == self._platform.architecture
         return is_same and runs(config.platform, self._platform)
 

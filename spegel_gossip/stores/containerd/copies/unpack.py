@@ -14,7 +14,7 @@ Unpacking gives way to pulls: a pull interrupts the current layer, which starts 
 bounded, because a node may never be free of pulls.
 
 A pull of the same image takes the work over. It would repeat a layer that has no snapshot yet, so it first
-waits for the current one. It is faster with the rest, because it does not flush.
+waits for the current one. The pull unpacks the remaining layers faster, because it does not flush them.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ IDLE_UNWRITTEN_BYTES: Final = 8 << 20
 """The unwritten data, beyond the snapshot's size, that does not put off a flush of the whole file system."""
 
 QUIET_INTERVAL: Final = 1.0
-"""Seconds to wait after seeing a pull, which has no unfinished snapshot between two of its layers."""
+"""Seconds to wait after seeing a pull. Between two layers, a pull has no snapshot that would show it."""
 
 MAX_GIVING_WAY: Final = 30.0
 """Seconds for which one image waits for other images' pulls, and again for unwritten data. It then goes on.
@@ -60,10 +60,10 @@ MAX_GIVING_WAY: Final = 30.0
 The kernel writes data of this age to disk anyway.
 """
 
-HANDOVER_INTERVAL: Final = 20.0
+TAKEOVER_INTERVAL: Final = 20.0
 """Seconds for which one request of a pull waits for the current layer. containerd waits 30 s for headers."""
 
-HANDOVER_TIMEOUT: Final = 8 * HANDOVER_INTERVAL
+TAKEOVER_TIMEOUT: Final = 8 * TAKEOVER_INTERVAL
 """Seconds after which the pull unpacks the layer itself. containerd follows only ten redirects."""
 
 MAX_EXTRACTION_AGE: Final = 600.0
@@ -133,7 +133,7 @@ class Unpacker:
         self._wall_clock = wall_clock
         self._found: tuple[trio.Event, Snapshotter] | None = None
         self._jobs: dict[str, _Unpacking] = {}
-        """The running jobs, by their leases."""
+        """The running jobs, by their containerd leases."""
 
     @property
     def is_giving_way(self) -> bool:
@@ -159,7 +159,7 @@ class Unpacker:
     async def unpack(
         self, layers: Sequence[Layer], *, lease: str, fetch: Callable[[Descriptor], Awaitable[None]]
     ) -> Mapping[str, str]:
-        """Unpack an image, and return the label that protects its snapshots once `lease` is deleted.
+        """Unpack an image, and return the label that protects its snapshots after the containerd `lease`.
 
         `fetch` returns once a layer's blob is stored. It is called only for layers that are not unpacked.
         """
@@ -180,13 +180,13 @@ class Unpacker:
                 del self._jobs[lease]
         return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": one.chain_id for one in layers[-1:]}
 
-    async def hand_over(self, leases: Collection[str]) -> bool:
-        """Wait for the current layer of some jobs, and keep them from the next one for a moment.
+    async def wait_for_current_layer(self, leases: Collection[str]) -> bool:
+        """Wait for the layer that each of these jobs is unpacking, and delay its next one.
 
         Return False if a layer needs longer than one request can wait, so that the pull should ask again.
         """
         jobs = [job for lease, job in self._jobs.items() if lease in leases]
-        with trio.move_on_after(HANDOVER_INTERVAL):
+        with trio.move_on_after(TAKEOVER_INTERVAL):
             while sum(job.must_be_awaited() for job in jobs):  # noqa: ASYNC110 - the deadlines move
                 await trio.sleep(POLL_INTERVAL / 4)
             return True
@@ -195,7 +195,7 @@ class Unpacker:
 
 @dataclass(eq=False, kw_only=True)
 class _Unpacking:
-    """The unpacking of one image. `lease` owns any leftovers."""
+    """The unpacking of one image. The containerd `lease` owns any leftovers."""
 
     link: ContainerdLink
     service: SnapshotService
@@ -215,7 +215,7 @@ class _Unpacking:
         """Record that a pull of this image is about to unpack, and return whether it should wait."""
         now = trio.current_time()
         self.resume_at = now + QUIET_INTERVAL
-        self.awaited_until = min(self.awaited_until, now + HANDOVER_TIMEOUT)
+        self.awaited_until = min(self.awaited_until, now + TAKEOVER_TIMEOUT)
         return now < self.awaited_until
 
     @property
@@ -301,7 +301,7 @@ class _Unpacking:
             await trio.sleep(POLL_INTERVAL)
 
     async def _write_ahead(self, mounts: Sequence[bytes]) -> None:
-        """Keep the disk busy until the flush, which also reports any error."""
+        """Write the layer to disk while it is extracted. Errors are left for the flush to report."""
         files, directory = 0, self.snapshotter.directory_of(mounts)
         with suppress(ContentStoreError):
             while directory is not None:

@@ -54,7 +54,7 @@ def _for_each_file(directory: Path, action: Callable[[int], None]) -> int:
 
 
 def write_tree(directory: Path) -> int:
-    """Send the files below a directory on their way to the disk, and return their number."""
+    """Start writing the files below a directory to disk, and return their number."""
     return _for_each_file(directory, _write_file)
 
 

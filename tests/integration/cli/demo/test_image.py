@@ -6,8 +6,8 @@ from spegel_gossip.cli.demo.image import LAYER_PARTS, DemoImage, invalid_blobs, 
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.layout.directory import LayoutDirectory
-from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.watcher import LayoutConfig
 
 NAME = TagName.parse("127.29.1.7:29500/demo/app:v1")
 SIZE = 600_000

@@ -90,7 +90,7 @@ class _Meanwhile:
     images: dict[str, ImageRecord | None] = field(default_factory=dict)
 
 
-class ContainerdFollower:
+class ContainerdWatcher:
     def __init__(
         self, config: ContainerdConfig, inventory: Inventory, *, on_wrong_blob: Callable[[Digest], None]
     ) -> None:

@@ -51,7 +51,7 @@ class LayoutConfig:
     """Seconds between full rescans of `blobs/`, which catch changes that inotify did not report."""
 
 
-class LayoutFollower:
+class LayoutWatcher:
     """Keeps the in-memory inventory in sync with an image layout on disk."""
 
     def __init__(self, config: LayoutConfig, layout: LayoutDirectory, inventory: Inventory) -> None:
