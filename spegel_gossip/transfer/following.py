@@ -8,21 +8,19 @@ containerd then requests the rest as usual.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import cast
 
 import trio
 
 from spegel_gossip.interfaces.content import PartialBlob
-from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.interfaces.transfer import BlobSink, Buffers, SlotYieldedError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.pieces import STEP_BYTES
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.reader import Driver, Reader
-from spegel_gossip.transfer.requests import HolderFailedError
+from spegel_gossip.transfer.sources import Sources
 from spegel_gossip.util.resources import run_in_thread
 
 
@@ -75,19 +73,18 @@ class Following:
         if (copy := self._copies.get(digest)) is None:
             return None
         file = copy.sink.open() if copy.sink.offset > start else None
-        copy.scope.cancel()
         self._end(digest, copy)
         return None if file is None else CopiedBytes(digest, file)
 
     def blob_added(self, digest: Digest) -> None:
         """End the copy of a blob that has arrived otherwise. Its reports would hide this node as a holder."""
         if (copy := self._copies.get(digest)) is not None and copy.sink.offset < copy.reader.size:
-            copy.scope.cancel()
             self._end(digest, copy)
 
     def _end(self, digest: Digest, copy: _Copy) -> None:
         if self._copies.get(digest) is copy:
             del self._copies[digest]
+            copy.scope.cancel()
             supply = self.engine.supplies.get(digest)
             if supply is not None and supply.stored < supply.layout.size:
                 for link in self._driver.uploads.links(digest):
@@ -96,8 +93,8 @@ class Following:
             copy.reader.close(copy.sink.offset)
 
 
-class CopiedBytes:
-    """Implements `Sources`: the start of a blob, from the file of a copy that has ended."""
+class CopiedBytes(Sources):
+    """The start of a blob, from the file of a copy that has ended."""
 
     def __init__(self, digest: Digest, file: PartialBlob) -> None:
         self.size = file.status.total
@@ -111,18 +108,6 @@ class CopiedBytes:
         if not data:
             raise SlotYieldedError(self._digest, self.size)
         return [memoryview(data)]
-
-    def streaming(self, peer: Peer, interrupt: Callable[[], None] | None) -> None:
-        pass
-
-    def received(self, count: int) -> None:
-        pass
-
-    def blocked(self, *, is_blocked: bool) -> None:
-        pass
-
-    def failed(self, peer: Peer, failure: HolderFailedError) -> None:
-        pass
 
     def close(self, offset: int) -> None:  # noqa: ARG002
         self._file.close()

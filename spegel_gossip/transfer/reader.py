@@ -19,6 +19,7 @@ from spegel_gossip.swarm.state import Ending, Failure, Fetch
 from spegel_gossip.transfer.links import PeerLink
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL, Peers
 from spegel_gossip.transfer.requests import HolderFailedError, StopReason
+from spegel_gossip.transfer.sources import Sources
 from spegel_gossip.transfer.uploads import Uploads
 
 
@@ -34,8 +35,8 @@ class Driver(Protocol):
     def end(self, fetch: Fetch, engine: Reading) -> None: ...
 
 
-class Reader:
-    """Implements `Sources` and `PieceReceiver`: reads pieces, or names the holder to stream from."""
+class Reader(Sources):
+    """Also a `PieceReceiver`: reads pieces, or names the holder to stream from."""
 
     def __init__(self, fetch: Fetch, driver: Driver, engine: Reading, peers: Peers) -> None:
         self.size = fetch.size

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import trio
 
@@ -11,11 +10,10 @@ from spegel_gossip.interfaces.routing import AllHoldersFailedError, Peer, Routin
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer.peers import BUSY_RETRY_INTERVAL, Peers
 from spegel_gossip.transfer.requests import HolderFailedError
+from spegel_gossip.transfer.sources import Sources
 
 
-class HolderSearch:
-    """Implements `Sources`."""
-
+class HolderSearch(Sources):
     def __init__(self, digest: Digest, peers: Peers) -> None:
         self.size = 0
         self._digest, self._peers = digest, peers
@@ -38,22 +36,13 @@ class HolderSearch:
         await trio.sleep(BUSY_RETRY_INTERVAL)
         return self._busy.pop(next(iter(self._busy)))
 
-    def streaming(self, peer: Peer, interrupt: Callable[[], None] | None) -> None:
-        pass
-
     def received(self, count: int) -> None:  # noqa: ARG002
         self._give_up_at = math.inf
-
-    def blocked(self, *, is_blocked: bool) -> None:
-        pass
 
     def failed(self, peer: Peer, failure: HolderFailedError) -> None:
         self._attempts[peer.name] = f"{peer.name}: {failure}"
         if self._peers.failed(self._digest, peer.name, failure):
             self._busy[peer.name] = peer
-
-    def close(self, offset: int) -> None:
-        pass
 
     def _failure(self, *more: str) -> AllHoldersFailedError:
         return AllHoldersFailedError(self._digest, [*self._attempts.values(), *more])

@@ -1,9 +1,12 @@
 """The interface through which a download chooses its next source, and reports how each one did."""
 
+# ruff: noqa: B027 - the empty methods are defaults
+
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 import trio
 
@@ -14,13 +17,13 @@ from spegel_gossip.transfer.requests import HolderFailedError
 T = TypeVar("T")
 
 
-class Sources(Protocol):
-    """Implemented by `Reader`, `HolderSearch` and `CopiedBytes`."""
+class Sources(ABC):
+    """The base of `Reader`, `HolderSearch` and `CopiedBytes`. By default, a report is ignored."""
 
-    @property
-    def size(self) -> int:
-        """The blob's size according to containerd or the directory, or 0 if unknown."""
+    size: int
+    """The blob's size according to containerd or the directory, or 0 if unknown."""
 
+    @abstractmethod
     async def next_source(self, offset: int) -> Peer | Buffers:
         """Return the holder from which to stream the blob from `offset`, or the bytes at that offset.
 
