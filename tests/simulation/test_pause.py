@@ -14,12 +14,11 @@ IMAGES = (Image(NAME, layers("app", MB)),)
 
 @pytest.fixture
 def own_requests(monkeypatch):
-    """The times at which probes and test pulls have reached the registry."""
+    """The times at which probes have reached the registry. The model makes no test pulls."""
     times, respond = [], RegistryModel.respond
 
     async def record(registry, request, client):
-        is_test = "/manifests/sha256:" in request.path and request.path[-71:] not in registry._catalog.blobs
-        if is_test or request.headers["user-agent"].endswith("(probe)"):
+        if request.headers["user-agent"].endswith("(probe)"):
             times.append(registry._wall_clock() - EPOCH)
         return await respond(registry, request, client)
 
