@@ -87,6 +87,19 @@ own_logins = Scenario(
     Setup("k3s", checks_logins=True),
 )
 
+expired_secret = Scenario(
+    tuple(
+        Story(
+            (Pull("wrong", is_retried=True), *_failing(Fault(503, "authorized"), login="none")),
+            access=access,
+            twins_login="right",
+        )
+        for access in ("private", "members")
+    ),
+    Setup("k3s"),
+)
+"""The mirror tests containerd's own login, because it cannot see that the pod has a secret."""
+
 own_user_agent = Scenario((Story(_REFUSALS, access="private"),), Setup(header="User-Agent"))
 
 outages = Scenario(

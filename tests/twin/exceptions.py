@@ -149,6 +149,14 @@ def _later_host(attempt, difference):
     )
 
 
+def _counted_pull(attempt, difference):
+    story = attempt.story
+    has_more_hosts = story.cache != "none" or story.hosts_file in {"kubespray", "MicroK8s"}
+    is_test = "test" in difference.detail
+    needs_get = story.quirk in {"no digest", "no HEAD"} or (is_test and has_more_hosts)
+    return difference.kind == "counted pull" and needs_get
+
+
 def _cost_of_proof(tally, difference):
     """Beside what the pods themselves ask, allow one probe for each pod, the proofs and their upkeep."""
     story, attempts, mirrored = tally.story, tally.attempts, tally.mirrored
@@ -189,6 +197,7 @@ EXCEPTIONS = {
     "Cover can outlast an outage by a few seconds": _just_recovered,
     "If a registry fails only for guests, a retry is covered": _taken_for_a_guest,
     "A test pull can reach a later host in hosts.toml": _later_host,
+    "A test can count as a pull": _counted_pull,
 }
 QUEUE_EXCEPTIONS = {"The proof of an outage costs a few requests and failed pulls": _cost_of_proof}
 

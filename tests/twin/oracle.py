@@ -43,7 +43,7 @@ def differences(case, *, judges_time):
     elif any(fault.share < 1 for fault in case.pull.faults):
         rules, timed = [_no_cover_by_chance, _credentials], []  # Each twin has its own luck.
     elif case.phase is None:
-        rules = [_result, _credentials, _requests, _leftovers, _source, _cover, _findings]
+        rules = [_result, _credentials, _requests, _counted_pulls, _leftovers, _source, _cover, _findings]
         timed = [_time, _prompt_cover]
     elif case.phase.at_once or case.phase.has_large_image:
         rules, timed = [_result, _credentials, _cover], [_prompt_cover]
@@ -147,6 +147,14 @@ def _requests(attempt):
     probes = Counter(one.role for one in attempt.mirrored.requests if one.is_probe)
     if max(probes.values(), default=0) > MAX_PROBE_REQUESTS:
         yield Difference("more requests", f"probes: {dict(probes)}")
+
+
+def _counted_pulls(attempt):
+    """A registry counts each manifest that it sends against the pull limit."""
+    for one in attempt.mirrored.requests:
+        is_sent = (one.method, one.status) == ("GET", 200) and "/manifests/" in one.path and not one.met_fault
+        if is_sent and one.role == "registry" and one.sender != "pull":
+            yield Difference("counted pull", f"a {one.sender} has downloaded a manifest")
 
 
 def _downloads_at_once(attempt):

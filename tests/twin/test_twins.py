@@ -65,6 +65,7 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
         *((NEWEST, name) for name in ("outages", "moved_registries", "mistakes", "schemes")),
         (NEWEST, "authorization_header"),
         (NEWEST, "own_user_agent"),
+        (NEWEST, "expired_secret"),
         (OLDEST, "mistakes"),
         *(matrix(NEWEST, name) for name in SLOT_EXAMPLES),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
