@@ -3,12 +3,14 @@
 import io
 import json
 import random
+import re
 import tarfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from lab.images import CONFIG, LAYER, MANIFEST, Artifact, Blob
+from lab.process import run
 
 
 def program_image(program: Path, *, layers: Mapping[int, int] | None = None, note: str = "") -> Artifact:
@@ -32,6 +34,11 @@ def files_image(files: Mapping[Path, Path]) -> Artifact:
         for path, source in files.items():
             _add(archive, str(path.relative_to("/")), source.read_bytes(), 0o755)
     return _runnable({"Env": ["PATH=/usr/local/bin:/usr/sbin"]}, [Blob.of(LAYER, buffer.getvalue())])
+
+
+def libraries(*files: Path) -> dict[Path, Path]:
+    """Return the shared libraries that these files need, with the dynamic loader, for `files_image`."""
+    return {Path(one): Path(one) for one in re.findall(r"(/\S+) \(0x", run("ldd", *map(str, files)))}
 
 
 def _runnable(settings: Mapping[str, Any], layers: Sequence[Blob]) -> Artifact:

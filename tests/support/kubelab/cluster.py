@@ -263,9 +263,12 @@ class KubeCluster:
     def _as_administrator(self, *argv: str) -> list[str]:
         kubeconfig = self.directory / "admin.conf"
         try:
-            kubeconfig.write_text(self.server.kubeconfig())
+            text = self.server.kubeconfig()
         except FileNotFoundError:
             raise CommandError(argv, 1, "no server has written its kubeconfig yet") from None
+        # Another command may be reading the file.
+        if not kubeconfig.exists() or kubeconfig.read_text() != text:
+            kubeconfig.write_text(text)
         # Keep the tools' caches out of the user's home directory.
         environment = (f"HOME={self.directory}", f"KUBECONFIG={kubeconfig}")
         path = f"PATH={self.program('helm').parent}:{self.program('kubectl').parent}:{os.environ['PATH']}"

@@ -11,12 +11,12 @@ from typing import Any
 
 import yaml
 
-from kubelab.archives import files_image
+from kubelab.archives import files_image, libraries
 from kubelab.node import API_PORT, KubeNode
 from kubelab.programs import CONTROL_PLANE, KUBERNETES, program
 from lab import kubelet
 from lab.images import Artifact
-from lab.process import CommandError, run
+from lab.process import CommandError
 from lab.registry import HOST
 
 _REPOSITORY = "kubernetes"
@@ -127,6 +127,9 @@ class KubeadmNode(KubeNode):
             self.machine.start("etcd", "etcd", "--data-dir=/var/lib/lab-etcd", *urls)
         if not self.machine.path(_KUBELET_CONFIG).exists():
             self.machine.start("kubeadm", "kubeadm", "init" if is_server else "join", f"--config={_CONFIG}")
+        self.start_kubelet()
+
+    def start_kubelet(self) -> None:
         self.machine.start("kubelet", "sh", "-c", _KUBELET_UNIT)
 
     def start_kubernetes(self) -> None:
@@ -165,7 +168,7 @@ def system_images() -> Iterator[tuple[Artifact, str, str]]:
     for name in (*CONTROL_PLANE, "kube-proxy"):
         files = {Path("/usr/local/bin", name): program(name, "kubeadm")}
         # The programs are static, but name the dynamic loader all the same.
-        files |= _iptables() if name == "kube-proxy" else _libraries(program("true"))
+        files |= _iptables() if name == "kube-proxy" else libraries(program("true"))
         yield files_image(files), f"{_REPOSITORY}/{name}", f"v{KUBERNETES}"
 
 
@@ -175,9 +178,4 @@ def _iptables() -> dict[Path, Path]:
     names = (f"{family}{verb}" for family in ("iptables", "ip6tables") for verb in ("", "-save", "-restore"))
     extensions = [*Path("/usr/lib").glob("*/xtables/*.so")]
     programs = {Path("/usr/sbin", name): multi for name in names}
-    return programs | {one: one for one in extensions} | _libraries(multi, *extensions)
-
-
-def _libraries(*files: Path) -> dict[Path, Path]:
-    """Return the shared libraries that these files need, with the dynamic loader."""
-    return {Path(one): Path(one) for one in re.findall(r"(/\S+) \(0x", run("ldd", *map(str, files)))}
+    return programs | {one: one for one in extensions} | libraries(multi, *extensions)

@@ -15,12 +15,12 @@ from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 
 API_PORT = 6443
 PULL_TIMEOUT = 120.0
+DISK = Path("/var/lib")
+_DISK_FILE = Path("/var/log/disk")
 
-# The nodes share the host's memory and disk, so disable eviction and image garbage collection.
-_KUBELET = (
-    *("cgroups-per-qos=false", "enforce-node-allocatable=", "fail-cgroupv1=false", "fail-swap-on=false"),
-    *("eviction-hard=memory.available<0%", "image-gc-high-threshold=100"),
-)
+_KUBELET = ("cgroups-per-qos=false", "enforce-node-allocatable=", "fail-cgroupv1=false", "fail-swap-on=false")
+_ON_SHARED_DISK = ("eviction-hard=memory.available<0%", "image-gc-high-threshold=100")
+"""Disables eviction and image garbage collection, which would react to what the other nodes store."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,9 +42,12 @@ class NodeSettings:
     config: Mapping[str, object] = field(default_factory=dict)
     """Settings in the platform's own format, which replace the lab's."""
 
+    disk_size: int = 0
+    """The bytes of an ext4 file system for /var/lib. With one, the kubelet has its default thresholds."""
+
     @property
     def all_kubelet_flags(self) -> list[str]:
-        return [*_KUBELET, *self.kubelet_flags]
+        return [*_KUBELET, *(() if self.disk_size else _ON_SHARED_DISK), *self.kubelet_flags]
 
 
 class KubeNode(ABC):
@@ -151,17 +154,29 @@ class KubeNode(ABC):
     def finish_start(self) -> None:
         """Start Kubernetes, and do not wait for it."""
         self.machine.wait_booted()
+        if self._settings.disk_size:
+            self._mount_disk()
         if not self.runtime.is_embedded:
             self._start_containerd()
         self._begin_kubernetes()
+
+    def _mount_disk(self) -> None:
+        if not self.machine.path(_DISK_FILE).exists():
+            size = f"{self._settings.disk_size // 1024}k"
+            self.machine.run("mkfs.ext4", "-q", "-b", "4096", str(_DISK_FILE), size)
+        self.machine.run("mount", "-o", "loop", str(_DISK_FILE), str(DISK))
 
     def _start_containerd(self) -> None:
         self.machine.start("containerd", *self.runtime.argv)
         self._wait_containerd("containerd")
         # Import the images, as k3s does for its embedded containerd.
         for archive in sorted(self.machine.path(self.archives).glob("*.tar")):
-            ways = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
-            self.ctr("images", "import", *ways, str(self.archives / archive.name), timeout=PULL_TIMEOUT)
+            self.import_archive(self.archives / archive.name)
+
+    def import_archive(self, path: Path) -> None:
+        """Import the images of an archive that is on the node."""
+        ways = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
+        self.ctr("images", "import", *ways, str(path), timeout=PULL_TIMEOUT)
 
     def _wait_containerd(self, started_by: str) -> None:
         wait_until(
