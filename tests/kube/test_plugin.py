@@ -207,58 +207,91 @@ def test_with_two_releases_it_asks_which(cluster, laptop, request):
     assert laptop.run("status", ADMIN, "-n", NAMESPACE).code == 0
 
 
-def test_doctor_names_missing_pending_and_crashing_pods(cluster, release, laptop, start_pod):
+def test_doctor_checks_every_member(laptop):
     assert "3 of 3 members checked" in laptop.run("doctor").stdout
 
-    def replace_pod(node, **template):
-        """With OnDelete, only the deleted pod gets the changed template."""
+
+@pytest.fixture
+def change_template(cluster, release):
+    """Returns a function that patches the pods' template, and replaces the pod of the node that it is given.
+
+    Afterwards, a new release takes the place of the patched one.
+    """
+
+    def change(*, replace_on=None, **template):
+        # With OnDelete, only a deleted pod gets the changed template.
         patch = {
             "updateStrategy": {"type": "OnDelete", "rollingUpdate": None},
             "template": {"spec": template},
         }
         cluster.kubectl("patch", "daemonset", NAME, "-n", NAMESPACE, "-p", json.dumps({"spec": patch}))
-        cluster.kubectl("delete", "pod", "-n", NAMESPACE, release.pods()[node]["metadata"]["name"])
-        wait_until(lambda: node in release.pods(), what="the new pod")
+        if replace_on:
+            cluster.kubectl("delete", "pod", "-n", NAMESPACE, release.pods()[replace_on]["metadata"]["name"])
+            wait_until(lambda: replace_on in release.pods(), what="the new pod")
 
-    def wait_for(*texts):
-        def is_reported():
-            result = laptop.run("doctor", ADMIN)
-            return result.code == 1 and all(text in result.stdout for text in texts)
+    yield change
+    release.uninstall()
+    release.wait_gone()
+    release.install()
 
-        wait_until(is_reported, what=f"doctor to report {texts}")
 
-    replace_pod(
-        "n3",
-        containers=[{"name": "mirror", "env": [{"name": "SPEGEL_GOSSIP_UPLOAD_LIMIT", "value": "fast"}]}],
-    )
-    wait_for("crashing on n3", "exited with 2", "--upload-limit", "unhealthy")
-    image = push(cluster, "early", seed=822)
-    start_pod("early", image, cluster.nodes[2])
+def mirror_with_upload_limit(value):
+    """Return a patch for the mirror's container. With a value that is no rate, the mirror exits at once."""
+    return {"name": "mirror", "env": [{"name": "SPEGEL_GOSSIP_UPLOAD_LIMIT", "value": value}]}
+
+
+def wait_for_failure_of_doctor(laptop, *texts):
+    def is_reported():
+        result = laptop.run("doctor", ADMIN)
+        return result.code == 1 and all(text in result.stdout for text in texts)
+
+    wait_until(is_reported, what=f"doctor to report {texts}")
+
+
+def test_doctor_names_a_crashing_pod_with_its_error(laptop, change_template):
+    change_template(replace_on="n3", containers=[mirror_with_upload_limit("fast")])
+
+    wait_for_failure_of_doctor(laptop, "crashing on n3", "exited with 2", "--upload-limit", "unhealthy")
+
+
+def test_doctor_names_a_pending_pod_and_a_node_that_the_selector_leaves_out(
+    cluster, laptop, change_template, request
+):
+    change_template(replace_on="n3", containers=[{"name": "mirror", "image": f"{HOST}/absent:v1"}])
+    cluster.kubectl("label", "node", "n1", "n3", "mirror=on")
+    request.addfinalizer(lambda: cluster.kubectl("label", "node", "n1", "n3", "mirror-"))
+    change_template(nodeSelector={"mirror": "on"})
+
+    wait_for_failure_of_doctor(laptop, "pending on n3", "absent:v1")
+    wait_for_failure_of_doctor(laptop, "missing on n2", "lacks the label mirror=on")
+
+
+def test_why_says_that_a_pull_found_no_mirror_also_once_one_runs(
+    cluster, release, laptop, start_pod, change_template
+):
+    change_template(replace_on="n3", containers=[mirror_with_upload_limit("fast")])
+    wait_for_failure_of_doctor(laptop, "crashing on n3")
+    start_pod("early", push(cluster, "early", seed=822), cluster.nodes[2])
     release.wait_running("early")
     # The container runs for a moment at each restart.
     wait_until(
         lambda: why(laptop, "early")["source"].endswith("mirror is not running"), what="a crashed mirror"
     )
 
-    replace_pod("n3", containers=[{"name": "mirror", "image": f"{HOST}/absent:v1"}])
-    cluster.kubectl("label", "node", "n1", "n3", "mirror=on")
-    cluster.kubectl(
-        "patch",
-        "daemonset",
-        NAME,
-        "-n",
-        NAMESPACE,
-        "-p",
-        '{"spec": {"template": {"spec": {"nodeSelector": {"mirror": "on"}}}}}',
-    )
-    wait_for("pending on n3", "absent:v1", "missing on n2", "lacks the label mirror=on")
+    change_template(replace_on="n3", containers=[mirror_with_upload_limit("100MB")])
 
-    cluster.kubectl("label", "node", "n1", "n3", "mirror-")
+    wait_until(
+        lambda: "before this node's mirror last started" in why(laptop, "early")["source"],
+        what="the mended mirror",
+    )
+
+
+def test_without_a_release_it_says_so(release, laptop, request):
     release.uninstall()
+    request.addfinalizer(release.install)
+    request.addfinalizer(release.wait_gone)
+
     assert laptop.run("status", ADMIN).sentence.startswith("spegel-gossip is not installed in context admin")
-    release.wait_gone()
-    release.install()
-    assert "before this node's mirror last started" in why(laptop, "early")["source"]
 
 
 @pytest.mark.matrix
