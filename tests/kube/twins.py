@@ -25,7 +25,10 @@ from lab.images import MIB, Artifact
 from lab.process import wait_until
 from lab.registry import HOST
 
-CLUSTER = {"nodes": 1}
+IMAGE_VOLUMES = "feature-gates=ImageVolume=true"
+"""They are on by default only from Kubernetes 1.35."""
+
+CLUSTER = {"nodes": 1, "api_server_flags": (IMAGE_VOLUMES,)}
 ON_MIRROR_NODES = "nodeSelector.mirror=present"
 """The chart value that keeps the mirror off the twins and the server."""
 
