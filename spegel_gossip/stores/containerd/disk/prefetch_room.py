@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import trio
 
@@ -16,6 +16,7 @@ from spegel_gossip.interfaces.content import ContentNotFoundError, walk_local
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.stores.containerd.disk.image_use import read_image_use
 from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.disk.rule import headroom
 from spegel_gossip.stores.containerd.disk.space import unpacked_size
@@ -57,13 +58,13 @@ class PrefetchRoom:
     async def _shortage(self, size: int) -> str:
         """Return why `size` bytes do not fit, or an empty string."""
         keeper = self.space.keeper
-        await keeper.use.renew()
-        state, use, stored = keeper.state(), keeper.use.known(), keeper.store.blobs()
+        use, stored = await read_image_use(keeper.store), keeper.store.blobs()
+        state = replace(keeper.measure(), has_unpinned_import=bool(use.unpinned_imports))
         if state.content is None:
             return ""
         # The kubelet would not spare an imported image.
         removable = {} if use.unpinned_imports else use.unused_layers
-        blobs = {*removable, *use.spare_layers, *(layer.digest for layer in state.layers)}
+        blobs = {*removable, *use.spare_layers, *(layer.digest for layer in keeper.labels.kept)}
         room = headroom(state, state.content) + sum(stored.get(digest, 0) for digest in blobs)
         room += sum(map(unpacked_size, removable.values()))
         if size <= room:
