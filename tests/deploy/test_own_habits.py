@@ -57,7 +57,7 @@ def test_only_the_login_follows_the_users_preferences_and_it_has_no_time_limit(p
 
     done = subprocess.run(
         [sys.executable, "-m", "installer", "registry.lab/mirror"],
-        env=os.environ | own | {"PYTHONPATH": str(ROOT / "deploy")},
+        env=os.environ | own | {"PYTHONPATH": f"{ROOT}/deploy:{ROOT}/plugin"},
         capture_output=True,
         text=True,
         check=False,
