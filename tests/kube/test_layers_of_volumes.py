@@ -19,7 +19,7 @@ def test_the_layers_of_a_volume_outlast_those_of_a_newer_unused_image(cluster):
         install_with_helm(cluster, group)
         group.pull("volume:v1", app(2))
         group.pull("unused:v1", app(2))
-        (container,) = pod("reader", PAUSE_IMAGE)["spec"]["containers"]
+        (container,) = pod("reader", PAUSE_IMAGE, node="")["spec"]["containers"]
         group.start_pod(
             "reader",
             PAUSE_IMAGE,

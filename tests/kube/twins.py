@@ -21,7 +21,7 @@ from kubelab.node import DISK
 from kubelab.programs import program
 from kubelab.runtime import EXTERNAL_CONFIG
 from lab import images
-from lab.images import MIB, Artifact
+from lab.images import MIB, Artifact, Blob
 from lab.process import wait_until
 from lab.registry import HOST
 
@@ -71,8 +71,10 @@ class SmallNode:
         self.node.machine.run("fallocate", "-l", str(self.size_of(percent)), f"{DISK}/data-{next(_seeds)}")
 
     def has_layers(self, image: Artifact) -> bool:
-        blobs = self.node.machine.path(_CONTENT)
-        return all((blobs / blob.digest.replace(":", "/")).exists() for blob in image.blobs)
+        return all(map(self.has_blob, image.blobs))
+
+    def has_blob(self, blob: Blob) -> bool:
+        return (self.node.machine.path(_CONTENT) / blob.digest.replace(":", "/")).exists()
 
     def pod_name(self, name: str) -> str:
         return f"{name}-{self.node.name}"
