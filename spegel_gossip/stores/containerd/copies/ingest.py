@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import trio
 
-from spegel_gossip.interfaces.content import ContentStoreError, PartialBlob
+from spegel_gossip.interfaces.content import ContentMismatchError, ContentStoreError, PartialBlob
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.stores.containerd.copies import writeback
 from spegel_gossip.stores.containerd.service import BlobWriter
@@ -50,8 +50,13 @@ class CopyIngest:
             writeback.start_writeback(self.file.fileno())
 
     async def commit(self) -> None:
-        async with self.turns:
-            await self.store.link.run(self.writer.commit)
+        try:
+            async with self.turns:
+                await self.store.link.run(self.writer.commit)
+        except ContentMismatchError:  # The end of the lease would not remove these bytes.
+            with suppress(ContentStoreError):
+                await self.store.link.call(lambda service: service.abort(self.writer.ref))
+            raise
         await self.store.size(self.blob.digest)  # Lists the blob without waiting for containerd's event.
 
 
