@@ -89,9 +89,21 @@ apt_install() {
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >/dev/null
 }
 
-# need_python: sets $python to a supported Python that can create virtual environments.
+# default_python: prints the container image's interpreter where the system has it, as Debian 12 does, or else python3.
+# That tests what we ship, and a build without optimisations, such as pyenv's, costs a third more CPU time.
+default_python() {
+    shipped=/usr/bin/$(sed -n 's/^PYTHON = "\(.*\)"$/\1/p' deploy/imagebuild/__init__.py)
+    if [ -e /etc/debian_version ] && [ "$(readlink -f /usr/bin/python3)" = "$shipped" ] &&
+        { is_root || "$shipped" -c 'import ensurepip' 2>/dev/null; }; then
+        echo "$shipped"
+    else
+        echo python3
+    fi
+}
+
+# need_python: sets $python to a supported Python that can create virtual environments. PYTHON chooses one.
 need_python() {
-    python=${PYTHON:-python3}
+    python=${PYTHON:-$(default_python)}
     command -v "$python" >/dev/null 2>&1 || need_packages "$python=python3"
     "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
         fail "$("$python" --version) is too old: Python 3.11 or newer is needed. Set PYTHON to one."
@@ -128,7 +140,8 @@ ensure_venv() {
     fi
     # pip comes last, so an environment whose creation was interrupted lacks it.
     [ -x "$venv/bin/pip" ] || "$python" -m venv "$venv"
-    retry "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -e "$what" ||
+    # Most installed modules are never imported, and Python compiles the others on first use.
+    retry "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile -e "$what" ||
         fail "pip could not install the project; the lines above say why."
     printf '%s' "$state" >"$stamp"
 }

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -18,8 +17,8 @@ TRIVY = Path(__file__).resolve().parents[2] / ".tools" / "trivy" / "bin" / "triv
 def test_trivy_lists_the_packages_of_the_sbom(tmp_path):
     if not TRIVY.exists():
         not_run("Trivy is not here: scripts/make trivy")
-    with tarfile.open(image_archive()) as archive:
-        archive.extractall(tmp_path / "layout", filter="data")
+    (tmp_path / "layout").mkdir()
+    subprocess.check_call(["tar", "-xf", image_archive(), "-C", tmp_path / "layout"])
     # Listing packages needs no vulnerability database, so the scanner gets no network.
     scan = ["image", "--format=cyclonedx", f"--input={tmp_path}/layout", f"--cache-dir={tmp_path}/cache"]
 

@@ -11,6 +11,6 @@ conda_install "$work/env" "python=$version" pip
 # Build from a copy, because the build regenerates the containerd stubs for its own Python.
 mkdir "$work/source"
 cp -R pyproject.toml hatch_build.py README.md LICENSE spegel_gossip "$work/source"
-retry "$work/env/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore "$work/source" ||
-    fail "pip could not install the project; the lines above say why."
+retry "$work/env/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-compile \
+    "$work/source" || fail "pip could not install the project; the lines above say why."
 "$work/env/bin/spegel-gossip" demo
