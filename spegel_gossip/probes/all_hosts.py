@@ -18,6 +18,7 @@ from spegel_gossip.probes.results import (
     ProbeKind,
     ProbeOutcome,
     ProbeResult,
+    ResolveStep,
 )
 from spegel_gossip.util.resources import run_in_thread
 
@@ -91,13 +92,20 @@ async def _probe_all(
 ) -> ProbeResult:
     started_at, has_cache = trio.current_time(), any(endpoint.is_cache for endpoint in endpoints)
     results = {endpoint: pending_at(endpoint) for endpoint in endpoints}
+    ended = {endpoint: trio.Event() for endpoint in endpoints}
     plain_hosts = {host_of(one.url) for one in endpoints if one.url.startswith("http:")}
 
     def report() -> None:
         if on_progress is not None:
             on_progress(combine_hosts([*results.values()], has_cache=has_cache))
 
-    async def run(endpoint: RegistryEndpoint, done: trio.Event) -> None:
+    async def wait_for_hosts_before(endpoint: RegistryEndpoint) -> None:
+        """containerd asks those first, and one that has accepted the connection may only be slow."""
+        for earlier in endpoints[: endpoints.index(endpoint)]:
+            if earlier in results and results[earlier].step > ResolveStep.CONNECTION:
+                await ended[earlier].wait()
+
+    async def run(endpoint: RegistryEndpoint) -> None:
         def advance(so_far: ProbeResult) -> None:
             results[endpoint] = replace(so_far, endpoint=endpoint)
             report()
@@ -108,17 +116,20 @@ async def _probe_all(
         if is_duplicate and result.detail.endswith(NOT_TLS):
             del results[endpoint]
         elif result.outcome <= ProbeOutcome.INCONCLUSIVE:
+            if result.outcome is ProbeOutcome.INCONCLUSIVE:
+                report()
+                await wait_for_hosts_before(endpoint)
             # With its credentials and CA, containerd would probably get no further than this endpoint.
             nursery.cancel_scope.cancel()
         report()
-        done.set()
+        ended[endpoint].set()
 
     report()
     async with trio.open_nursery() as nursery:
         for endpoint in [*results]:
-            nursery.start_soon(run, endpoint, done := trio.Event())
+            nursery.start_soon(run, endpoint)
             with trio.move_on_at(started_at + NEXT_ENDPOINT_AFTER):
-                await done.wait()
+                await ended[endpoint].wait()
     return combine_hosts(
         [result for result in results.values() if not result.is_pending], has_cache=has_cache
     )

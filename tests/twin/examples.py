@@ -228,6 +228,11 @@ web_page_for_a_digest_on_the_node = Scenario(
     )
 )
 
+distant_cache_before_a_wrong_default = Scenario(
+    (Story(name="localhost:80", access="private", hosts_file="Talos", cache="full", latency=0.6),),
+    Setup("talos"),
+)
+
 long_waits = Scenario(
     (
         Story(hosts_file="server", cache="slow to miss", is_held=False),

@@ -13,7 +13,7 @@ from lab.ports import free_port
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.all_hosts import NEXT_ENDPOINT_AFTER, RegistryProber
 from spegel_gossip.probes.dial import OWN_ROOT, RuntimeView
 from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ResolveStep
 
@@ -395,3 +395,24 @@ async def test_a_check_takes_only_markup_for_a_web_page(serve, body, outcome, mo
     url, _ = await serve(response(200, "Content-Type: text/html", body=body))
 
     assert (await probe(url, kind=ProbeKind.PING)).outcome == outcome
+
+
+async def test_a_later_host_that_says_nothing_useful_does_not_end_the_probe_of_a_slow_one(serve, mock_clock):
+    """As Talos lists `https://localhost:80`, behind which containerd's default for that name is HTTP."""
+    later_has_responded = trio.Event()
+
+    async def slowly():
+        mock_clock.jump(NEXT_ENDPOINT_AFTER)
+        await later_has_responded.wait()
+        return response(200)
+
+    def on_progress(so_far):
+        if any(host.status == 400 for host in so_far.hosts):
+            later_has_responded.set()
+
+    urls = [(await serve(one))[0] for one in (slowly, response(400))]
+    view = RuntimeView([RegistryEndpoint(f"{url}/v2") for url in urls], {}, OWN_ROOT)
+
+    result = await RegistryProber(lambda _: view).probe(NAME, on_progress=on_progress)
+
+    assert (result.outcome, result.contact) == (ProbeOutcome.FOUND, COMPLETED)
