@@ -225,6 +225,10 @@ class ProbeResult:
         return self.outcome is ProbeOutcome.UNREACHABLE or self.is_silent
 
     @property
+    def fails_at_token(self) -> bool:
+        return self.outcome.is_failure and self.step is ResolveStep.TOKEN
+
+    @property
     def lacks_route(self) -> bool:
         """Whether even `/v2/` is a 404 without a registry's headers, as from a proxy that has dropped it."""
         return self.outcome.is_failure and self.status == 404

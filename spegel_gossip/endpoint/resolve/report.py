@@ -211,6 +211,12 @@ class RegistryReporter:
                 "the cluster does not serve its images",
                 f"if the registry is down, {declare}",
             )
+        if known.token_failure and result.fails_at_token:
+            return (
+                f"the mirror's probes of {name} fail at its token service ({result.detail})",
+                "if pulls work, allow outbound connections from the mirror to the token service too; until "
+                "then, only an outage of the whole registry is covered",
+            )
         if self._lacks_cover(run) and known.has_pulled_images:
             return (
                 f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
@@ -227,9 +233,10 @@ class RegistryReporter:
         return not run.kind.is_check and best < Contact.RESPONDED
 
     def _unrecovered(self) -> Iterator[tuple[KnownRegistry, ProbeRun]]:
-        """Yield each registry with its latest probe, unless a repetition of that probe has succeeded."""
+        """Yield each registry with the probe that tells most, unless its repetition has succeeded."""
         for known in [*self._probes.registries.values()]:
-            if (run := known.latest) and not self._has_recovered(run):
+            run = known.latest if known.result.outcome.is_failure else known.token_failure or known.latest
+            if run and not self._has_recovered(run):
                 yield known, run
 
     def _has_recovered(self, run: ProbeRun) -> bool:

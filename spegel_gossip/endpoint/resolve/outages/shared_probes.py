@@ -106,6 +106,9 @@ class KnownRegistry:
     failed: BoundedTable[str, ProbeRun] = field(default_factory=lambda: BoundedTable(MAX_PLACES))
     """The latest failed probe of each repository, for `doctor`."""
 
+    token_failure: ProbeRun | None = None
+    """A survey that has failed at the token service, until a probe passes it. A check never asks there."""
+
     round_trip: float = 0.0
     has_pulled_images: bool = False
     survey_turn: trio.Lock = field(default_factory=trio.Lock)
@@ -312,6 +315,10 @@ class ProbeRunner:
                 registry.check = None
         if result.outcome.is_failure:
             registry.failed[run.repository] = run
+        if result.step > ResolveStep.TOKEN:
+            registry.token_failure = None
+        elif result.fails_at_token and not run.is_awaited:
+            registry.token_failure = run
         if run.is_awaited or not result.outcome.is_failure:
             was_failing = registry.evidence.failure_of(run.repository, now) is not None
             if result.outcome.is_failure and not was_failing:

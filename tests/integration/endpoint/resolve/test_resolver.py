@@ -22,6 +22,7 @@ from spegel_gossip.endpoint.resolve import grants, upstreams
 from spegel_gossip.endpoint.resolve.outages import shared_probes
 from spegel_gossip.endpoint.resolve.outages.access import Access
 from spegel_gossip.endpoint.resolve.outages.evidence import MEMORY
+from spegel_gossip.endpoint.resolve.outages.survey import SURVEY_INTERVAL_MS
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
@@ -77,6 +78,7 @@ class Mirror:
         self.is_declared, self.clock_offset, self.signatures = False, 0, set()
         self.is_banned, self.login, self.connection = False, NO_LOGIN, None
         self.sources, self.correction, self.may_redirect = {}, 0, True
+        self.reaches_token_service = True
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
             facts=node.lookup.facts,
@@ -107,6 +109,10 @@ class Mirror:
     async def _probe(self, name, kind=ProbeKind.RESOLVE, *, skips_caches=False, repeats=None, **_):
         self.probes += 1
         server = replace(result_of(self.server_outcome or self.outcome, kind), is_block_page=self.is_banned)
+        if not self.reaches_token_service:
+            server = replace(server, contact=Contact.RESPONDED, step=ResolveStep.TOKEN, status=401)
+            if not kind.is_check:
+                server = replace(server, outcome=ProbeOutcome.FAILED, detail="auth.test: connection refused")
         if skips_caches or (repeats and repeats.endpoint == SERVER):
             return replace(server, server=server, hosts=(server,))
         if (name.tag or "").endswith(".sig") and name.tag not in self.signatures:
@@ -593,6 +599,29 @@ async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(star
     assert [await mirror.resolve() for _ in range(3)] == [503] * 3
     await mirror.request("HEAD", "manifests/v1", registry="other.test")
     assert any("no outage cover" in one.summary for one in mirror.resolver.report.findings())
+
+
+@pytest.mark.parametrize("has_reached_it", [False, True], ids=["from the start", "newly"])
+async def test_a_blocked_token_service_is_named_until_a_probe_passes_it(start, has_reached_it):
+    mirror = await start()
+
+    def warnings():
+        return [one.summary for one in mirror.resolver.report.findings() if one.remedy]
+
+    if has_reached_it:
+        await mirror.pull(NEW)
+        await let_pass(SURVEY_INTERVAL_MS / 1000)
+    mirror.reaches_token_service = False
+    await mirror.pull(OLD)
+    await let_pass(upstreams.CHECK_INTERVAL)
+    await mirror.reach()
+
+    [warning] = warnings()
+    assert "fail at its token service (auth.test: connection refused)" in warning
+
+    mirror.reaches_token_service = True
+    await mirror.resolver.report.recheck()
+    assert warnings() == []
 
 
 async def test_a_maintenance_page_is_not_confirmed_as_the_tags_image(start):
