@@ -3,14 +3,12 @@
 - `no_mirror`: nothing listens on the mirror's port, so containerd uses the registry.
 - `spegel`: the program at $SPEGEL, or else the one from scripts/make spegel, with its default settings.
 - `ours`: this checkout.
-- `previous`: the previous release, from scripts/make previous.
 - `before`: the checkout at $BEFORE.
 """
 
 from __future__ import annotations
 
 import os
-import runpy
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import cycle
@@ -27,7 +25,6 @@ from lab.process import Process, wait_until
 from lab.registry import HOST
 
 BASELINES = ("no_mirror", "spegel")
-PREVIOUS = TOOLS / "previous" / "site"
 
 
 def spegel_program() -> Path | None:
@@ -41,9 +38,6 @@ def is_available(bench: Bench, name: str) -> bool:
     if name == "spegel" and spegel_program() is None:
         bench.progress("skipping spegel: run scripts/make spegel, or set SPEGEL to the program")
         return False
-    if name == "previous" and not PREVIOUS.exists():
-        bench.progress("skipping previous: run scripts/make previous")
-        return False
     if name == "before" and "before" not in checkouts():
         bench.progress(f"skipping {name}: set BEFORE to a checkout of the earlier release")
         return False
@@ -54,9 +48,6 @@ def record_version(bench: Bench, name: str) -> None:
     """Record which other program or release a contestant ran."""
     if name == "spegel":
         bench.figure("program", "/".join(spegel_program().parts[-2:]))
-    elif name == "previous":
-        version = runpy.run_path(str(PREVIOUS / "spegel_gossip" / "version.py"))["__version__"]
-        bench.figure("earlier release", version)
     elif name == "before":
         bench.figure("earlier commit", product_commit(checkouts()["before"]))
 
@@ -111,7 +102,7 @@ def _start_release(
         # The lab's defaults differ from those of a production node.
         flags = ["--log-level=info", "--bypass-slow-peers", *([f"--zone={zone}"] if zone else []), *more]
         node.wrapper = _with_cpu_cgroups()
-        with running(str(PREVIOUS) if release == "previous" else checkouts()[release]):
+        with running(checkouts()[release]):
             node.start(*flags, seeds=[other.address for other in cluster if other is not node])
     for node in nodes:
         node.wait_ready()

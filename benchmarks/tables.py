@@ -27,6 +27,12 @@ UPDATES = {
     "large_one_by_one": "one by one, with one large layer",
     "large_two_waves": "two waves, with one large layer",
 }
+UPDATE_COLUMNS = {
+    "no_mirror": CONTESTANTS["no_mirror"],
+    "spegel": CONTESTANTS["spegel"],
+    "unwarmed": CONTESTANTS["ours"],
+    "ours": "with `warmUpdates`",
+}
 WAIT = "wait, pulls"
 
 Rows = Iterator[Sequence[str]]
@@ -135,51 +141,26 @@ def cost(saved: Results) -> Rows:
 
 
 @table
-def savings(saved: Results) -> Rows:
-    yield "CPU time of", "relative to the previous release"
-    reader = "CPU seconds per GB of the median reader"
-    for title, benchmark, part, name in (
-        ("an idle mirror among 8", "idle", "8", "cpu_percent"),
-        ("an idle mirror among 1,000", "idle", "1000", "cpu_percent"),
-        ("a new image of twenty 3 MB layers", "cost", "cold-ours", reader),
-        ("a new image at 1 Gbit/s", "gigabit", "ours", "cold, CPU seconds per GB"),
-        ("an image that one node holds, at 1 Gbit/s", "gigabit", "ours", "held, CPU seconds per GB"),
-    ):
-        yield title, spread(saved.values(benchmark, part, f"{name}, relative to before"))
-
-
-def _update_columns(saved: Results) -> dict[str, str]:
-    (previous,) = saved.values("updates", "one_by_one-previous", "earlier release")
-    return {
-        "no_mirror": CONTESTANTS["no_mirror"],
-        "spegel": CONTESTANTS["spegel"],
-        "unwarmed": CONTESTANTS["ours"],
-        "previous": f"{previous} with `warmUpdates`",
-        "ours": "this release with `warmUpdates`",
-    }
-
-
-@table
 def warm(saved: Results) -> Rows:
-    columns = _update_columns(saved)
-
     def cells(cases: Iterable[str], name: str) -> Iterator[str]:
-        for one in columns:
+        for one in UPDATE_COLUMNS:
             yield spread(
                 [value for case in cases for value in saved.values("updates", f"{case}-{one}", name)]
             )
 
-    yield "roll-out", *columns.values()
+    yield "roll-out", *UPDATE_COLUMNS.values()
     for case in ("one_by_one", "two_waves", "three_images"):
-        yield UPDATES[case], *(f"{saved.median('updates', f'{case}-{one}', WAIT):.2f}" for one in columns)
+        yield (
+            UPDATES[case],
+            *(f"{saved.median('updates', f'{case}-{one}', WAIT):.2f}" for one in UPDATE_COLUMNS),
+        )
     yield "the first wave alone", *cells(UPDATES, "first wave, pulls")
     yield "copies", *cells(UPDATES, "copies")
 
 
 @table
 def updates(saved: Results) -> Rows:
-    columns = _update_columns(saved)
-    yield "roll-out", "", *columns.values()
+    yield "roll-out", "", *UPDATE_COLUMNS.values()
     for case, title in UPDATES.items():
         for name in (
             WAIT,
@@ -192,7 +173,7 @@ def updates(saved: Results) -> Rows:
                 ""
                 if one == "no_mirror" and "mirror" in name
                 else spread(saved.values("updates", f"{case}-{one}", name))
-                for one in columns
+                for one in UPDATE_COLUMNS
             )
             yield title * (name == WAIT), name, *cells
 
@@ -390,14 +371,20 @@ def membership(saved: Results) -> Rows:
 
 def overhead(saved: Results) -> str:
     """Compare the mirrors for an image that a peer holds, because Spegel relays no byte of a new one."""
-    cpu, memory = (
-        [saved.median("gigabit", one, name) for one in ("ours", "spegel")]
-        for name in ("held, CPU seconds per GB", "peak MiB")
-    )
+    reader = "CPU seconds per GB of the median reader"
+    ratios = [
+        saved.median(benchmark, f"{case}ours", name) / saved.median(benchmark, f"{case}spegel", name)
+        for benchmark, case, name in (
+            ("gigabit", "", "held, CPU seconds per GB"),
+            ("cost", "large-", reader),
+            ("cost", "warm-", reader),
+        )
+    ]
+    ours, spegel = (saved.median("gigabit", one, "peak MiB") for one in ("ours", "spegel"))
     return (
-        f"Copying an image from a peer takes the mirrors {cpu[0]:.1f} CPU seconds per GB, against Spegel's "
-        f"{cpu[1]:.1f}. In a roll-out at 1 Gbit/s, a mirror's resident memory peaks at {memory[0]:.0f} MiB, "
-        f"against {memory[1]:.0f} MiB."
+        f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
+        "depending on the links and on how many nodes read at once. In a roll-out at 1 Gbit/s, a mirror's "
+        f"resident memory peaks at {ours:.0f} MiB, against {spegel:.0f} MiB."
     )
 
 

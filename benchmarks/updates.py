@@ -1,7 +1,7 @@
 """Whole rolling updates of four nodes, each with its own slow link, disk and decompressor.
 
 Parts are named CASE-CONTESTANT, such as `two_waves-ours`. The contestants are `no_mirror`, `spegel`,
-`unwarmed` (this checkout with its defaults), and `previous` and `ours`, both with `--warm-updates`.
+`unwarmed` (this checkout with its defaults), and `ours` and `before` ($BEFORE), both with `--warm-updates`.
 `no_mirror` always runs, because its median pull is the unit of the waits. `first_wave-ours` is saved when
 `ours` and `unwarmed` have both run every case.
 
@@ -53,8 +53,8 @@ MAX_COPIES = 1.1
 MAX_FIRST_WAVE = 1.05
 """The first wave should take as long as without warming. The margin is for the noise between two clusters."""
 
-CONTESTANTS = ("no_mirror", "unwarmed", "ours", "previous", "spegel")
-WARMING = ("ours", "previous")
+CONTESTANTS = ("no_mirror", "unwarmed", "ours", "before", "spegel")
+WARMING = ("ours", "before")
 
 
 class Case(NamedTuple):
