@@ -100,7 +100,7 @@ async def _probe_all(
             on_progress(combine_hosts([*results.values()], has_cache=has_cache))
 
     async def wait_for_hosts_before(endpoint: RegistryEndpoint) -> None:
-        """containerd asks those first, and one that has accepted the connection may only be slow."""
+        """Wait for the hosts that containerd asks first, if they have connected. They may only be slow."""
         for earlier in endpoints[: endpoints.index(endpoint)]:
             if earlier in results and results[earlier].step > ResolveStep.CONNECTION:
                 await ended[earlier].wait()
