@@ -46,7 +46,7 @@ PORTS = {
     "registry": ("TCP", "`127.0.0.1`", "containerd's pulls"),
     "router": ("UDP and TCP", "the node's", "gossip and transfers between nodes"),
     "metrics": ("TCP", "`127.0.0.1`; with the chart also the node's", "status page, metrics, health probes"),
-    "cleanup": ("TCP", "the node's", "the uninstall hook reports that the node is clean"),
+    "cleanup": ("TCP", "a cleanup pod's", "the uninstall hook reports that the node is clean"),
 }
 """Protocol, address and purpose of each port under the chart's `service`."""
 

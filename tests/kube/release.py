@@ -39,12 +39,13 @@ class Release:
         self._hosts_before: dict[str, bytes] = {}
         self.is_installed = False
 
-    def install(self, *values: str) -> None:
+    def install(self, *values: str, file: Path | None = None) -> None:
         """Install the chart with these values (`name=value`), and wait until it is ready everywhere."""
         if not self._hosts_before:
             self.remember_hosts()
         self._values = values
-        self._cluster.helm("install", *self.chart(), "--create-namespace")
+        files = [f"--values={file}"] if file else []
+        self._cluster.helm("install", *self.chart(), *files, "--create-namespace")
         self.is_installed = True
         self.wait_ready(len(self._cluster.nodes))
 

@@ -25,6 +25,33 @@ spec:
   {{- . | nindent 2 }}
 ---
 {{- end }}
+{{- if .Values.networkPolicy.enabled }}
+# In a namespace that denies all traffic by default, the Job would otherwise not learn that the nodes are clean.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "spegel-gossip.cleanupMetadata" (list $ -1) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "spegel-gossip.cleanupLabels" . | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "spegel-gossip.cleanupLabels" . | nindent 14 }}
+      ports:
+        - port: {{ .Values.service.cleanup.port }}
+          protocol: TCP
+  # The nodes' pods, DNS and the API server, which has no selector.
+  egress:
+    - ports:
+        - protocol: TCP
+        - port: 53
+          protocol: UDP
+---
+{{- end }}
 {{- if $awaitsDeletion }}
 {{- if include "spegel-gossip.serviceAccountIsOurs" . }}
 apiVersion: v1

@@ -1,0 +1,184 @@
+"""The chart's NetworkPolicy from the manual, on a cluster that enforces it."""
+
+import json
+from contextlib import contextmanager
+from ipaddress import ip_network
+from itertools import count
+
+import pytest
+import yaml
+
+from kube.documents import code_block
+from kube.objects import daemon_set, pod
+from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kubelab.archives import program_image
+from kubelab.cluster import holds_yet
+from kubelab.programs import program
+from lab.images import MIB
+from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
+from lab.process import wait_until
+from lab.stock_registry import HTTPS_PORT, TOKEN_HOST
+from lab.tokens import TOKEN_PORT
+
+pytestmark = [pytest.mark.only_on("k3s"), pytest.mark.timeout(900)]
+
+PYTHON = "/usr/bin/python3.11"
+CONNECT = """
+import socket, sys
+for port in sys.argv[2:]:
+    try:
+        socket.create_connection((sys.argv[1], port), 3).close()
+        print(port)
+    except OSError:
+        pass
+"""
+SCRAPE = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
+DENY_ALL = {
+    "apiVersion": "networking.k8s.io/v1",
+    "kind": "NetworkPolicy",
+    "metadata": {"name": "deny-all", "namespace": NAMESPACE},
+    "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]},
+}
+seeds = count(860)
+
+
+def namespace(name):
+    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
+
+
+def example(cluster):
+    """Return the manual's values, for the lab's registry and its private CA."""
+    page = "docs/tasks/network.md"
+    policy = code_block(page, "registryEgress", language="yaml")
+    policy = policy.replace("192.0.2.0/24", str(ip_network(cluster.registry.namespace.address)))
+    return yaml.safe_load(policy + code_block(page, "node-ca", language="yaml"))
+
+
+@contextmanager
+def installed_with(cluster, values, *policies):
+    cluster.registry.start()
+    cluster.apply(namespace(NAMESPACE), *policies)
+    release, file = Release(cluster, IMAGE), cluster.directory / "policy.json"
+    file.write_text(json.dumps(values))
+    try:
+        release.install(file=file)
+        yield release
+    finally:
+        cluster.registry.start()
+        if release.is_installed:
+            release.uninstall()
+        cluster.kubectl("delete", "namespace", NAMESPACE)
+
+
+class Client:
+    """A pod on the first node, outside the mirror's namespace."""
+
+    def __init__(self, cluster, where):
+        self._cluster, self._where = cluster, f"--namespace={where}"
+        described = pod("client", IMAGE, node=cluster.nodes[0].name)
+        described["metadata"]["namespace"] = where
+        described["spec"]["containers"][0]["command"] = [PYTHON, "-c", "import signal; signal.pause()"]
+        cluster.apply(namespace(where))
+        wait_until(lambda: holds_yet(lambda: cluster.apply(described) is None), what="the default account")
+        cluster.kubectl("wait", "--for=condition=Ready", "--timeout=50s", "pod/client", self._where)
+
+    def run(self, code, *arguments):
+        return self._cluster.kubectl("exec", self._where, "client", "--", PYTHON, "-c", code, *arguments)
+
+    def open_ports(self, address):
+        ports = map(str, (MIRROR_PORT, PEER_PORT, STATUS_PORT))
+        return {*map(int, self.run(CONNECT, address, *ports).split())}
+
+
+def push(cluster, size=MIB):
+    """Push an image under a name that no node has."""
+    seed = next(seeds)
+    image = program_image(program("pause"), layers={seed: size})
+    return image, cluster.push(image, f"team/app-{seed}", "v1")
+
+
+@pytest.fixture(scope="class", params=[(), (DENY_ALL,)], ids=["alone", "beside deny-all"])
+def release(cluster, request):
+    with installed_with(cluster, example(cluster), *request.param) as release:
+        yield release
+
+
+class TestTheExample:
+    """The tests share a release, which the last one uninstalls."""
+
+    def test_nodes_that_pull_together_share_one_copy(self, cluster, release):
+        image, reference = push(cluster, 20 * MIB)
+        cluster.registry.forget()
+
+        cluster.apply(daemon_set("together", reference))
+
+        release.wait_rolled_out("together", len(cluster.nodes))
+        release.assert_sent_once(image)
+        cluster.kubectl("delete", "daemonset/together", "--wait=false")
+
+    def test_the_checks_pass(self, cluster, release):
+        cluster.helm("test", NAME, "-n", NAMESPACE)
+
+        cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
+        assert release.restarts() == 0
+
+    def test_only_prometheus_reaches_a_mirror_and_only_its_status_port(self, cluster, release):
+        prometheus, ordinary = Client(cluster, "monitoring"), Client(cluster, "ordinary")
+        # The first node's mirror shares a bridge with the clients, and the second node's does not.
+        for node in cluster.nodes[:2]:
+            address = release.pods()[node.name]["status"]["podIP"]
+
+            wait_until(lambda to=address: prometheus.open_ports(to), what="the policy to admit the new pod")
+
+            assert prometheus.open_ports(address) == {STATUS_PORT}
+            assert "spegel_gossip_" in prometheus.run(SCRAPE, f"http://{address}:{STATUS_PORT}/metrics")
+            assert ordinary.open_ports(address) == set()
+            assert ordinary.open_ports(node.address) == set()
+        cluster.kubectl("delete", "namespace", "monitoring", "ordinary")
+
+    def test_an_outage_is_covered(self, cluster, release):
+        first, *others = cluster.nodes
+        _, reference = push(cluster)
+        first.pull(reference)
+        for node in others:
+            release.wait_holder(node, reference, first.name)
+        cluster.registry.stop()
+
+        cluster.apply(daemon_set("outage", reference))
+
+        release.wait_rolled_out("outage", len(cluster.nodes))
+        cluster.kubectl("delete", "daemonset/outage", "--wait=false")
+
+    def test_the_uninstall_leaves_clean_nodes_and_knows_it(self, cluster, release):
+        cluster.registry.start()
+
+        release.uninstall()
+
+        assert release.changed_nodes() == []
+        release.wait_gone()
+        about_the_job = f"--field-selector=involvedObject.kind=Job,involvedObject.name={NAME}-cleanup"
+        events = cluster.get("events", "-n", NAMESPACE, about_the_job)["items"]
+        assert [one["reason"] for one in events] == ["CleanupComplete"]
+        policies = cluster.get("networkpolicies", "-n", NAMESPACE)["items"]
+        assert {one["metadata"]["name"] for one in policies} <= {"deny-all"}
+
+
+def test_without_the_token_service_pulls_work_and_doctor_names_it(cluster):
+    values = example(cluster)
+    # All of the lab registry's hosts have one address, but its token service has a port of its own.
+    values["networkPolicy"]["registryEgress"][0]["ports"] = [{"port": HTTPS_PORT}]
+    with installed_with(cluster, values, DENY_ALL) as release:
+        first, second, _ = cluster.nodes
+        image, reference = push(cluster)
+        first.pull(reference)
+        release.wait_holder(second, reference, first.name)
+        cluster.registry.forget()
+
+        second.pull(reference)
+
+        assert cluster.registry.blob_bytes(image) == 0
+        wait_until(
+            lambda: "token service" in json.dumps(release.health(first)), what="the token service's finding"
+        )
+        said = " ".join(release.command(first, "doctor").split())
+        assert f"fail at its token service ({TOKEN_HOST}:{TOKEN_PORT}" in said
