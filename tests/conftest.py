@@ -46,6 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # CI's `timeout` sends SIGTERM. Treat it as Ctrl-C, so that the labs are torn down before exit.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     config.addinivalue_line("markers", "only_on(platform): needs a feature of k3s or of kubeadm in the lab")
+    config.addinivalue_line("markers", "from_kubernetes(release): needs this release, or a later one")
+    config.addinivalue_line("markers", "before_kubernetes(release): needs an earlier release than this")
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")

@@ -25,8 +25,17 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    platform = PLATFORMS[config.getoption("kubernetes")].name
-    gone = [item for item in items if any(one.args != (platform,) for one in item.iter_markers("only_on"))]
+    platform = PLATFORMS[config.getoption("kubernetes")]
+    conditions = {
+        "only_on": lambda name: name == platform.name,
+        "from_kubernetes": platform.is_at_least,
+        "before_kubernetes": lambda release: not platform.is_at_least(release),
+    }
+    gone = [
+        item
+        for item in items
+        if not all(holds(*one.args) for name, holds in conditions.items() for one in item.iter_markers(name))
+    ]
     config.hook.pytest_deselected(items=gone)
     items[:] = [item for item in items if item not in gone]
 

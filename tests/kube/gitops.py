@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from installer.new_nodes import FLAGS
 from kube.documents import code_block, command
 from kube.release import IMAGE, NAME, NAMESPACE, Release
 from kubelab.cluster import ROOT, holds_yet
+from kubelab.platforms import POLICY_FLAGS
 from lab.process import wait_until
 from lab.registry import HOST
 
-CLUSTER = {"nodes": 2, "api_server_flags": tuple(flag.removeprefix("--") for flag in FLAGS.split())}
+CLUSTER = {"nodes": 2, "api_server_flags": POLICY_FLAGS}
 MARKS = [pytest.mark.matrix, pytest.mark.only_on("kubeadm"), pytest.mark.timeout(1200)]
 RECONCILE_TIMEOUT = 400.0
 

@@ -6,19 +6,19 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from installer.new_nodes import FLAGS
 from kube.documents import command
 from kube.objects import scheduled_pod
 from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image
 from kubelab.cluster import ROOT, holds_yet
+from kubelab.platforms import POLICY_FLAGS
 from kubelab.programs import program
 from lab.built import previous_release
 from lab.images import MIB
 from lab.process import wait_until
 from spegel_gossip.cli.untaint import DEFAULT_TAINT
 
-CLUSTER = {"api_server_flags": tuple(flag.removeprefix("--") for flag in FLAGS.split())}
+CLUSTER = {"api_server_flags": POLICY_FLAGS}
 ON = "startupTaint.addToNewNodes=true"
 LINUX = {"kubernetes.io/os": "linux"}
 REMOVER = ("deployments,pods,serviceaccounts,clusterroles,clusterrolebindings", "-n", NAMESPACE, "-o", "name")
@@ -83,6 +83,17 @@ def test_with_one_value_a_new_nodes_first_image_comes_from_its_peers(cluster, re
     assert f"for the startup taint of {new.name}" in cluster.shell(f"{plugin} why pending")
     assert "startup-taint:" not in cluster.shell(f"{plugin} doctor")
     cluster.kubectl("delete", "pod/pending")
+
+
+@pytest.mark.from_kubernetes("1.36")
+def test_the_stable_api_taints_new_nodes_without_any_flag(cluster, release):
+    versions = [one for one in cluster.kubectl("api-versions").split() if one.startswith("admission")]
+    assert versions == ["admissionregistration.k8s.io/v1"]
+    assert not would_be_tainted(cluster)
+
+    release.install(ON)
+
+    wait_until(lambda: would_be_tainted(cluster), what="the policy to apply")
 
 
 def test_only_nodes_that_will_run_a_mirror_are_tainted(cluster, release, tmp_path):

@@ -59,6 +59,7 @@ def with_slow_login(cluster, directory):
     return directory / "config"
 
 
+@pytest.mark.before_kubernetes("1.36")
 def test_an_api_server_without_the_policies_stops_the_install_before_any_change(cluster, release):
     with pytest.raises(CommandError, match=r"(?s)nothing was changed.*--feature-gates=.*for each new node"):
         cluster.shell(f"{INSTALL} --namespace=untouched --set startupTaint.addToNewNodes=true")

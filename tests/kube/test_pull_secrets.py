@@ -1,74 +1,29 @@
-"""Private images with real kubelets: a prefetch with a Secret, and the policy `login` in an outage."""
+"""Private images with real kubelets: a prefetch with a Secret, and the policy `login` in an outage.
 
-import json
+From Kubernetes 1.35, the kubelet also checks a pod's secret for an image that its node already has.
+"""
 
 import pytest
 
-from kube.objects import pod
+from kube.private_images import WRONG, Pods, pull_secrets, push
 from kube.workstation import Workstation
-from kubelab.archives import program_image
-from kubelab.programs import program
-from lab.images import MIB
 from lab.process import wait_until
-from lab.registry import HOST, PASSWORD, USER
 
-VALUES = ("spegelGossip.resolvePolicies={/guarded/=login}",)
+VALUES = (
+    "spegelGossip.resolvePolicies={/guarded/=login}",
+    "spegelGossip.warm={/warm$}",
+    "spegelGossip.minFreeSpace=1MiB",
+)
 
 ADMIN = "--context=admin"
-RIGHT = {"username": USER, "password": PASSWORD}
-WRONG = {"username": USER, "password": "a-wrong-password"}
-SECRETS = {
-    "right": ("dockerconfigjson", {"auths": {HOST: RIGHT}}),
-    "wrong": ("dockerconfigjson", {"auths": {HOST: WRONG}}),
-    "second-match": ("dockercfg", {f"https://{HOST}/v2/te": WRONG, "*.lab": RIGHT}),
-    "other-port": ("dockerconfigjson", {"auths": {f"{HOST}:443": RIGHT}}),
-}
+with_the_kubelets_check = pytest.mark.from_kubernetes("1.35")
 
 
 @pytest.fixture(scope="module")
 def laptop(cluster, installed):
-    """The plugin, for a cluster in which the namespaces `shop` and `blog` both have all the `SECRETS`."""
-    for namespace in ("shop", "blog"):
-        cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
-        for name, (kind, config) in SECRETS.items():
-            fields = {"type": f"kubernetes.io/{kind}", "stringData": {f".{kind}": json.dumps(config)}}
-            metadata = {"name": name, "namespace": namespace}
-            cluster.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, **fields})
-    yield Workstation(cluster, cluster.directory / "pipeline").laptop("kubectl", "spegel-gossip")
-    cluster.kubectl("delete", "namespace", "shop", "blog", "--wait=false")
-
-
-class Pods:
-    def __init__(self, cluster):
-        self._cluster = cluster
-        self.started = []
-
-    def start(self, image, node, secret=None, *, namespace="blog", policy="IfNotPresent"):
-        created = pod(f"private-{len(self.started)}", image, node=node.name)
-        created["metadata"]["namespace"] = namespace
-        created["spec"]["containers"][0]["imagePullPolicy"] = policy
-        created["spec"]["imagePullSecrets"] = [{"name": secret}] if secret else []
-        self._cluster.apply(created)
-        self.started.append((created["metadata"]["name"], f"--namespace={namespace}"))
-        return self.started[-1]
-
-    def state(self, one):
-        statuses = self._cluster.get("pod", *one)["status"].get("containerStatuses", [{}])
-        state = statuses[0].get("state", {})
-        is_refused = state.get("waiting", {}).get("reason") in {"ErrImagePull", "ImagePullBackOff"}
-        return "running" if "running" in state else "refused" if is_refused else ""
-
-    def wait_running(self, *pods):
-        wait_until(lambda: all(self.state(one) == "running" for one in pods), what=f"{pods} to run")
-
-    def assert_refused(self, *pods):
-        wait_until(lambda: all(map(self.state, pods)), what=f"the pulls of {pods} to end")
-        assert [self.state(one) for one in pods] == ["refused"] * len(pods)
-        self.delete(*pods)
-
-    def delete(self, *pods):
-        for one in pods:
-            self._cluster.kubectl("delete", "pod", *one, "--ignore-not-found")
+    """The plugin, for a cluster that has the pull secrets."""
+    with pull_secrets(cluster):
+        yield Workstation(cluster, cluster.directory / "pipeline").laptop("kubectl", "spegel-gossip")
 
 
 @pytest.fixture
@@ -76,13 +31,6 @@ def pods(cluster, release, laptop):
     pods = Pods(cluster)
     yield pods
     pods.delete(*pods.started)
-
-
-def push(cluster, repository, seed):
-    reference = cluster.push(program_image(program("pause"), layers={seed: 2 * MIB}), repository, "v1")
-    cluster.registry.start(is_private=True)
-    cluster.registry.forget()
-    return reference
 
 
 def test_a_prefetched_image_starts_at_once_but_only_with_a_secret(cluster, laptop, pods):
@@ -129,3 +77,65 @@ def test_in_an_outage_only_the_secret_that_has_had_an_image_gets_it(cluster, rel
             for secret in (None, "wrong")
         )
     )
+
+
+def assert_needs_the_secret(pods, image, node):
+    """Assert that pods without the secret are refused, both before and after the node has run the image."""
+    pods.assert_refused(*(pods.start(image, node, secret) for secret in (None, "wrong")))
+    pods.wait_running(pods.start(image, node, "right", namespace="shop"))
+    pods.assert_refused(*(pods.start(image, node, secret) for secret in (None, "wrong")))
+
+
+def copies(node):
+    """Return the names of the images that the mirror has stored on a node."""
+    return [one for one in node.ctr("images", "list", "--quiet").split() if one.startswith("spare.invalid/")]
+
+
+@with_the_kubelets_check
+def test_the_kubelet_checks_the_secret_of_an_image_that_came_from_a_peer(cluster, release, pods):
+    first, second, _ = cluster.nodes
+    image = push(cluster, "team/shared", 843)
+    pods.wait_running(pods.start(image, first, "right", namespace="shop"))
+    release.wait_holder(second, image, first.name)
+    cluster.registry.forget()
+
+    assert_needs_the_secret(pods, image, second)
+
+    assert cluster.registry.blob_bytes() == 0
+
+
+@with_the_kubelets_check
+def test_the_kubelet_checks_the_secret_of_a_warm_image(cluster, pods):
+    first, second, _ = cluster.nodes
+    image = push(cluster, "team/warm", 844)
+    pods.wait_running(pods.start(image, first, "right", namespace="shop"))
+    wait_until(lambda: any("team/warm" in one for one in copies(second)), what="the image to be warm")
+    cluster.registry.forget()
+
+    assert_needs_the_secret(pods, image, second)
+
+    assert cluster.registry.blob_bytes() == 0
+
+
+@with_the_kubelets_check
+def test_the_kubelet_checks_the_secret_of_a_prefetched_image(cluster, laptop, pods):
+    image = push(cluster, "team/checked", 845)
+    assert laptop.run("prefetch", image, "--secret=shop/right", ADMIN).code == 0
+    cluster.registry.forget()
+
+    for node in cluster.nodes:
+        assert_needs_the_secret(pods, image, node)
+
+    assert cluster.registry.blob_bytes() == 0
+
+
+@with_the_kubelets_check
+def test_the_kubelet_checks_the_secret_of_an_image_that_came_under_login_in_an_outage(cluster, release, pods):
+    first, second, _ = cluster.nodes
+    image = push(cluster, "guarded/checked", 846)
+    pods.wait_running(pods.start(image, first, "right", namespace="shop"))
+    release.wait_holder(second, image, first.name)
+
+    cluster.registry.stop()
+
+    assert_needs_the_secret(pods, image, second)

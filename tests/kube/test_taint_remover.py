@@ -14,11 +14,11 @@ from contextlib import contextmanager, suppress
 import pytest
 import yaml
 
-from installer.new_nodes import FLAGS
 from kube.documents import code_block
 from kube.release import CHART, NAME
 from kubelab.cluster import ROOT, holds_yet
 from kubelab.control_plane import ControlPlane
+from kubelab.platforms import POLICY_FLAGS
 from kubelab.programs import program
 from kubelab.webhook import AuthorizationWebhook
 from lab.built import previous_release
@@ -50,7 +50,7 @@ def webhook():
 @pytest.fixture(scope="module")
 def control_plane(tmp_path_factory, webhook):
     directory = tmp_path_factory.mktemp("control")
-    flags = [*FLAGS.split(), *webhook.flags(directory)]
+    flags = [*(f"--{flag}" for flag in POLICY_FLAGS), *webhook.flags(directory)]
     images = {"current": ROOT, "previous": ROOT / ".tools/previous/site"}
     with ControlPlane(directory, flags=flags, images=images) as started:
         yield started

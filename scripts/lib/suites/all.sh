@@ -30,7 +30,8 @@ sh scripts/make trivy
 sh scripts/test k3s -m ""
 sh scripts/make flux
 sh scripts/make argocd
-sh scripts/test kubeadm -m ""
+sh scripts/test kubeadm 1.37.2 -m ""
+sh scripts/test kubeadm
 sh scripts/test kubeadm --kubernetes kubeadm-ipv6
 sh scripts/test guest
 say "all passed"

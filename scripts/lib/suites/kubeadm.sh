@@ -4,10 +4,14 @@
 # machine, which needs root, micromamba and Go 1.26.
 #   scripts/test kubeadm [PYTEST OPTIONS]     -m "" includes the long cases; --kubernetes kubeadm-ipv6 is IPv6 only
 #   scripts/test kubeadm FILE...              only these tests, without building Spegel and the previous release
+#   scripts/test kubeadm VERSION [ARGUMENTS]  on this release of Kubernetes, such as 1.37.2, which it builds first
 export CI=true # a skipped test is a failure
 need_lab etcd=etcd-server
 [ -x /opt/cni/bin/bridge ] || need_packages /usr/lib/cni/bridge=containernetworking-plugins
-sh scripts/make kubeadm
+case "${1:-}" in
+[0-9]*) export KUBERNETES_VERSION="$1" && shift ;;
+esac
+sh scripts/make kubeadm "${KUBERNETES_VERSION:-}"
 ensure_venv
 # The installer's own step, which builds the image only if its sources have changed. The lab's images are amd64.
 PYTHONPATH=deploy "$venv/bin/python" -c "from installer.image import build_image; build_image('amd64')"

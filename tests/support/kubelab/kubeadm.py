@@ -1,6 +1,6 @@
 """A node that `kubeadm init` or `kubeadm join` sets up, and the images of upstream Kubernetes.
 
-The control plane and kube-proxy are kubeadm's own pods. Their images wrap conda-forge's programs.
+The control plane and kube-proxy are kubeadm's own pods. Their images wrap the programs in .tools/.
 """
 
 import re

@@ -3,10 +3,11 @@
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from installer.new_nodes import FLAGS
+from kubelab import programs
 from kubelab.k3s import K3sNode
 from kubelab.kubeadm import KubeadmNode, system_images
 from kubelab.node import KubeNode
-from kubelab.programs import SHIM
 from kubelab.runtime import EMBEDDED, STOCK
 from lab.images import Artifact
 
@@ -15,6 +16,9 @@ from lab.images import Artifact
 class Platform:
     name: str
     """Its target of scripts/make."""
+
+    version: str
+    """Its version of Kubernetes."""
 
     node: type[KubeNode]
     containerd: str
@@ -29,9 +33,27 @@ class Platform:
     is_ipv6: bool = False
     """Whether every address but the loopback's is IPv6."""
 
+    def is_at_least(self, release: str) -> bool:
+        """Whether its Kubernetes is of this release, such as 1.35, or of a later one."""
+        return [*map(int, self.version.split("."))] >= [*map(int, release.split("."))]
 
-K3S = Platform(name="k3s", node=K3sNode, containerd=EMBEDDED, programs=("k3s", SHIM, "ipset"))
+
+K3S = Platform(
+    name="k3s",
+    version=programs.K3S,
+    node=K3sNode,
+    containerd=EMBEDDED,
+    programs=("k3s", programs.SHIM, "ipset"),
+)
 KUBEADM = Platform(
-    name="kubeadm", node=KubeadmNode, containerd=STOCK, programs=("kubeadm", "etcd"), images=system_images
+    name="kubeadm",
+    version=programs.KUBERNETES,
+    node=KubeadmNode,
+    containerd=STOCK,
+    programs=("kubeadm", "etcd"),
+    images=system_images,
 )
 PLATFORMS = {"k3s": K3S, "kubeadm": KUBEADM, "kubeadm-ipv6": replace(KUBEADM, is_ipv6=True)}
+
+POLICY_FLAGS = () if KUBEADM.is_at_least("1.36") else tuple(flag.removeprefix("--") for flag in FLAGS.split())
+"""What an API server needs for MutatingAdmissionPolicy. The stable API needs nothing."""

@@ -1,12 +1,16 @@
 """Locates the cluster's executables, which scripts/make puts into .tools/ or Debian provides."""
 
+import os
 import shutil
 from pathlib import Path
 
 from lab.containerd import NEWEST, TOOLS
 
 K3S = "1.35.1"
-KUBERNETES = "1.34.3"
+_PACKAGED_KUBERNETES = "1.34.3"
+KUBERNETES = os.environ.get("KUBERNETES_VERSION", _PACKAGED_KUBERNETES)
+"""The version that kubeadm sets up. `scripts/test kubeadm VERSION` chooses another than conda-forge's."""
+
 COREDNS = "1.12.3"
 HELM = "3.18.5"
 SPEGEL = "0.8.1"
@@ -15,10 +19,14 @@ ARGO_CD = "3.4.3"
 SHIM = "containerd-shim-runc-v2"
 CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 
-_UPSTREAM = ("kubeadm", "kubelet", "kubectl", "kube-proxy", *CONTROL_PLANE, "helm", "coredns")
+_UPSTREAM = ("kubeadm", "kubelet", "kubectl", "kube-proxy", *CONTROL_PLANE)
 _PLATFORMS_OWN = {
     "k3s": {**dict.fromkeys(("k3s", "kubectl", SHIM), f"k3s-{K3S}"), "coredns": f"lab-coredns-{COREDNS}"},
-    "kubeadm": {**dict.fromkeys(_UPSTREAM, f"kubernetes-{KUBERNETES}/bin"), SHIM: f"shim-{NEWEST}"},
+    "kubeadm": {
+        **dict.fromkeys(_UPSTREAM, f"kubernetes-{KUBERNETES}/bin"),
+        **dict.fromkeys(("helm", "coredns"), f"kubernetes-{_PACKAGED_KUBERNETES}/bin"),
+        SHIM: f"shim-{NEWEST}",
+    },
     "flux": {"helm-controller": f"flux-helm-controller-{HELM_CONTROLLER}"},
     "argocd": dict.fromkeys(("argocd", "redis-server"), f"argocd-{ARGO_CD}/bin"),
 }
