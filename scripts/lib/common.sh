@@ -90,7 +90,7 @@ apt_install() {
 }
 
 # default_python: prints the container image's interpreter where the system has it, as Debian 12 does, or else python3.
-# That tests what we ship, and a build without optimisations, such as pyenv's, costs a third more CPU time.
+# That tests what we ship, and a build without optimisations, such as pyenv's, can cost a third more CPU time.
 default_python() {
     shipped=/usr/bin/$(sed -n 's/^PYTHON = "\(.*\)"$/\1/p' deploy/imagebuild/__init__.py)
     if [ -e /etc/debian_version ] && [ "$(readlink -f /usr/bin/python3)" = "$shipped" ] &&
