@@ -36,8 +36,9 @@ def image_with_files(name, count, size, **attributes):
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for number in range(count):
             entry = tarfile.TarInfo(f"{name}-{number}")
-            entry.size = size
-            archive.addfile(entry.replace(**attributes), io.BytesIO(b"x" * size))
+            for attribute, value in {"size": size, **attributes}.items():
+                setattr(entry, attribute, value)
+            archive.addfile(entry, io.BytesIO(b"x" * size))
     layer = Blob.of(images.LAYER, buffer.getvalue())
     return images.image_of([(layer, layer.digest)], name, "amd64")
 
