@@ -105,6 +105,20 @@ def gigabit(saved: Results) -> Rows:
             yield title * (name == "seconds"), name, *comparison(saved, "gigabit", "", f"{case}, {name}")
 
 
+@table
+def aims(saved: Results) -> Rows:
+    yield "", CONTESTANTS["spegel"], CONTESTANTS["ours"], "aim"
+    for title, name, digits, aim in (
+        (
+            "CPU seconds of all mirrors while one node pulls a new image",
+            *("lone, CPU seconds of all mirrors", 2, "twice Spegel's"),
+        ),
+        ("CPU seconds per GB while two nodes read from a holder", "held, CPU seconds per GB", 1, "Spegel's"),
+        ("peak resident MiB", "peak MiB", 0, "the chart's request of 96"),
+    ):
+        yield title, *comparison(saved, "gigabit", "", name, digits)[1:], aim
+
+
 def _timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
     return f"{saved.median(benchmark, part, seconds):.1f} ({saved.median(benchmark, part, copies):.2f})"
 
