@@ -26,23 +26,21 @@ step "sh scripts/make containerd 2.4.3 && sh scripts/make helm"
 
 # Suites have no time limit, so that a slow machine still passes. pytest stops a hung test after four minutes, which a
 # test at low priority may need just for its share of the processors.
-start_lane image 10 "sh scripts/image"
 start_lane clusters 19 "sh scripts/test clusters --timeout 1800"
 
-start_lane twin 0 "$pytest --timeout 600 -m 'not matrix' tests/twin"
-step "sh scripts/test e2e others"
-join_lane twin
-step "sh scripts/test e2e herds"
-join_lane image
-
-start_lane small-labs 0 \
+# The end-to-end tests run two labs at a time, and this lane is the third.
+start_lane third-lab 0 \
+    "$pytest --timeout 600 -m 'not matrix' tests/twin" \
+    "sh scripts/image" \
+    "sh scripts/test deploy" \
+    "$pytest -m 'not matrix' tests/image" \
     "sh scripts/test kubeadm tests/kube/test_taint_remover.py -m 'not matrix'" \
     "sh scripts/test browser" \
     "sh scripts/test newest-python"
+step "sh scripts/test e2e others"
 step "$pytest tests/chaos"
-step "sh scripts/test deploy"
-step "$pytest -m 'not matrix' tests/image"
-join_lane small-labs
+join_lane third-lab
+step "sh scripts/test e2e herds"
 step "sh scripts/test kubeadm tests/kube/test_tutorial.py"
 join_lane clusters
 
