@@ -394,10 +394,14 @@ def overhead(saved: Results) -> str:
             ("cost", "warm-", reader),
         )
     ]
-    ours, spegel = (saved.median("gigabit", one, "peak MiB") for one in ("ours", "spegel"))
+    roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
+    ours, spegel = (
+        max(max(saved.values(benchmark, case + one, "peak MiB")) for benchmark, case in roll_outs)
+        for one in ("ours", "spegel")
+    )
     return (
         f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
-        "depending on the links and on how many nodes read at once. In a roll-out at 1 Gbit/s, a mirror's "
+        "depending on the links and on how many nodes read at once. In a roll-out, a mirror's "
         f"resident memory peaks at {ours:.0f} MiB, against {spegel:.0f} MiB."
     )
 
