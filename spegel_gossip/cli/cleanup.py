@@ -35,6 +35,7 @@ from spegel_gossip.membership.declarations.saved import end_saved_declarations
 from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.paths import exists, is_dir, is_symlink
 
 CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
 
@@ -124,7 +125,7 @@ def cleanup_node(
         remove_and_report(hosts_config(values))
     if remove_content:
         containerd = values["containerd_address"]
-        if containerd.exists():
+        if exists(containerd):
             _release_content(values, state_dir)
         else:
             # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
@@ -184,7 +185,7 @@ def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -
 def _empty(directory: Path) -> None:
     # The directory itself is a mount point and cannot be removed.
     for entry in directory.iterdir():
-        if entry.is_dir() and not entry.is_symlink():
+        if is_dir(entry) and not is_symlink(entry):
             shutil.rmtree(entry)
         else:
             entry.unlink()

@@ -20,6 +20,7 @@ from spegel_gossip.pullpath.hosts.settling import Settling
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.util.findings import Level
 from spegel_gossip.util.node_files import node_root
+from spegel_gossip.util.paths import exists
 
 if TYPE_CHECKING:
     from spegel_gossip.pullpath.containerd_config.checks import Configuration
@@ -182,7 +183,7 @@ def _link(address: Path, config: HostsConfig, configuration: Configuration | Non
 def _print_bypass_reasons(address: Path, config: HostsConfig) -> None:
     """If containerd is running but would bypass the mirror, print the reason and the fix."""
     with suppress(PermissionError):
-        if not address.exists():
+        if not exists(address):
             return
     # Imported here because grpc is slow to import.
     from spegel_gossip.diagnostics.doctor.machine import containerd

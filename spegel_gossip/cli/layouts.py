@@ -21,6 +21,7 @@ from spegel_gossip.stores.layout.collection import DEFAULT_GRACE
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
 from spegel_gossip.util.findings import format_bytes
+from spegel_gossip.util.paths import exists, is_dir, is_file
 
 STANDARD_INPUT = Path("/dev/stdin")
 
@@ -52,11 +53,11 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
             )
         path = STANDARD_INPUT
     # An archive may come through a pipe: `docker save app | spegel-gossip push - …`.
-    if not path.exists():
+    if not exists(path):
         raise ContentStoreUnavailableError(
             f"{path} does not exist: specify an OCI image layout directory or archive"
         )
-    if path.is_dir():
+    if is_dir(path):
         yield path
         return
     # Imported late, so that argument errors are reported quickly.
@@ -71,7 +72,7 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
         async def work() -> None:
             check = trio.from_thread.check_cancelled
             # A read from a pipe can block forever, so its thread must be abandoned on cancellation.
-            is_pipe = not path.is_file()
+            is_pipe = not is_file(path)
             await wait_for(
                 lambda: trio.to_thread.run_sync(
                     lambda: unpack(path, Path(directory), check_cancelled=check), abandon_on_cancel=is_pipe
@@ -181,9 +182,9 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
 
     It is safe to run while a node serves the layout or pulls are in progress.
     """
-    if layout.is_file():
+    if is_file(layout):
         raise ConfigError(f"{layout} is a file: unpack the archive, and pass the directory")
-    if not layout.is_dir():
+    if not is_dir(layout):
         raise ConfigError(f"there is no directory {layout}: specify the path of an OCI image layout")
     from spegel_gossip.cli.run import run_interruptible
     from spegel_gossip.stores.layout.writer import LayoutWriter

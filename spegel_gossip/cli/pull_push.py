@@ -23,6 +23,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, without_transport
 from spegel_gossip.util.findings import format_bytes
+from spegel_gossip.util.paths import exists, is_dir
 from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ def credential_source(
     environment = os.environ if environment is None else environment
     auth_file: Path | None = flags["auth_file"]
     # Do not require a regular file, because `<(kubectl get secret …)` is a pipe.
-    if auth_file is not None and (auth_file.is_dir() or not auth_file.exists()):
+    if auth_file is not None and (is_dir(auth_file) or not exists(auth_file)):
         raise ConfigError(
             f"--auth-file: there is no file {auth_file}; specify the path of a docker config.json"
         )

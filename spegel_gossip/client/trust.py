@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.util.paths import exists
 from spegel_gossip.util.textfiles import byte_order_mark
 
 AUTHORITIES_ENVVAR = "SSL_CERT_FILE"
@@ -43,7 +44,7 @@ def folders_of(host: str, parents: Sequence[str] = FOLDERS) -> tuple[Path, ...]:
     if host in {"", ".", ".."} or "/" in host:
         return ()
     found = (Path(parent).expanduser() / host for parent in parents)
-    # /etc/docker may be readable only by root. `Path.is_dir` would raise; skip it as Podman does.
+    # /etc/docker may be readable only by root. `paths.is_dir` would raise; skip it as Podman does.
     return tuple(folder for folder in found if os.path.isdir(folder))  # noqa: PTH112
 
 
@@ -79,7 +80,7 @@ def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] =
 def _load_client_certificate(context: ssl.SSLContext, path: Path) -> None:
     key = path.with_suffix(".key")
     try:
-        context.load_cert_chain(path, key if key.exists() else None, password="")
+        context.load_cert_chain(path, key if exists(key) else None, password="")
     except (OSError, ValueError) as exc:
         raise ConfigError(
             f"cannot load the client certificate {path} with the key {key.name} ({exc}): correct or remove "

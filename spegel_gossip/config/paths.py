@@ -10,6 +10,7 @@ from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import load_keyring
+from spegel_gossip.util.paths import exists, is_dir
 from spegel_gossip.util.selinux import permission_remedy
 
 STATE_DIR_MODE = 0o700
@@ -29,7 +30,7 @@ def check_paths(config: NodeConfig, *, create_state_dir: bool = True) -> None:
     _check_dir_or_parent("--state-dir", config.state_dir, os.W_OK | os.X_OK)
     if create_state_dir:
         _make_state_dir(config.state_dir)
-    pending_dir = None if config.state_dir.exists() else config.state_dir
+    pending_dir = None if exists(config.state_dir) else config.state_dir
     if config.admin_socket_path.parent != pending_dir:
         _check_dir("--admin-socket", config.admin_socket_path.parent, os.W_OK | os.X_OK)
     if config.containerd_root != default_of("containerd_root"):
@@ -63,9 +64,9 @@ def _check_dir_or_parent(flag: str, path: Path, wanted: int) -> None:
 
 
 def _check_dir(flag: str, path: Path, wanted: int) -> None:
-    exists = _exists(flag, path)
-    if not path.is_dir():
-        problem = "is not a directory" if exists else "does not exist"
+    is_present = _exists(flag, path)
+    if not is_dir(path):
+        problem = "is not a directory" if is_present else "does not exist"
         raise ConfigError(f"{flag}: {path} {problem}: create or mount it, or use another directory")
     if not os.access(path, wanted):
         what = "written to" if wanted & os.W_OK else "entered"
@@ -75,7 +76,7 @@ def _check_dir(flag: str, path: Path, wanted: int) -> None:
 
 def _exists(flag: str, path: Path) -> bool:
     try:
-        return path.exists()
+        return exists(path)
     except OSError as exc:
         # A parent directory is not searchable, typically because it belongs to root.
         remedy = permission_remedy("run as a user with permission, or use another directory")

@@ -21,6 +21,7 @@ from spegel_gossip.membership.discovery.seeds import DiscoveryError, Seeds
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding
+from spegel_gossip.util.paths import exists
 
 log = structlog.get_logger(__name__)
 
@@ -178,7 +179,7 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
 
 def _rank(interface: Path) -> int:
     """Return a sort key that puts physical interfaces first, and bridges (to local containers) last."""
-    return 0 if (interface / "device").exists() else 2 if (interface / "bridge").exists() else 1
+    return 0 if exists(interface / "device") else 2 if exists(interface / "bridge") else 1
 
 
 def _read(path: str) -> str:

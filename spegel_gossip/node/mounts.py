@@ -22,6 +22,7 @@ import trio
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, REMOVAL_GRACE
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import NODE_ROOT
+from spegel_gossip.util.paths import is_dir, is_socket
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.wakeups import sleep_until_beat
 
@@ -101,7 +102,7 @@ class MountWatch:
         stale = [
             point
             for point, first in self._first.items()
-            if mounts.get(point, first) != first and (point.is_dir() or point.is_socket())
+            if mounts.get(point, first) != first and (is_dir(point) or is_socket(point))
         ]
         return {
             point: _Replacement()

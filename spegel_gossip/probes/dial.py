@@ -20,6 +20,7 @@ from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.net.round_trip import round_trip_of
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.util.node_files import OWN_ROOT
+from spegel_gossip.util.paths import exists
 from spegel_gossip.util.resources import run_in_thread
 
 CONNECT_TIMEOUT: Final = 3.5
@@ -173,7 +174,7 @@ def _look_up_on_node(host: str, root: Path) -> list[str]:
     )
     if addresses := [fields[0] for fields in lines if host.lower() in fields[1:]]:
         return addresses
-    if not (root / "etc/resolv.conf").exists():
+    if not exists(root / "etc/resolv.conf"):
         return []
     # Imported on demand, because dnspython takes several megabytes.
     from spegel_gossip.probes.node_dns import addresses_of

@@ -18,6 +18,7 @@ from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreU
 from spegel_gossip.net.splice.file_copy import FIRST_BYTES, read_first
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, MAX_SIZE
+from spegel_gossip.util.paths import exists, is_dir
 from spegel_gossip.util.resources import run_in_thread
 
 ALGORITHMS = ("sha256", "sha512")
@@ -50,7 +51,7 @@ class ContentRoot:
     def is_readable(self) -> bool:
         """Return whether the directory exists and this process has permission to read its blobs."""
         return os.access(self.path, os.R_OK | os.X_OK) and (
-            not self.blobs.exists() or os.access(self.blobs, os.R_OK | os.X_OK)
+            not exists(self.blobs) or os.access(self.blobs, os.R_OK | os.X_OK)
         )
 
     def is_not_created_yet(self) -> bool:
@@ -59,7 +60,7 @@ class ContentRoot:
         containerd 2 creates its content directory only when the first download starts.
         """
         try:
-            return not self.path.exists() and os.access(self.path.parent, os.R_OK | os.X_OK)
+            return not exists(self.path) and os.access(self.path.parent, os.R_OK | os.X_OK)
         except OSError:
             return False  # an unprivileged user may not be allowed to stat it
 
@@ -84,7 +85,7 @@ class ContentRoot:
         try:
             reader = FileReader(os.open(self.blob_path(digest), os.O_RDONLY | os.O_CLOEXEC), size)
         except FileNotFoundError as exc:
-            if not self.blobs.is_dir():
+            if not is_dir(self.blobs):
                 raise ContentStoreUnavailableError(
                     f"the blob directory {self.blobs} no longer exists: check that its volume is mounted, "
                     "and restart the mirror"

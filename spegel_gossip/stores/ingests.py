@@ -14,6 +14,7 @@ from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreU
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.content_root import ContentRoot, OpenFile
 from spegel_gossip.stores.inventory import IngestRecord, Inventory, digest_of_ref
+from spegel_gossip.util.paths import exists
 
 log = structlog.get_logger(__name__)
 
@@ -202,7 +203,7 @@ class Ingests:
             ingest = self._ingests[ingest_id] = IngestDirectory(ingest_id, digest)
             self._by_digest.setdefault(digest, {})[ingest_id] = ingest
             return ingest
-        if ref and Path(root.ingest_data(ingest_id)).exists():
+        if ref and exists(Path(root.ingest_data(ingest_id))):
             # The data file is created last, so the ref is final.
             self._ignored[ingest_id] = None
         return None

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.swarm.contention import CpuDelay
+from spegel_gossip.util.paths import exists, is_dir
 
 MAX_FILE_BYTES: Final = 4_096
 
@@ -47,11 +48,11 @@ def _statistics_file(memberships: str, cgroups: str) -> str:
     paths = {controller: path for _, controllers, path in lines for controller in controllers.split(",")}
     mount, path = (Path(cgroups, "cpu"), paths["cpu"]) if "cpu" in paths else (Path(cgroups), paths[""])
     group = mount / path.lstrip("/")
-    if not group.is_dir():  # a container's mount may begin at its own cgroup
+    if not is_dir(group):  # a container's mount may begin at its own cgroup
         group = mount
     # From Linux 6.6, the first file also counts the limits of the cgroup's ancestors.
     local = group / "cpu.stat.local"
-    return str(local if local.exists() else group / "cpu.stat")
+    return str(local if exists(local) else group / "cpu.stat")
 
 
 def _read(path: str) -> str:

@@ -30,6 +30,7 @@ from spegel_gossip.cli.demo.view import (
     save_busiest_frame,
 )
 from spegel_gossip.errors import one_failure
+from spegel_gossip.util.paths import is_dir
 
 PREFIX: Final = "spegel-gossip-demo-"
 MB: Final = 1_000_000
@@ -159,7 +160,7 @@ def _temporary_directory(*, needed: int) -> Iterator[Path]:
         raise
     finally:
         for path in folder.iterdir():
-            if path.is_dir():
+            if is_dir(path):
                 shutil.rmtree(path, ignore_errors=True)
             elif not keeps_logs or path.suffix != ".log":
                 path.unlink()

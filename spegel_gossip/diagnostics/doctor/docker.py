@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.util.findings import Check, Finding
+from spegel_gossip.util.paths import exists
 
 NAMESPACE: Final = "moby"
 HOSTS_DIR: Final = Path("/etc/docker/certs.d")
@@ -37,7 +38,7 @@ def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = D
 
 def _uses_classic_store(daemon_file: Path) -> bool:
     try:
-        settings = json.loads(daemon_file.read_bytes().strip() or b"{}") if daemon_file.exists() else {}
+        settings = json.loads(daemon_file.read_bytes().strip() or b"{}") if exists(daemon_file) else {}
         if (is_enabled := settings.get("features", {}).get("containerd-snapshotter")) is not None:
             return not is_enabled
         # The default depends on the version that was first installed. Only the classic store has this file.

@@ -20,6 +20,7 @@ from spegel_gossip.net.ports import ephemeral_among, explain_taken, how_to_reser
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
+from spegel_gossip.util.paths import exists
 from spegel_gossip.util.selinux import permission_remedy
 
 _PROGRAM = "spegel-gossip"
@@ -205,7 +206,7 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
         yield finding_from_error(Check.SETTINGS, str(exc))
     yield _ports(config)
     yield from unreserved_ports(config)
-    if config.state_dir.exists():
+    if exists(config.state_dir):
         yield state_dir(config.state_dir)
     if config.store is Store.CONTAINERD:
         yield from containerd(

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate, node_root
+from spegel_gossip.util.paths import exists, is_file
 from spegel_gossip.util.textfiles import decode_text, parse_toml
 
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
@@ -166,7 +167,7 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
                 default = DEFAULT_FILE, root
     candidates = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
     return next(
-        ((path, root) for root in roots for path in candidates if _under_root(path, root).is_file()), default
+        ((path, root) for root in roots for path in candidates if is_file(_under_root(path, root))), default
     )
 
 
@@ -224,7 +225,7 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
         OSError: a file cannot be read.
         TextFileError: a file is not valid TOML.
     """
-    if file == DEFAULT_FILE and not _under_root(file, root).exists():
+    if file == DEFAULT_FILE and not exists(_under_root(file, root)):
         return []
     found: dict[Path, Mapping[str, Any]] = {}
     pending = [file]
@@ -378,11 +379,11 @@ def redirect_to_template(target: PluginTable, root: Path) -> PluginTable:
         TextFileError: the file cannot be decoded.
     """
     path = Path(target.file)
-    if not _under_root(path, root).exists():
+    if not exists(_under_root(path, root)):
         return target
     template = _GENERATED_FROM.search(_text(path, root))
     edited = path.with_name(template[1] if template else f"{path.stem}-template{path.suffix}")
-    if _under_root(edited, root).exists():
+    if exists(_under_root(edited, root)):
         return replace(target, file=str(edited), note="")
     note = f", a new file that begins as a copy of {path.name}"
     return replace(target, file=str(edited), note=note) if template else target

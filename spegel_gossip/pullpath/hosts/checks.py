@@ -26,6 +26,7 @@ from spegel_gossip.pullpath.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import NODE_ROOT
+from spegel_gossip.util.paths import is_dir
 from spegel_gossip.util.textfiles import parse_toml
 
 BYPASSED: Final = "containerd is bypassing the mirror"
@@ -130,7 +131,7 @@ def _effective_files(directories: Sequence[Path], registry: str) -> dict[Path, F
     Returns None if the directories are missing or cannot be read.
     """
     try:
-        existing = [directory for directory in directories if directory.is_dir()]
+        existing = [directory for directory in directories if is_dir(directory)]
         seen = read_folders(*existing)
     except (OSError, ConfigError):
         return None

@@ -26,6 +26,7 @@ from spegel_gossip.pullpath.hosts.plan import (
     WriteFile,
 )
 from spegel_gossip.util.durable import sync_directory
+from spegel_gossip.util.paths import exists, is_dir, is_file, is_symlink
 
 HOSTS_FILE: Final = "hosts.toml"
 
@@ -61,7 +62,7 @@ def read_folders(*directories: Path) -> dict[Path, Folder]:
     """
     seen: dict[Path, Folder] = {}
     for directory in directories:
-        folders = [path for path in sorted(directory.iterdir()) if path.is_dir() and not _is_temporary(path)]
+        folders = [path for path in sorted(directory.iterdir()) if is_dir(path) and not _is_temporary(path)]
         if len(folders) > MAX_FOLDERS:
             raise ConfigError(
                 f"--hosts-dir: {directory} has {len(folders)} folders, more than {MAX_FOLDERS}: give the "
@@ -80,7 +81,7 @@ def recover(hosts_dir: Path) -> None:
     for entry in sorted(hosts_dir.iterdir()):
         if _is_temporary(entry):
             _clear(entry, hosts_dir / entry.name.removeprefix(_TEMPORARY_FOLDER))
-        elif entry.is_dir() and not entry.is_symlink():
+        elif is_dir(entry) and not is_symlink(entry):
             # If the folder is not writable, its own step fails and reports that.
             with contextlib.suppress(OSError):
                 (entry / _TEMPORARY_FILE).unlink(missing_ok=True)
@@ -95,7 +96,7 @@ def apply(step: FileStep) -> None:
         ConcurrentChangeError: the file changed after the step was planned.
     """
     match step:
-        case WriteFile(folder, content, previous) if folder.exists():
+        case WriteFile(folder, content, previous) if exists(folder):
             _replace(folder, content, previous)
         case WriteFile(folder, content):
             _create_folder(folder, content)
@@ -108,11 +109,11 @@ def _is_temporary(entry: Path) -> bool:
 
 
 def _read_folder(folder: Path) -> Folder:
-    if folder.is_symlink():
+    if is_symlink(folder):
         # The target is either another folder here, which is handled separately, or outside our scope.
         return Folder(skip_reason="the folder is a symlink: add the mirror to its hosts.toml by hand")
     try:
-        names = sorted(entry.name for entry in folder.iterdir() if entry.is_file())
+        names = sorted(entry.name for entry in folder.iterdir() if is_file(entry))
         content = _read(folder)
     except OSError as exc:
         return Folder(
@@ -156,7 +157,7 @@ def _create_folder(folder: Path, content: bytes) -> None:
     # hosts.toml must be complete even in a temporary folder: `_clear` identifies ours by its content.
     (temporary / _TEMPORARY_FILE).rename(temporary / HOSTS_FILE)
     sync_directory(temporary)
-    if folder.exists():
+    if exists(folder):
         # A rename would silently replace an empty folder.
         raise ConcurrentChangeError(str(folder))
     temporary.rename(folder)
@@ -199,7 +200,7 @@ def _write_file(path: Path, content: bytes, like: Path | None) -> bool:
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
-        if like is not None and like.exists():
+        if like is not None and exists(like):
             # Preserve owner and mode: the file may hold credentials.
             old, new = like.stat(), os.fstat(file.fileno())
             mode = stat.S_IMODE(old.st_mode)
@@ -235,7 +236,7 @@ def _clear(temporary: Path, folder: Path) -> None:
     names = {entry.name for entry in temporary.iterdir()} - {_TEMPORARY_FILE}
     if names <= {HOSTS_FILE} and _is_leftover(_read(temporary)):
         shutil.rmtree(temporary)
-    elif not folder.exists():
+    elif not exists(folder):
         temporary.rename(folder)
 
 

@@ -22,6 +22,7 @@ from spegel_gossip.pullpath.hosts.plan import effective_folder
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.node_files import locate
+from spegel_gossip.util.paths import is_file
 from spegel_gossip.util.textfiles import lowercase_keys, parse_toml
 
 MAX_HOSTS_BYTES = 4 * 1024 * 1024
@@ -184,7 +185,7 @@ def _strings(value: str | Sequence[object]) -> list[str]:
 
 class _ExistingFolders:
     def __contains__(self, folder: object) -> bool:
-        return os.path.isdir(str(folder))  # noqa: PTH112 - `Path.is_dir` raises without permission
+        return os.path.isdir(str(folder))  # noqa: PTH112 - `paths.is_dir` raises without permission
 
 
 def _is_mirror(url: str, mirror: Address) -> bool:
@@ -194,7 +195,7 @@ def _is_mirror(url: str, mirror: Address) -> bool:
 
 
 def _read(path: Path) -> bytes:
-    if not path.is_file():
+    if not is_file(path):
         raise FileNotFoundError(path)
     with path.open("rb") as file:
         return file.read(MAX_HOSTS_BYTES)

@@ -35,6 +35,7 @@ from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.node_files import locate
+from spegel_gossip.util.paths import exists, is_file
 from spegel_gossip.util.selinux import permission_remedy
 
 MIN_REPAIR_DELAY = 0.05
@@ -146,7 +147,7 @@ def show_hosts(config: HostsConfig) -> list[HostsEntry]:
 
 def _existing(config_path: ConfigPath) -> list[Path]:
     """Return the `config_path` directories that exist, or the first directory if none exists."""
-    found = [directory for directory in config_path.directories if directory.exists()]
+    found = [directory for directory in config_path.directories if exists(directory)]
     return found or [config_path.first]
 
 
@@ -199,9 +200,7 @@ def _harm(folder: str, later: Path) -> str:
     """Return how a new folder would affect a later directory that the mirror does not edit, or ""."""
     with contextlib.suppress(OSError):
         if (visible := locate(later)) is not None:
-            names = (
-                [path.name for path in visible.iterdir() if not path.is_file()] if visible.exists() else []
-            )
+            names = [path.name for path in visible.iterdir() if not is_file(path)] if exists(visible) else []
             return f"would hide the settings in {later}" if hides(folder, names) else ""
     return f"may hide settings in {later}, which the mirror cannot see"
 

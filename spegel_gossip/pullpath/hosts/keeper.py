@@ -28,6 +28,7 @@ from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, re
 from spegel_gossip.pullpath.hosts.watch import Watch
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import locate, node_root
+from spegel_gossip.util.paths import exists
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.wakeups import sleep_until_beat
 
@@ -211,7 +212,7 @@ class HostsKeeper:
         """Bring the directory, its files and the link up to date. This call blocks."""
         first = self._config.hosts_dir.first
         with suppress(OSError):  # `write_hosts` reports it
-            if first.exists():
+            if exists(first):
                 self._has_directory = True
             elif self._has_directory and not remaining_grace(NEW_FOLDER_GRACE, first.parent):
                 first.mkdir()

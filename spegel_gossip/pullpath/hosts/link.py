@@ -16,6 +16,7 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.pullpath.hosts.disk import read_folders
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
 from spegel_gossip.util.findings import format_names
+from spegel_gossip.util.paths import is_symlink
 
 
 class LinkError(SpegelGossipError):
@@ -81,7 +82,7 @@ def remove_links(hosts_dir: Path, root: Path) -> list[Path]:
 
 
 def _points_to(link: Path, target: Path) -> bool:
-    return link.is_symlink() and str(link.readlink()) == os.path.relpath(target, link.parent)
+    return is_symlink(link) and str(link.readlink()) == os.path.relpath(target, link.parent)
 
 
 def _foreign_folders(hosts_dir: Path) -> list[str]:

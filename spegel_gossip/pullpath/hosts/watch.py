@@ -10,6 +10,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.util.inotify import Inotify, Mask
+from spegel_gossip.util.paths import exists, is_dir, is_symlink
 
 _FOLDER_EVENTS: Final = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
 _FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE
@@ -39,11 +40,11 @@ class Watch:
                     self.error = exc.strerror or str(exc)
 
     def _watch(self, inotify: Inotify, directory: Path) -> None:
-        if not directory.exists():
-            inotify.watch(next(filter(Path.exists, directory.parents)), _FOLDER_EVENTS)
+        if not exists(directory):
+            inotify.watch(next(filter(exists, directory.parents)), _FOLDER_EVENTS)
         inotify.watch(directory, _FOLDER_EVENTS | Mask.MOVE_SELF)
         for folder in directory.iterdir():
-            if folder.is_dir() and not folder.is_symlink():
+            if is_dir(folder) and not is_symlink(folder):
                 inotify.watch(folder, _FILE_EVENTS)
 
     async def wait(self, seconds: float) -> None:

@@ -51,6 +51,7 @@ from spegel_gossip.stores.containerd.api import (
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL, decode_spare
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
+from spegel_gossip.util.paths import is_dir
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.selinux import permission_remedy
 
@@ -596,7 +597,7 @@ def diagnose_socket(address: Path) -> str | None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
             probe.connect(str(address))
     except FileNotFoundError:
-        if not address.parent.is_dir():
+        if not is_dir(address.parent):
             return f"{address.parent} does not exist: start containerd, or in a pod mount that directory"
         return f"{address} does not exist: start containerd, or correct --containerd-address"
     except PermissionError:

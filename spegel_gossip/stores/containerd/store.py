@@ -32,6 +32,7 @@ from spegel_gossip.stores.containerd.watcher import ContainerdWatcher
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.ingests import GrowingFile
 from spegel_gossip.stores.inventory import InventoriedStore
+from spegel_gossip.util.paths import is_dir
 
 log = structlog.get_logger(__name__)
 
@@ -157,7 +158,7 @@ class ContainerdStore(InventoriedStore):
                 f"the content directory {root.path} cannot be read: {exc}"
             ) from exc
         is_new_store = not self._inventory.blobs and root.is_not_created_yet()
-        if size is None and not (is_new_store or root.path.is_dir()):
+        if size is None and not (is_new_store or is_dir(root.path)):
             raise ContentStoreUnavailableError(
                 f"the content directory {root.path} no longer exists: mount it again"
             )

@@ -25,6 +25,7 @@ from spegel_gossip.stores.layout.directory import (
     locked,
     remove_ingest,
 )
+from spegel_gossip.util.paths import is_dir
 
 DEFAULT_GRACE = 3_600.0
 """Seconds for which garbage collection skips new or reused blobs, so that a pull has time to tag them."""
@@ -84,7 +85,7 @@ def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Diges
     """
     kept: list[Digest] = []
     removed: list[str] = []
-    for path in sorted(layout.content.ingests.iterdir()) if layout.content.ingests.is_dir() else ():
+    for path in sorted(layout.content.ingests.iterdir()) if is_dir(layout.content.ingests) else ():
         digest = Digest.parse_or_none(path.name.replace("-", ":", 1))
         digests = [] if digest is None else [digest]
         try:

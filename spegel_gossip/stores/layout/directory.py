@@ -30,6 +30,7 @@ from spegel_gossip.stores.content_root import ALGORITHMS, ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex, InvalidIndexError, NamedEntry
 from spegel_gossip.util.durable import replace_file, sync_directory
+from spegel_gossip.util.paths import exists, is_dir, is_file
 from spegel_gossip.util.resources import run_in_thread
 
 T = TypeVar("T")
@@ -73,7 +74,7 @@ class LayoutDirectory:
             LockedError: another process holds the lock. Retry.
             ContentStoreUnavailableError: the directory holds other files or is not writable.
         """
-        if self.path.is_file():
+        if is_file(self.path):
             raise ContentStoreUnavailableError(
                 f"the image layout path {self.path} is a file: specify a directory"
             )
@@ -91,10 +92,10 @@ class LayoutDirectory:
             ) from exc
 
     def _create(self) -> None:
-        if not (self.path / _MARKER_FILE).exists():
+        if not exists(self.path / _MARKER_FILE):
             # containerd's content store also has blobs/ and ingest/, and `gc` would empty it.
             others = [name for name in _contents(self.path) if not name.startswith(_MARKER_FILE)]
-            if self.content.blobs.is_dir() and not _contents(self.content.blobs):
+            if is_dir(self.content.blobs) and not _contents(self.content.blobs):
                 # An empty blobs/ is a mount or link to another disk.
                 others.remove(self.content.blobs.name)
             if others:
@@ -104,7 +105,7 @@ class LayoutDirectory:
             self._replace(_MARKER_FILE, json.dumps({"imageLayoutVersion": LAYOUT_VERSION}).encode() + b"\n")
         self.check()
         # The index is written last, so a layout that has one is complete. It may also be read-only.
-        if not (self.path / INDEX_NAME).exists():
+        if not exists(self.path / INDEX_NAME):
             for algorithm in ALGORITHMS:
                 (self.content.blobs / algorithm).mkdir(parents=True, exist_ok=True)
             self.content.ingests.mkdir(exist_ok=True)
@@ -125,7 +126,7 @@ class LayoutDirectory:
 
     def check_blobs(self) -> None:
         """Raise `ContentStoreUnavailableError` if `blobs/` is missing, as after an unmount."""
-        if not self.content.blobs.is_dir():
+        if not is_dir(self.content.blobs):
             raise ContentStoreUnavailableError(
                 f"the blob directory {self.content.blobs} does not exist: create or mount it"
             )

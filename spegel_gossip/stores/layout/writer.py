@@ -38,6 +38,7 @@ from spegel_gossip.stores.layout.directory import (
     retry_while_locked,
 )
 from spegel_gossip.util.durable import sync_directory
+from spegel_gossip.util.paths import exists, is_symlink
 
 _WRITABLE = 0o644
 _READ_ONLY = 0o444
@@ -261,10 +262,10 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
         OSError: a disk operation failed.
     """
     path = layout.ingest_path(digest)
-    if not path.exists() and layout.touch_if_valid(digest, total):
+    if not exists(path) and layout.touch_if_valid(digest, total):
         return None
     path.parent.mkdir(exist_ok=True)
-    if layout.content.blobs.is_symlink():
+    if is_symlink(layout.content.blobs):
         layout.check_blobs()
     Path(layout.content.blob_path(digest)).parent.mkdir(parents=True, exist_ok=True)
     with suppress(FileExistsError):
@@ -311,5 +312,5 @@ def _copy(data: Path, blob: Path) -> None:
 
 def _write_if_changed(path: Path, text: str) -> None:
     # This need not be atomic: a `ref` is ignored until it ends with a full digest.
-    if not path.exists() or path.read_text() != text:
+    if not exists(path) or path.read_text() != text:
         path.write_text(text)

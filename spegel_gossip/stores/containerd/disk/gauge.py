@@ -16,6 +16,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.stores.containerd.disk.space import DiskSpace
+from spegel_gossip.util.paths import exists
 
 PROMPT_FILE_SYSTEMS: Final = ("ext4", "xfs", "tmpfs")
 
@@ -57,7 +58,7 @@ class DiskGauge:
 def _measure(directory: Path) -> DiskSpace | None:
     try:
         # containerd 2 creates the content directory on its first pull.
-        path = directory if directory.exists() else directory.parent
+        path = directory if exists(directory) else directory.parent
         stats, device = os.statvfs(path), path.stat().st_dev
     except OSError:
         return None
