@@ -3,12 +3,15 @@
 An image that was pulled without any request to the mirror proves a bypass. To find the cause, this module
 inspects the runtime's configuration and hosts.toml files, and connects to the mirror's port. These checks
 also catch common faults before the first pull.
+
+Programs such as Talos and `ctr` pull into CRI's namespace without hosts.toml. So a bypass without a cause is
+no fault if CRI itself asks the mirror.
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -22,9 +25,10 @@ from spegel_gossip.ledger.pulls import Bypass, Ledger
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, UNREADABLE, ConfigurationWatcher
 from spegel_gossip.pullpath.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
 from spegel_gossip.pullpath.hosts.document import mirror_url
+from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, Level, format_names
+from spegel_gossip.util.findings import RECHECK_TIMEOUT, Check, Finding, Level, format_names
 from spegel_gossip.util.node_files import locate
 from spegel_gossip.util.resources import run_in_thread
 
@@ -44,8 +48,12 @@ class MirrorUse:
         configuration: ConfigurationWatcher,
         path: PullPath,
         pulls: Ledger,
-        is_paused: Callable[[], bool] = lambda: False,
+        *,
+        is_paused: Callable[[], bool],
+        test_cri: Callable[[], Awaitable[bool | None]],
     ) -> None:
+        """`test_cri` finds out with a pull whether CRI asks the mirror, and returns None if it cannot."""
+        self._test_cri = test_cri
         self._is_paused = is_paused
         self._config = config
         self._configuration = configuration
@@ -60,15 +68,43 @@ class MirrorUse:
         self._explained: set[Bypass] = set()
         """Bypasses with a known cause, such as a broken hosts.toml. `doctor` reports only the cause."""
 
+        self._confirmed: set[str] = set()
+        """The registries whose bypass was examined, and may be a fault of CRI's own pulls."""
+
         self._limiter = trio.CapacityLimiter(1)
 
     async def run(self) -> None:
         await trio.sleep(RECHECK_INTERVAL)
         while True:
-            await self.refresh()
+            await self._find_problems()
+            # Each test leaves an error in containerd's log, so only `doctor` repeats it.
+            await self._examine([one for one in self._unexplained() if one not in self._faults()])
             await trio.sleep(RECHECK_INTERVAL if self._problems else CHECK_INTERVAL)
 
     async def refresh(self) -> None:
+        await self._find_problems()
+        with trio.move_on_after(RECHECK_TIMEOUT):
+            await self._examine(self._unexplained())
+
+    async def _examine(self, bypasses: Sequence[Bypass]) -> None:
+        """Tell the bypasses of other programs, and those whose cause has gone, from a fault of CRI's pulls."""
+        listed = [one for one in bypasses if await self._lists_mirror_first(one.name.registry)]
+        if listed and await self._is_asked_by_cri():
+            self._explained.update(listed)
+        self._confirmed.update(one.name.registry for one in bypasses)
+        self._confirmed.intersection_update(one.name.registry for one in self._unexplained())
+
+    async def _lists_mirror_first(self, registry: str) -> bool:
+        return await run_in_thread(self._path.lists_mirror_first, registry, limiter=self._limiter)
+
+    async def _is_asked_by_cri(self) -> bool:
+        can_test = not self._is_paused() and await self._lists_mirror_first(DEFAULT_FOLDER)
+        if can_test and (is_asked := await self._test_cri()) is not None:
+            return is_asked
+        # A hostPort can break after a request, and the mirror cannot connect to it as containerd does.
+        return self._pulls.has_current_requests and self._config.mirror_address is None
+
+    async def _find_problems(self) -> None:
         bypasses = self._pulls.bypasses(trio.current_time())
         self._explained.intersection_update(bypasses)
         self._path_findings = await run_in_thread(lambda: [*self._path.findings()], limiter=self._limiter)
@@ -89,8 +125,8 @@ class MirrorUse:
             )
         yield from self._problems
         yield from self._path_findings
-        if unexplained := self._unexplained():
-            yield self._bypass_finding(unexplained)
+        if faults := self._faults():
+            yield self._bypass_finding(faults)
         if self._pulls.has_requests and not self._is_withdrawn():
             yield Check.HOSTS_READ.ok(f"{self._runtime} pulls through the mirror")
         if names := [str(pull.name) for pull in self._pulls.stalled(trio.current_time())]:
@@ -107,8 +143,8 @@ class MirrorUse:
         found = self._configuration_problem() or await run_in_thread(
             lambda: self._check_node() or self._check_files(registry), limiter=self._limiter
         )
-        unexplained = [bypass for bypass in self._unexplained() if bypass.name.registry == registry]
-        return found or (self._bypass_finding(unexplained) if unexplained else None)
+        faults = [bypass for bypass in self._faults() if bypass.name.registry == registry]
+        return found or (self._bypass_finding(faults) if faults else None)
 
     def _is_withdrawn(self) -> bool:
         """Return whether a pause has removed the mirror from hosts.toml."""
@@ -131,6 +167,9 @@ class MirrorUse:
         return [
             bypass for bypass in self._pulls.bypasses(trio.current_time()) if bypass not in self._explained
         ]
+
+    def _faults(self) -> list[Bypass]:
+        return [bypass for bypass in self._unexplained() if bypass.name.registry in self._confirmed]
 
     def _bypass_finding(self, bypasses: Sequence[Bypass]) -> Finding:
         if self._is_docker:

@@ -10,7 +10,8 @@ The pulls go through CRI, as the kubelet's do. The mirror declines them, and the
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Set
+from collections.abc import AsyncIterator, Callable, Mapping, Set
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
@@ -66,9 +67,10 @@ _NO_IMAGE: Final = "this node has no pulled image that is unpacked in its defaul
 
 @dataclass(slots=True)
 class _TestPull:
-    parts: Set[Digest]
+    parts: Set[Digest] = frozenset()
     """The image's manifests and blobs, none of which containerd should request."""
 
+    ends_at_mirror: bool = False
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     was_requested: bool = False
 
@@ -120,6 +122,9 @@ class PullProof:
         """Record and decline the first request of a test pull, and cancel one that begins a download."""
         if head.method == "HEAD" and (pull := self._pulls.get(request.name)) is not None:
             pull.was_requested = True
+            if pull.ends_at_mirror:
+                pull.scope.cancel()
+                await trio.sleep(CANCEL_DELAY)
             return decline_test(request)
         # A download accepts one media type. Other GETs belong to resolving.
         if self._pulls and head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
@@ -149,6 +154,15 @@ class PullProof:
             for image, parts in images.items():
                 nursery.start_soon(self._test_image, image, parts, evidence)
         return {"node": self._config.node_name, "findings": [finding_shape(evidence.verdict())]}
+
+    async def is_asked_by_cri(self) -> bool | None:
+        """Test whether CRI asks the mirror for a registry without a folder. Return None if that stays open."""
+        async with self._temporary_registry() as (address, connected):
+            was_requested, error = await self._pull(_test_name(address), _TestPull(ends_at_mirror=True))
+        if was_requested:
+            return True
+        has_passed_by = connected.is_set() and error is not None and is_unresolved(error)
+        return False if has_passed_by else None
 
     async def _images(self) -> dict[Reference, Set[Digest]]:
         """Return some unpacked images, each of another repository, with their parts."""
@@ -180,23 +194,28 @@ class PullProof:
             if name.tag is None and (not mirrored or name.registry in mirrored)
         ]
 
-    async def _test_default(self, evidence: _Evidence) -> None:
-        config, connected = self._config, trio.Event()
+    @asynccontextmanager
+    async def _temporary_registry(self) -> AsyncIterator[tuple[Address, trio.Event]]:
+        """Yield the address of a listener that hangs up, and an event that its first connection sets."""
+        connected = trio.Event()
 
         async def hang_up(_stream: trio.SocketStream) -> None:
             connected.set()
 
-        host = urlsplit(mirror_url(config.registry_listen)).hostname or ""
+        host = urlsplit(mirror_url(self._config.registry_listen)).hostname or ""
         async with trio.open_nursery() as nursery:
             (listener,) = await nursery.start(partial(trio.serve_tcp, hang_up, 0, host=host))
-            address = Address(host, listener.socket.getsockname()[1])
-            was_requested, error = await self._pull(Reference(str(address), "spegel-gossip", "test", None))
+            yield Address(host, listener.socket.getsockname()[1]), connected
+            nursery.cancel_scope.cancel()
+
+    async def _test_default(self, evidence: _Evidence) -> None:
+        async with self._temporary_registry() as (address, connected):
+            was_requested, error = await self._pull(_test_name(address), _TestPull())
             was_reached = connected.is_set()
             doubt = await run_in_thread(self._obstacle, address)
-            nursery.cancel_scope.cancel()
         if was_requested and was_reached:
             evidence.reached.add(DEFAULT_FOLDER)
-        elif was_reached and not config.write_hosts:
+        elif was_reached and not self._config.write_hosts:
             evidence.doubts[DEFAULT_FOLDER] = BYPASSED
         elif was_reached:
             summary = f"{BYPASSED}: a test pull went straight to its registry"
@@ -219,7 +238,7 @@ class PullProof:
         return ""
 
     async def _test_image(self, image: Reference, parts: Set[Digest], evidence: _Evidence) -> None:
-        was_requested, error = await self._pull(image, parts)
+        was_requested, error = await self._pull(image, _TestPull(parts))
         is_resolved = error is None or not (error.problem in _NO_VERDICT or is_unresolved(error))
         if is_resolved and was_requested:
             evidence.reached.add(image.registry)
@@ -243,11 +262,9 @@ class PullProof:
             return "" if result.outcome is ProbeOutcome.FOUND else result.detail or error.detail
         return "it does not respond"
 
-    async def _pull(
-        self, name: Reference, parts: Set[Digest] = frozenset()
-    ) -> tuple[bool, PullFailedError | None]:
+    async def _pull(self, name: Reference, pull: _TestPull) -> tuple[bool, PullFailedError | None]:
         """Have containerd pull a name. Return whether it asked the mirror, and the pull's error."""
-        pull = self._pulls[name] = _TestPull(parts)
+        self._pulls[name] = pull
         error = None
         try:
             with trio.fail_after(TEST_PULL_TIMEOUT), pull.scope:
@@ -261,3 +278,7 @@ class PullProof:
         finally:
             del self._pulls[name]
         return pull.was_requested, error
+
+
+def _test_name(registry: Address) -> Reference:
+    return Reference(str(registry), "spegel-gossip", "test", None)

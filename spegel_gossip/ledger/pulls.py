@@ -190,6 +190,9 @@ class Ledger:
         """The digest of each image in the store, even if some layers are missing."""
 
         self.has_requests = False
+        self.has_current_requests = False
+        """Whether a request has come since the store connected. A restart can change containerd's settings."""
+
         self.observing_since = self._listed_since = 0.0
         self._pulls: BoundedTable[Reference, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
         self._finished: BoundedTable[Digest, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
@@ -212,7 +215,7 @@ class Ledger:
     ) -> None:
         """Record a request. `start` is the first byte of its range."""
         name, is_manifest = request.name, isinstance(request, ManifestRequest)
-        self.has_requests = True
+        self.has_requests = self.has_current_requests = True
         self._bypasses.pop(name.registry, None)
         if name.digest is None or is_head:
             if is_manifest:
@@ -286,6 +289,7 @@ class Ledger:
                 self._pulls.pop(name, None)
             case AvailabilityChanged():
                 self.observing_since = now + SETTLING_TIME
+                self.has_current_requests = False
                 self._unrequested.clear()  # the initial listing precedes this event
                 self._bypasses.clear()
             case _:

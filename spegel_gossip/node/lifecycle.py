@@ -104,11 +104,16 @@ async def start(
     """Start all of the node's tasks in `nursery`. Simulated nodes do not own their process."""
     config, tasks = parts.config, Supervisor(nursery, parts.failures)
     configuration = parts.configuration
-    use = (
-        None
-        if configuration is None
-        else MirrorUse(config, configuration, parts.pull_path, parts.ledger, parts.declarations.is_paused)
-    )
+    use = None
+    if configuration is not None and parts.pull_proof is not None:
+        use = MirrorUse(
+            config,
+            configuration,
+            parts.pull_path,
+            parts.ledger,
+            is_paused=parts.declarations.is_paused,
+            test_cri=parts.pull_proof.is_asked_by_cri,
+        )
     spares = None if parts.copier is None else Spares(parts, parts.copier)
     reporter = Reporter(parts, tuple if spares is None else spares.images)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())

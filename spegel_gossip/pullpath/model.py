@@ -27,6 +27,7 @@ from spegel_gossip.probes.results import OnProgress, ProbeKind, ProbeOutcome, Pr
 from spegel_gossip.pullpath.containerd_config.checks import Configuration
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of, split_path
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts
+from spegel_gossip.pullpath.hosts.document import mirror_url
 from spegel_gossip.pullpath.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
 from spegel_gossip.stores.containerd.service import diagnose_socket
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
@@ -53,16 +54,17 @@ class PullPath:
 
     def hosts(self, registry: str) -> HostList:
         """Return the hosts of a registry, preferring a list that names the mirror."""
-        settings = cri.known if (cri := self._cri()) else None
-        if settings and settings.mirrors:
-            found = hosts_from_mirrors(settings.mirrors, self.mirror, registry)
-        else:
-            found = read_hosts(self.visible_directories(), self.mirror, registry)
+        found = self._hosts_of_cri(registry)
         if found.has_mirror:
             return found
         # ctr and nerdctl have a setting of their own.
         given = read_hosts([*filter(None, map(locate, self.hosts_dirs))], self.mirror, registry)
         return given if given.has_mirror else found
+
+    def lists_mirror_first(self, registry: str) -> bool:
+        """Return whether CRI runs, and its files name the mirror's very address as a registry's first host."""
+        first = self._hosts_of_cri(registry).first_url.replace("//localhost:", "//127.0.0.1:")
+        return self._cri() is not None and first == f"{mirror_url(self.mirror)}/v2"
 
     def knows_hosts(self, registry: str) -> bool:
         """Return whether `hosts` is the list by which a pull has come to the mirror.
@@ -136,6 +138,12 @@ class PullPath:
                     "keep containerd's whole configuration in /etc/containerd/config.toml, or set "
                     "config_path to one directory",
                 )
+
+    def _hosts_of_cri(self, registry: str) -> HostList:
+        settings = cri.known if (cri := self._cri()) else None
+        if settings and settings.mirrors:
+            return hosts_from_mirrors(settings.mirrors, self.mirror, registry)
+        return read_hosts(self.visible_directories(), self.mirror, registry)
 
     def _cri(self) -> Configuration | None:
         configuration = self.configuration() if self.configuration else None

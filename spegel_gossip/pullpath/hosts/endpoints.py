@@ -63,6 +63,11 @@ class HostList:
         return any(host.is_mirror for host in self._hosts)
 
     @property
+    def first_url(self) -> str:
+        """The URL of the host that containerd asks first for an image's content, or "" if there is none."""
+        return next((host.endpoint.url for host in self._hosts if host.can_pull), "")
+
+    @property
     def mirror_has_dial_timeout(self) -> bool:
         return any(host.is_mirror and host.has_dial_timeout for host in self._hosts)
 

@@ -25,8 +25,17 @@ class Node:
         self.bypasses = []
         self.paused_until = 0.0
         self.pulls = SimpleNamespace(
-            bypasses=lambda _now: self.bypasses.copy(), stalled=lambda _now: [], has_requests=False
+            bypasses=lambda _now: self.bypasses.copy(),
+            stalled=lambda _now: [],
+            has_requests=False,
+            has_current_requests=False,
         )
+        self.test_result = None
+        self.test_pulls = 0
+
+    async def pull_for_test(self):
+        self.test_pulls += 1
+        return self.test_result
 
     async def start(self, written, *, write_hosts, **settings):
         async def call(_question):
@@ -49,7 +58,8 @@ class Node:
             watcher,
             make_pull_path(config, watcher),
             self.pulls,
-            lambda: trio.current_time() < self.paused_until,
+            is_paused=lambda: trio.current_time() < self.paused_until,
+            test_cri=self.pull_for_test,
         )
         self.nursery.start_soon(watcher.run)
         await wait_all_tasks_blocked()
@@ -119,3 +129,48 @@ async def test_an_entry_that_a_pause_has_removed_is_no_bypass(node):
     node.paused_until = float("inf")
 
     assert await node.use.bypass_cause("r.lab") is None
+
+
+@pytest.mark.parametrize(
+    ("test_result", "was_asked", "levels"),
+    [(True, False, []), (False, True, ["fail"]), (None, True, []), (None, False, ["fail"])],
+)
+async def test_a_test_pull_decides_about_a_bypass_and_otherwise_an_earlier_request(
+    node, test_result, was_asked, levels
+):
+    await node.start(RegistrySettings(config_path=str(node.directory)), write_hosts=True)
+    node.configure("_default")
+    node.test_result = test_result
+    node.pulls.has_current_requests = was_asked
+
+    node.bypass()
+
+    assert [one for one in node.use.findings() if one.remedy] == []
+    assert [one.level for one in await node.problems()] == levels
+
+
+async def test_a_bypass_is_reported_without_a_gap_until_a_test_pull_reaches_the_mirror(node):
+    await node.start(RegistrySettings(config_path=str(node.directory)), write_hosts=True)
+    node.configure("_default")
+    node.bypass()
+    await node.problems()
+
+    node.bypasses.clear()
+    node.bypass()
+    assert [one.level for one in node.use.findings() if one.remedy] == ["fail"]
+
+    node.test_result = True
+    assert await node.problems() == []
+
+
+@pytest.mark.parametrize(("folder", "paused_until"), [("r.lab", 0), ("_default", float("inf"))])
+async def test_there_is_no_test_pull_without_a_default_entry_or_in_a_pause(node, folder, paused_until):
+    await node.start(RegistrySettings(config_path=str(node.directory)), write_hosts=False)
+    node.configure(folder)
+    node.paused_until = paused_until
+    node.pulls.has_current_requests = True
+
+    node.bypass()
+
+    assert await node.problems() == []
+    assert node.test_pulls == 0
