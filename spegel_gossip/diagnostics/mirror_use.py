@@ -87,7 +87,7 @@ class MirrorUse:
             await self._examine(self._unexplained())
 
     async def _examine(self, bypasses: Sequence[Bypass]) -> None:
-        """Tell the bypasses of other programs, and those whose cause has gone, from a fault of CRI's pulls."""
+        """Tell the bypasses of other programs, and those whose cause has gone, from a fault of CRI."""
         listed = [one for one in bypasses if await self._lists_mirror_first(one.name.registry)]
         if listed and await self._is_asked_by_cri():
             self._explained.update(listed)

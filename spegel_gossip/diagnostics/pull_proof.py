@@ -156,7 +156,7 @@ class PullProof:
         return {"node": self._config.node_name, "findings": [finding_shape(evidence.verdict())]}
 
     async def is_asked_by_cri(self) -> bool | None:
-        """Test whether CRI asks the mirror for a registry without a folder. Return None if that stays open."""
+        """Test whether CRI asks the mirror for a registry without a folder. Return None if unclear."""
         async with self._temporary_registry() as (address, connected):
             was_requested, error = await self._pull(_test_name(address), _TestPull(ends_at_mirror=True))
         if was_requested:

@@ -191,7 +191,7 @@ class Ledger:
 
         self.has_requests = False
         self.has_current_requests = False
-        """Whether a request has come since the store connected. A restart can change containerd's settings."""
+        """Whether a request has come since containerd connected. A restart can change its settings."""
 
         self.observing_since = self._listed_since = 0.0
         self._pulls: BoundedTable[Reference, PullRecord] = BoundedTable(MAX_PULL_RECORDS)

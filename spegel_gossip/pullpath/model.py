@@ -62,7 +62,7 @@ class PullPath:
         return given if given.has_mirror else found
 
     def lists_mirror_first(self, registry: str) -> bool:
-        """Return whether CRI runs, and its files name the mirror's very address as a registry's first host."""
+        """Return whether CRI runs, and its files name the mirror's exact address first for a registry."""
         first = self._hosts_of_cri(registry).first_url.replace("//localhost:", "//127.0.0.1:")
         return self._cri() is not None and first == f"{mirror_url(self.mirror)}/v2"
 
