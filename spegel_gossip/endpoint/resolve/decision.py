@@ -150,9 +150,6 @@ class Situation:
     earlier_age: float = 0.0
     are_probes_blocked: bool = False
 
-    is_over_budget: bool = False
-    """Whether a probe would be in vain unless the whole host fails, because no proof could follow it."""
-
     furthest: Contact = Contact.NONE
     """How far the cluster's probes of the registry have ever got."""
 
@@ -283,14 +280,13 @@ def _next_request(situation: Situation) -> Need | None:
         is_due = is_unexplained and situation.origin is Origin.PULLED and not situation.is_login_tested
         return Need.LOGIN if is_due else None
     is_held, earlier, check = situation.origin is not Origin.ABSENT, situation.earlier, situation.check
-    may_be_covered = is_held and not situation.is_over_budget
-    if situation.origin.is_local or (may_be_covered and situation.is_retry):
+    if situation.origin.is_local or (is_held and situation.is_retry):
         return Need.PROBE
     if situation.are_probes_blocked:
         return None
     if check is None:
         if is_held or earlier is None:
-            return Need.PROBE if may_be_covered and situation.is_suspect else Need.CHECK
+            return Need.PROBE if is_held and situation.is_suspect else Need.CHECK
         # For a name that the cluster lacks, a probe only improves the error, and a recent one will do.
         return None if earlier.status and situation.earlier_age < TEST_INTERVAL else Need.PROBE
     if check.is_pending:

@@ -88,7 +88,6 @@ class Upstreams:
             earlier=earlier,
             earlier_age=age,
             are_probes_blocked=known.evidence.are_probes_blocked,
-            is_over_budget=not (known.budget.has_room(now) or known.evidence.has_proof(name.repository, now)),
         )
 
     def assume(self, name: Reference, situation: Situation) -> Situation:

@@ -57,10 +57,8 @@ class Case:
     refuses_logins: bool = False
     earlier_fault: Fault | None = None
 
-    back_offs: tuple[int, ...] = BACK_OFFS
-
-    later_fault: Fault | None = None
-    """Replaces `fault` before the second retries."""
+    is_parallel: bool = False
+    """Whether the pods pull at once instead of in turn."""
 
 
 _SETTINGS = (1.0, 0.5, 0.1), (0.0, 0.5, 2.0, 5.0), (1, 4), (True, False), (False, True)
@@ -120,10 +118,8 @@ def play(case, seed=0):
 
     async def start(node, repository, has_secret, turn):
         meanwhile = node.ask_as_guest if case.has_second_pod else None
-        for retry, back_off in enumerate((*case.back_offs, 0)):
+        for retry, back_off in enumerate((*BACK_OFFS, 0)):
             async with turn:
-                if retry == 2 and case.later_fault:
-                    registry.fault = case.later_fault
                 if await node.pull(repository, has_secret=has_secret, retry=retry, meanwhile=meanwhile):
                     return
             await trio.sleep(back_off)
@@ -143,7 +139,7 @@ def play(case, seed=0):
             registry.refuses_logins = case.refuses_logins
             if case.has_neighbour:
                 background.start_soon(neighbour, node)
-            turn = trio.Lock()
+            turn = nullcontext() if case.is_parallel else trio.Lock()
             async with trio.open_nursery() as pods:
                 for number in range(case.pods):
                     pods.start_soon(

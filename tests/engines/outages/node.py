@@ -52,6 +52,8 @@ class Node:
     def __init__(self, registry, *, has_cri=True, logins="unseen"):
         self._logins = logins
         self.registry, self.attempts, self.test_pulls = registry, [], 0
+        self._under_test = []
+        self.most_repositories_under_test = 0
         view = RuntimeView(_ENDPOINTS, {})
         prober, hosts = RegistryProber(lambda _: view), SimpleNamespace(endpoints=_ENDPOINTS)
         hosts.mirror_has_dial_timeout = False
@@ -103,7 +105,7 @@ class Node:
         for step in ("DNS", "connect", "challenge", "token", "manifest"):
             for _ in range(TRIES_AFTER_SILENCE):
                 with trio.move_on_after(TIMEOUT):
-                    if await self.registry.request(step, repository, is_guest=not has_secret, is_pod=True):
+                    if await self.registry.request(step, repository, is_guest=not has_secret):
                         return False
                     break
             else:
@@ -112,6 +114,14 @@ class Node:
 
     async def _test_pull(self, name, host, _route, *, deadline):
         self.test_pulls += 1
+        self._under_test.append(name.repository)
+        self.most_repositories_under_test = max(self.most_repositories_under_test, len(set(self._under_test)))
+        try:
+            return await self._send_test(name, host, deadline)
+        finally:
+            self._under_test.remove(name.repository)
+
+    async def _send_test(self, name, host, deadline):
         is_guest = host.login == NO_LOGIN
         with trio.move_on_at(deadline):
             for step in ("DNS", "connect", "challenge", "token", "manifest"):

@@ -53,20 +53,15 @@ class Registry:
     def __init__(self, latency, seed):
         self.latency, self.fault = latency, None
         self.requests = 0
-        self.mirror_asked_at = []
-        """When each request of a probe or a test pull arrived."""
-
         self.refuses_logins, self.refused_tests = False, 0
         self.probed_ok_at = []
         """When a probe got a healthy response, with the step and the repository."""
 
         self._rng = random.Random(seed)
 
-    async def request(self, step, repository="", *, is_guest=True, is_pod=False):
+    async def request(self, step, repository="", *, is_guest=True):
         """Return None after a healthy response, or else the failure. A timeout is the caller's business."""
         self.requests += step in HTTP_STEPS
-        if step in HTTP_STEPS and not is_pod:
-            self.mirror_asked_at.append(trio.current_time())
         fault = self.fault
         if not (
             fault and fault.concerns(step, repository, is_guest=is_guest) and self._rng.random() < fault.share

@@ -1,7 +1,6 @@
 """Enumerates partial outages. `scripts/test clusters -m ""` runs all of them, and CI a sample."""
 
 import random
-from bisect import bisect
 
 import pytest
 
@@ -69,9 +68,9 @@ def test_random_errors_are_no_outage(share):
 
 @pytest.mark.parametrize("step", ["challenge", "manifest"])
 def test_hanging_manifests_are_covered_by_the_first_retry_and_named_by_doctor(step):
-    story = play(Case(Fault(step, "silent"), pods=5))  # A longer queue meets the limit.
+    story = play(Case(Fault(step, "silent"), pods=10))
 
-    assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= 1) == 5
+    assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= 1) == 10
     assert any("sick/app" in one and "considered down" in one for one in story.findings)
     assert not any("considered down" in one for one in story.later_findings)
 
@@ -94,31 +93,31 @@ def test_thirty_pods_share_the_proof_of_a_whole_host(fault, failed, requests):
     assert story.requests <= requests
 
 
+@pytest.mark.parametrize("is_parallel", [False, True])
+def test_thirty_pods_are_covered_by_the_first_retry_if_only_manifests_fail(is_parallel):
+    story = play(Case(Fault("manifest", "5xx"), pods=30, is_parallel=is_parallel))
+
+    assert [one.resolver for one in story.queue] == [None] * 30 + ["cluster"] * 30
+    assert story.requests <= 700
+    assert story.node.most_repositories_under_test <= 4
+    assert _judge([story]) == []
+
+
 @pytest.mark.parametrize(
-    "fault",
+    ("fault", "retries"),
     [
-        Fault("manifest", "5xx"),
-        pytest.param(Fault("challenge", "5xx"), marks=pytest.mark.matrix),
-        pytest.param(Fault("manifest", "silent"), marks=pytest.mark.matrix),
-        pytest.param(Fault("manifest", "slow 5xx"), marks=pytest.mark.matrix),
+        (Fault("manifest", "5xx", delay=4.0), 2),
+        pytest.param(Fault("challenge", "5xx"), 1, marks=pytest.mark.matrix),
+        pytest.param(Fault("manifest", "silent"), 1, marks=pytest.mark.matrix),
+        pytest.param(Fault("manifest", "slow 5xx"), 1, marks=pytest.mark.matrix),
     ],
     ids=str,
 )
-def test_thirty_pods_stay_within_the_limit_if_only_manifests_fail_and_are_all_covered_in_the_end(fault):
-    story = play(Case(fault, pods=30, back_offs=(10, 20, 40, 80, 160, *[300] * 5)))
-    times = story.node.registry.mirror_asked_at
+def test_thirty_pods_at_once_are_covered_however_slowly_manifests_fail(fault, retries):
+    story = play(Case(fault, pods=30, is_parallel=True))
 
-    assert sum(one.resolver == "cluster" for one in story.queue) == 30
-    assert max(bisect(times, at + 60) - index for index, at in enumerate(times)) <= 200
-    assert list(false_cover(story)) == []
-
-
-@pytest.mark.parametrize("later", [Fault("HTTP", "5xx"), Fault("connect", "refused")], ids=str)
-def test_the_limit_does_not_delay_the_cover_of_a_whole_host(later):
-    story = play(Case(Fault("manifest", "5xx"), pods=30, later_fault=later))
-
-    covered = [one.retry for one in story.queue if one.resolver == "cluster"]
-    assert covered == [1] * 6 + [2] * 24
+    assert sum(one.resolver == "cluster" for one in story.queue if one.retry <= retries) == 30
+    assert _judge([story]) == []
 
 
 @pytest.mark.parametrize("logins", ["checked", "own"])

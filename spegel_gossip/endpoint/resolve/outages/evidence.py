@@ -180,11 +180,6 @@ class Evidence:
         steps = [run.place.step for run in self.runs(now) if run.place.repository == repository]
         return not all(step.depends_on_login for step in (*steps, *([latest.result.step] if latest else ())))
 
-    def has_proof(self, repository: str, now: float) -> bool:
-        """Return whether a pull has lately relied on a run that concerns the repository."""
-        runs = (run for run in self._runs.values() if run.place.repository in {HOST, repository})
-        return any(run.was_proved and now - run.active_at < IDLE_TIMEOUT for run in runs)
-
     def failure_of(self, repository: str, now: float) -> tuple[ProbeResult, float] | None:
         """Return the latest failure with its age, if it concerns the repository or the whole host."""
         if (latest := self._latest(now)) is None:

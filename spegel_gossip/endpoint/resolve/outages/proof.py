@@ -43,6 +43,12 @@ TEST_DELAY: Final = 1.0
 REPOSITORY_WATCH: Final = PULL_WAIT - TEST_TIMEOUT
 """Seconds for which the proof of one repository is watched. Its pull waits no longer after a stall."""
 
+MAX_PROMPT_PROOFS: Final = 4
+"""Repositories of one registry whose prompt errors are proved at once. At the limit, a pull waits its turn.
+
+On a busy node, more proofs would make each other's tests time out.
+"""
+
 
 class OutageProver:
     def __init__(self, probes: ProbeRunner, second_opinion: SecondOpinion | None) -> None:
@@ -96,27 +102,31 @@ class OutageProver:
             if run not in self._proofs:
                 if has_tried or run.is_refuted(now):
                     return False
-                is_free = run.is_of_host or _is_cache_before_server(run, probe)
-                if not (is_free or registry.budget.reserve(run, now)):
-                    log.info("too many outage proofs; leaving the name to the registry", image=str(name))
-                    return False
-                has_tried = True
-                self._proofs.add(run)
-                # In the background, so that a pull that runs out of time loses no evidence.
-                self._probes.start_soon(partial(self._run_proof, registry, run, name, own))
+                has_tried = self._start_proof(registry, run, name, own)
             await registry.changed.wait()
         return False
+
+    def _start_proof(
+        self, registry: KnownRegistry, run: FailureRun, name: Reference, failure: ProbeResult
+    ) -> bool:
+        """Return False if the proof must wait for its turn."""
+        # A host's proof serves every pull, and that of a slow failure needs all the time that a pull has.
+        if not (run.is_of_host or failure.is_slow):
+            if len(registry.prompt_proofs) >= MAX_PROMPT_PROOFS:
+                return False
+            registry.prompt_proofs.add(run)
+        self._proofs.add(run)
+        # In the background, so that a pull that runs out of time loses no evidence.
+        self._probes.start_soon(partial(self._run_proof, registry, run, name, failure))
+        return True
 
     async def _run_proof(
         self, registry: KnownRegistry, run: FailureRun, name: Reference, failure: ProbeResult
     ) -> None:
         began_at, is_long_enough = trio.current_time(), trio.Event()
 
-        async def repeat() -> None:
-            self._charge(run, name)
-            await self._probes.repeat(name, _kind_of(run), failure)
-
         async def lengthen() -> None:
+            repeat = partial(self._probes.repeat, name, _kind_of(run), failure)
             spacing = STALL_SPACING if run.failure.is_pending else SPACING
             await _hedge(repeat, RUN_LENGTH - run.length, spacing)
             if run.length < RUN_LENGTH:  # Some have failed at an earlier step.
@@ -144,7 +154,7 @@ class OutageProver:
         finally:
             run.is_watched = False
             self._proofs.remove(run)
-            registry.budget.release(run)
+            registry.prompt_proofs.discard(run)
             registry.notify()
 
     async def _confirm(self, run: FailureRun, name: Reference, failure: ProbeResult) -> bool:
@@ -168,7 +178,6 @@ class OutageProver:
         if opinion is Opinion.GOT_FURTHER:
             log.info("registry probes may be blocked", **_describe(run, name), reason=failure.detail)
             # The registry may have returned since the probe, which is then not blocked.
-            self._charge(run, name)
             self._probes.start(name, ProbeKind.RESOLVE, may_join=False)
         return opinion.is_failure
 
@@ -182,16 +191,12 @@ class OutageProver:
             await trio.sleep_until(due_at)
             due_at = trio.current_time() + TEST_INTERVAL
             # A test shows a response only once it ends, and a probe at once.
-            self._charge(run, name)
             self._probes.start(name, _kind_of(run), repeats=replace(failure, authorized=None))
             if (opinion := await self._ask(run, name, failure)).is_failure:
                 self._record(run, name, opinion)
             else:
                 self._probes.registry(name.registry).evidence.recovered(run, trio.current_time())
                 return
-
-    def _charge(self, run: FailureRun, name: Reference) -> None:
-        self._probes.registry(name.registry).budget.spend(run, trio.current_time())
 
     def _record(self, run: FailureRun, name: Reference, opinion: Opinion) -> None:
         registry = self._probes.registry(name.registry)
@@ -203,7 +208,6 @@ class OutageProver:
 
         A probe with a login is a test pull already.
         """
-        self._charge(run, name)
         if (
             failure.login is None
             and self._second_opinion
@@ -229,11 +233,6 @@ async def _hedge(request: Callable[[], Awaitable[None]], count: int, spacing: fl
             with trio.move_on_after(spacing):
                 await done.wait()
             await trio.lowlevel.checkpoint()  # A response has cancelled the rest by now.
-
-
-def _is_cache_before_server(run: FailureRun, probe: ProbeRun) -> bool:
-    """A cache fails only for manifests while its registry is wholly down, which must not cost cover."""
-    return run.place.host is not None and run.place.host.is_cache and probe.result.server is not None
 
 
 def _kind_of(run: FailureRun) -> ProbeKind:

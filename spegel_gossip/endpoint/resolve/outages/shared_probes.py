@@ -13,8 +13,7 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.outages.access import Access
-from spegel_gossip.endpoint.resolve.outages.budget import ProofBudget
-from spegel_gossip.endpoint.resolve.outages.evidence import HOST, MAX_PLACES, Evidence, Place
+from spegel_gossip.endpoint.resolve.outages.evidence import HOST, MAX_PLACES, Evidence, FailureRun, Place
 from spegel_gossip.endpoint.resolve.outages.reachability import Reachability
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.reference import Reference
@@ -95,7 +94,9 @@ class ProbeRun:
 @dataclass(slots=True)
 class KnownRegistry:
     evidence: Evidence = field(default_factory=Evidence)
-    budget: ProofBudget = field(default_factory=ProofBudget)
+
+    prompt_proofs: set[FailureRun] = field(default_factory=set)
+    """The runs whose proofs count against `MAX_PROMPT_PROOFS`."""
 
     latest: ProbeRun | None = None
     """The latest probe of all hosts that has ended."""
