@@ -108,6 +108,8 @@ class HttpArchive:
     def __init__(self, mirror: str, architecture: str) -> None:
         self.architecture, self._mirror = architecture, mirror
         self._tls = ssl.create_default_context()
+        # From Python 3.13, the default refuses a private CA without a key usage, which apt accepts.
+        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         # Some builds of Python for macOS have no CA certificates.
         self._tls.load_verify_locations(certifi.where())
 

@@ -15,7 +15,12 @@ import trio
 from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.endpoint import is_loopback
 from spegel_gossip.client.errors import ClientError, RegistryProtocolError, TransientError
-from spegel_gossip.client.trust import checked_tls_context, folders_of, unchecked_tls_context
+from spegel_gossip.client.trust import (
+    checked_tls_context,
+    folders_of,
+    proxy_tls_context,
+    unchecked_tls_context,
+)
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.handshakes import HandshakeGuard
 from spegel_gossip.net.proxies import Proxies
@@ -90,8 +95,10 @@ class Clients:
         if proxy is None:
             return _new_client(self.config, context)
         try:
-            _check_port(httpx.URL(proxy))
-            return _new_client(self.config, context, proxy=proxy)
+            url = httpx.URL(proxy)
+            _check_port(url)
+            proxy_context = proxy_tls_context() if url.scheme == "https" else None
+            return _new_client(self.config, context, proxy=httpx.Proxy(url, ssl_context=proxy_context))
         except (ValueError, httpx.InvalidURL) as exc:
             raise ConfigError(
                 f"the proxy in HTTP_PROXY, HTTPS_PROXY or ALL_PROXY cannot be used ({exc}): set it to an "
@@ -110,7 +117,7 @@ def _check_port(url: httpx.URL) -> None:
 
 
 def _new_client(
-    config: ClientConfig, context: ssl.SSLContext, *, proxy: str | None = None
+    config: ClientConfig, context: ssl.SSLContext, *, proxy: httpx.Proxy | None = None
 ) -> httpx.AsyncClient:
     """Create a client without automatic redirects, compression or read timeout.
 

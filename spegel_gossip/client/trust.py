@@ -13,7 +13,10 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
+import certifi
+
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.certificates import VERIFY_FLAGS
 from spegel_gossip.util.paths import exists
 from spegel_gossip.util.textfiles import byte_order_mark
 
@@ -57,6 +60,7 @@ def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] =
         ConfigError: a certificate file is unreadable or invalid.
     """
     context = ssl.create_default_context()
+    context.verify_flags = VERIFY_FLAGS
     named = os.environ.get(AUTHORITIES_ENVVAR)
     paths = ssl.get_default_verify_paths()
     if named:
@@ -64,8 +68,6 @@ def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] =
         _load(context, Path(named), f"{AUTHORITIES_ENVVAR}: ")
     elif not (paths.cafile or paths.capath):
         # A minimal container has no CA store, so use Mozilla's, which httpx depends on.
-        import certifi
-
         context.load_verify_locations(certifi.where())
     for path in ca_files:
         _load(context, path)
@@ -74,6 +76,13 @@ def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] =
             _load(context, path)
         for path in sorted(folder.glob("*.cert")):
             _load_client_certificate(context, path)
+    return context
+
+
+def proxy_tls_context() -> ssl.SSLContext:
+    """Return the TLS context for an `https://` proxy, to which no registry's settings apply."""
+    context = checked_tls_context()
+    context.load_verify_locations(certifi.where())
     return context
 
 

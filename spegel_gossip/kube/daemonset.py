@@ -17,7 +17,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import urllib3
-from kubernetes.client import ApiClient, ApiException, AppsV1Api, Configuration
+from kubernetes.client import ApiException, AppsV1Api, Configuration
 from kubernetes.config import ConfigException
 
 from spegel_gossip.errors import SpegelGossipError
@@ -25,6 +25,7 @@ from spegel_gossip.kube.output import PrintLine
 from spegel_gossip.net.api_server import (
     API_CONNECT_TIMEOUT,
     ApiRequestError,
+    api_client,
     client_configuration,
     configure_in_cluster,
 )
@@ -49,7 +50,7 @@ def has_daemonset(
     """
     timeouts = (API_CONNECT_TIMEOUT, API_CONNECT_TIMEOUT)
     try:
-        with ApiClient(client_configuration(configure)) as client:
+        with api_client(client_configuration(configure)) as client:
             read: Any = AppsV1Api(client).read_namespaced_daemon_set
             with read(name, namespace, _preload_content=False, _request_timeout=timeouts) as response:
                 return not json.loads(response.read(MAX_DAEMONSET_BYTES))["metadata"].get("deletionTimestamp")

@@ -7,6 +7,7 @@ avoid its `CoreV1Api`, whose import takes over a second of CPU time while a new 
 from __future__ import annotations
 
 import json
+import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from email.utils import parsedate_to_datetime
@@ -19,6 +20,7 @@ from kubernetes.client import ApiClient, Configuration
 from kubernetes.config import ConfigException, load_incluster_config
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.net.certificates import VERIFY_FLAGS
 from spegel_gossip.net.proxies import Proxies
 
 API_CONNECT_TIMEOUT: Final = 5.0
@@ -79,6 +81,25 @@ def client_configuration(configure: Configure) -> Configuration:
     configuration.retries = False
     configure(configuration)
     return configuration
+
+
+def api_client(configuration: Configuration) -> ApiClient:
+    """Return a client that verifies certificates as kubectl does.
+
+    Raises:
+        OSError: the cluster's CA cannot be loaded.
+    """
+    client = ApiClient(configuration)
+    if configuration.host.startswith("https:"):
+        context = ssl.create_default_context(cafile=configuration.ssl_ca_cert)
+        context.verify_flags = VERIFY_FLAGS
+        context.hostname_checks_common_name = False
+        # The Kubernetes client has no setting for a TLS context, so give it to urllib3.
+        pools = client.rest_client.pool_manager
+        pools.connection_pool_kw["ssl_context"] = context
+        if proxy := pools.connection_pool_kw.get("_proxy_config"):
+            pools.connection_pool_kw["_proxy_config"] = proxy._replace(ssl_context=context)
+    return client
 
 
 def watch_lines(response: urllib3.HTTPResponse) -> Iterator[bytes]:
@@ -174,7 +195,7 @@ class RestClient:
 
     def _pool(self) -> urllib3.PoolManager:
         try:
-            pool: urllib3.PoolManager = ApiClient(self._configuration).rest_client.pool_manager
+            pool: urllib3.PoolManager = api_client(self._configuration).rest_client.pool_manager
         except (urllib3.exceptions.HTTPError, OSError) as exc:
             raise ApiRequestError(f"cannot reach the API server: {exc}") from exc
         return pool

@@ -16,6 +16,7 @@ import certifi
 import httpcore
 import trio
 
+from spegel_gossip.net.certificates import VERIFY_FLAGS
 from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.net.round_trip import round_trip_of
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -194,6 +195,7 @@ def _tls_context(
     authorities: tuple[str, ...] | None, directories: str | None, client: tuple[tuple[str, str, int], ...]
 ) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags = VERIFY_FLAGS
     if authorities is None:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     for authority in authorities or ():

@@ -460,12 +460,22 @@ class _Exchange:
             load = partial(self._view.tls_context, self._endpoint, verify=self._verify)
             try:
                 tls = await run_in_thread(load) if scheme == "https" else None
+                route = None if proxy is None else await self._proxy(proxy)
             except OSError as exc:
                 raise _UnusableSettingsError(exc) from exc
             self._pools[key] = httpcore.AsyncConnectionPool(
-                ssl_context=tls, proxy=None if proxy is None else _proxy(proxy), network_backend=self._dialer
+                ssl_context=tls, proxy=route, network_backend=self._dialer
             )
         return self._pools[key]
+
+    async def _proxy(self, url: str) -> httpcore.Proxy:
+        parts = urlsplit(url)
+        auth = (unquote(parts.username), unquote(parts.password or "")) if parts.username else None
+        # containerd verifies a proxy as it does the registry. A probe that skips the registry's verification
+        # keeps this one, because the proxy gets credentials.
+        load = partial(self._view.tls_context, self._endpoint, verify=True)
+        tls = await run_in_thread(load) if parts.scheme == "https" else None
+        return httpcore.Proxy(url, auth=auth, ssl_context=tls)
 
 
 class _UnusableSettingsError(Exception):
@@ -482,12 +492,6 @@ def _is_same_origin(url: str, other: str) -> bool:
 
 def _status_text(status: int) -> str:
     return f"HTTP {status} {responses.get(status, '')}".rstrip()
-
-
-def _proxy(url: str) -> httpcore.Proxy:
-    parts = urlsplit(url)
-    auth = (unquote(parts.username), unquote(parts.password or "")) if parts.username else None
-    return httpcore.Proxy(url, auth=auth)
 
 
 def _token_url(challenges: str, repository: str) -> str | None:

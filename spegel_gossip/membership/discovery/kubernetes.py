@@ -23,7 +23,7 @@ from urllib.parse import quote
 
 import structlog
 import urllib3
-from kubernetes.client import ApiClient, ApiException, Configuration, DiscoveryV1Api
+from kubernetes.client import ApiException, Configuration, DiscoveryV1Api
 from kubernetes.config import ConfigException
 
 from spegel_gossip.errors import ConfigError
@@ -35,6 +35,7 @@ from spegel_gossip.net.api_server import (
     WATCH_DURATION,
     WATCH_SLACK,
     ApiRequestError,
+    api_client,
     client_configuration,
     configure_in_cluster,
     watch_lines,
@@ -153,7 +154,7 @@ class KubernetesSeeds:
 
     def _list_and_watch(self) -> None:
         """List the EndpointSlices, then apply watch events until the watch ends."""
-        with ApiClient(client_configuration(self._configure)) as client:
+        with api_client(client_configuration(self._configure)) as client:
             api = DiscoveryV1Api(client)
             version = self._list(api)
             self._attempted.set()
@@ -316,7 +317,7 @@ async def read_node_zone(
 
 def _get_node(node: str, configuration: Any) -> bytes:  # noqa: ANN401 - the client is only partly typed
     """Request a Node without `CoreV1Api`, whose import would double the mirror's startup time."""
-    client: Any = ApiClient(configuration)
+    client: Any = api_client(configuration)
     with (
         client,
         client.rest_client.pool_manager.request(

@@ -71,7 +71,9 @@ class ControlPlane:
             headers={"Authorization": f"Bearer {_ADMIN_TOKEN}", "Content-Type": kind},
             method=method,
         )
-        https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=self._ca))
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(self._ca)
+        https = urllib.request.HTTPSHandler(context=context)
         try:
             with urllib.request.build_opener(urllib.request.ProxyHandler({}), https).open(
                 request

@@ -225,7 +225,8 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     monkeypatch.setattr(tls, "RELOAD_INTERVAL", 0.05)
     files = authority.issue("server")
     await bench.serve(files)
-    context = ssl.create_default_context(cafile=str(authority.path))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(authority.path)
     context.check_hostname = False
     ours = authority.issue("client")
     context.load_cert_chain(ours.certificate, ours.key)
