@@ -26,7 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks import contestants
 from benchmarks.harness import Bench, run
-from benchmarks.programs import Node, checkouts, children, cpu_seconds, get, running, write_key
+from benchmarks.programs import LoopbackMirror, checkouts, children, cpu_seconds, get, running, write_key
 from kubelab.archives import write_archive
 from lab.containerd import NEWEST, Containerd
 from lab.images import INDEX, LAYER_GZIP, Artifact, Blob, image_of
@@ -54,7 +54,7 @@ TIMEOUT = 600.0
 
 def measure(bench: Bench) -> None:
     with tempfile.TemporaryDirectory(prefix="footprint-") as directory, ExitStack() as stack:
-        containerd = Node("store", Path(directory), stack, containerd=NEWEST).containerd
+        containerd = LoopbackMirror("store", Path(directory), stack, containerd=NEWEST).containerd
         stack.callback(containerd.kill)
         containerd.start()
         stored = 0
@@ -72,7 +72,7 @@ def measure(bench: Bench) -> None:
 def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int, limit: int) -> None:
     with tempfile.TemporaryDirectory(prefix="footprint-") as directory, ExitStack() as stack:
         key = write_key(Path(directory))
-        nodes = [Node(f"node-{number}", Path(directory), stack) for number in range(NODES)]
+        nodes = [LoopbackMirror(f"node-{number}", Path(directory), stack) for number in range(NODES)]
         for node in nodes:
             node.containerd = containerd
             with running(checkouts()[name]):
@@ -121,7 +121,7 @@ def _image(number: int) -> Artifact:
     return image_of([(layer, layer.digest) for layer in layers], str(number), "amd64")
 
 
-def _wait_settled(nodes: Sequence[Node], count: int) -> int:
+def _wait_settled(nodes: Sequence[LoopbackMirror], count: int) -> int:
     """Wait until the mirrors know all images and their directories stop growing. Return one's size."""
     history: list[list[float]] = []
 
@@ -136,7 +136,7 @@ def _wait_settled(nodes: Sequence[Node], count: int) -> int:
     return int(history[-1][0])
 
 
-def _metrics(node: Node) -> Counter[str]:
+def _metrics(node: LoopbackMirror) -> Counter[str]:
     """Return each metric's total, or nothing if the mirror is not ready. The JSON API would load Quart."""
     totals: Counter[str] = Counter()
     with suppress(OSError):
@@ -146,13 +146,13 @@ def _metrics(node: Node) -> Counter[str]:
     return totals
 
 
-def _request(nodes: Sequence[Node], *paths: str) -> None:
+def _request(nodes: Sequence[LoopbackMirror], *paths: str) -> None:
     for node in nodes:
         for path in paths:
             get(node.status, path)
 
 
-def _total_mebibytes(node: Node) -> float:
+def _total_mebibytes(node: LoopbackMirror) -> float:
     return sum(map(_anonymous_mebibytes, (node.process.pid, *children(node.process.pid))))
 
 

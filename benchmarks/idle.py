@@ -20,7 +20,7 @@ from statistics import median
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness import ROOT, Bench, product_commit, run
-from benchmarks.programs import Node, checkouts, cpu_seconds, get, running, write_key
+from benchmarks.programs import LoopbackMirror, checkouts, cpu_seconds, get, running, write_key
 from lab.containerd import NEWEST, Containerd
 from lab.process import Process, wait_until
 
@@ -48,7 +48,7 @@ class Usage:
     directory_packets: float
 
 
-class IdleNode(Node):
+class IdleNode(LoopbackMirror):
     """A mirror with an empty store, which keeps its hosts.toml as a default installation does."""
 
     def __init__(self, name: str, directory: Path, stack: ExitStack, containerd: Containerd) -> None:
@@ -139,7 +139,7 @@ def start_in_crowd(directory: Path, containerd: Containerd, stack: ExitStack) ->
 
 def measure_clusters(bench: Bench, start: Callable[..., list[IdleNode]], members: int) -> None:
     with tempfile.TemporaryDirectory(prefix="idle-") as parent, ExitStack() as stack:
-        containerd = Node("store", Path(parent), stack, containerd=NEWEST).containerd
+        containerd = LoopbackMirror("store", Path(parent), stack, containerd=NEWEST).containerd
         stack.callback(containerd.kill)
         containerd.start()
         containerd.ctr("namespaces", "create", "k8s.io")  # Until it exists, mirrors poll for it.

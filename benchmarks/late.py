@@ -19,7 +19,7 @@ from itertools import count
 from benchmarks import contestants
 from benchmarks.harness import Bench, run
 from e2e import herds
-from e2e.fault_recoveries import corrupt
+from e2e.faults.fault_recoveries import corrupt
 from kubelab.archives import write_archive
 from lab import images, kubelet
 from lab.cgroups import own_cgroups

@@ -54,7 +54,7 @@ class HostNamespace(Namespace):
         return list(argv)
 
 
-class Node:
+class LoopbackMirror:
     """A mirror on loopback. The caller starts its containerd if the node must hold content."""
 
     def __init__(self, name: str, directory: Path, stack: ExitStack, *, containerd: str = "debian") -> None:

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 import yaml
 
-from deploy.test_monitoring import DASHBOARD
+from deploy.rendered import DASHBOARD
 from lab.ports import free_port
 from lab.process import Process, wait_until
 

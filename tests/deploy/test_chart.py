@@ -8,8 +8,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from deploy.rendered import CHART, NODES, ROOT, Objects, arguments_of, config_of, named
 from deploy.variants import CUSTOM, DIGEST, VARIANTS
-from spegel_gossip.cli.run import run
 from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
@@ -17,19 +17,11 @@ from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
 from spegel_gossip.stores.containerd.disk.space import FreeSpaceFloor
 from spegel_gossip.util.node_files import NODE_ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-CHART = ROOT / "deploy" / "chart"
-# The values that each node's kubelet substitutes for $(NAME). The second node is IPv6-only and has no zone.
-NODES = [
-    {"NODE_NAME": "node-a", "ADDRESS": "10.0.0.1", "ZONE": "eu-1a"},
-    {"NODE_NAME": "node-b.example", "ADDRESS": "fd00::2", "ZONE": ""},
-]
 HELM_TIMEOUT = 300
 CLUSTERWIDE = {"Namespace", "CiliumClusterwideNetworkPolicy", "ClusterRole", "ClusterRoleBinding"}
 CLUSTERWIDE |= {"ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}
 CLUSTERWIDE |= {"MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding"}
 
-Objects = list[dict[str, Any]]
 Render = Callable[..., Objects]
 
 
@@ -38,37 +30,12 @@ def objects(request: pytest.FixtureRequest, render: Render) -> Objects:
     return render(*request.param)
 
 
-def named(objects: Objects, kind: str, name: str = "mirror-spegel-gossip") -> dict[str, Any]:
-    return next(
-        resource for resource in objects if resource["kind"] == kind and resource["metadata"]["name"] == name
-    )
-
-
-def is_hook(resource: dict[str, Any]) -> bool:
-    return "helm.sh/hook" in resource["metadata"].get("annotations", {})
-
-
 def pod_specs(objects: Objects) -> Iterator[dict[str, Any]]:
     for resource in objects:
         if resource["kind"] in {"DaemonSet", "Deployment", "Job"}:
             yield resource["spec"]["template"]["spec"]
         elif resource["kind"] == "Pod":
             yield resource["spec"]
-
-
-def arguments_of(objects: Objects, node: dict[str, str], container: str = "mirror") -> list[str]:
-    spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
-    both = [*spec["containers"], *spec.get("initContainers", [])]
-    arguments: list[str] = next(item["args"] for item in both if item["name"] == container)
-    for name, value in node.items():
-        arguments = [argument.replace(f"$({name})", value) for argument in arguments]
-    assert not any("$(" in argument for argument in arguments)
-    return arguments
-
-
-def config_of(objects: Objects, node: dict[str, str]) -> NodeConfig:
-    given = run.make_context("run", arguments_of(objects, node)[1:]).params
-    return NodeConfig(**load_settings(given, {}))
 
 
 def test_helm_lint_passes(

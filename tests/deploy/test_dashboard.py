@@ -5,7 +5,7 @@ import json
 import pytest
 
 from deploy.prometheus import running_prometheus
-from deploy.test_monitoring import DASHBOARD
+from deploy.rendered import DASHBOARD
 
 END = 7000
 """The time of the queries. The samples begin at 0."""

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import click
 import pytest
 
-from deploy.test_chart import named
+from deploy.rendered import named
 from installer import trial
 from installer.cluster import Cluster
 from installer.naming import generate_name, name_options

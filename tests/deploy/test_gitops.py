@@ -7,7 +7,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy.test_chart import CHART, NODES, ROOT, config_of, is_hook, named
+from deploy.rendered import CHART, NODES, ROOT, config_of, is_hook, named
 
 CLEANUP = "mirror-spegel-gossip-cleanup"
 

@@ -5,7 +5,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from deploy.test_chart import named
+from deploy.rendered import named
 from integration.membership.discovery import api_server as api
 
 CERTS = "/etc/containerd/certs.d"

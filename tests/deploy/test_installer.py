@@ -13,7 +13,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from deploy.test_chart import named
+from deploy.node_objects import member, node
+from deploy.rendered import check_rendered, named
 from deploy.variants import VARIANTS
 from installer import check
 from installer.__main__ import install
@@ -30,23 +31,10 @@ from installer.nodes import (
 from installer.pods import failures
 from installer.release import render_mirror
 from installer.trial import trial_node
-from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
+from installer.values import detect_values, seed_hint_values, without_empty_sections
 from kubelab.archives import program_image, write_archive
 
 ROOT = Path(__file__).resolve().parents[2]
-
-
-def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", **info):
-    usual = {
-        "operatingSystem": "linux",
-        "architecture": "amd64",
-        "containerRuntimeVersion": "containerd://2.2.6",
-    }
-    info = {"kubeletVersion": version, "osImage": image, **usual, **info}
-    return {
-        "metadata": {"name": "n1", **(metadata or {})},
-        "status": {"nodeInfo": info, "conditions": [{"type": "Ready", "status": ready}]},
-    }
 
 
 @pytest.mark.parametrize(
@@ -187,14 +175,6 @@ def test_only_selected_real_nodes_get_a_mirror():
     assert selected_nodes([canary, other, fargate], {"a": "b"}) == [canary]
 
 
-def member(number, labels=(), taints=(), ready="True"):
-    name = f"n{number}"
-    labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", **dict(labels)}
-    made = node(metadata={"name": name, "labels": labels, "creationTimestamp": f"202{number}"}, ready=ready)
-    made["status"]["addresses"] = [{"type": "InternalIP", "address": f"10.0.0.{number}"}]
-    return {**made, "spec": {"taints": taints}}
-
-
 def test_seed_hints_are_ready_nodes_that_are_likely_to_stay():
     server = member(9, {CONTROL_PLANE_LABEL: "true"})
     nodes = [*map(member, range(8, 1, -1)), member(1, ready="False"), server]
@@ -311,10 +291,6 @@ def test_the_trial_takes_a_node_that_will_get_a_mirror(render, operator, values,
     mirror = named(render("--set-json", f"{key}={json.dumps(terms)}"), "DaemonSet")["spec"]["template"]
 
     assert trial_node(nodes, mirror)["metadata"]["name"] == chosen
-
-
-def check_rendered(render, *arguments):
-    check_settings(named(render(*arguments), "DaemonSet")["spec"]["template"])
 
 
 UNKNOWN_LEVEL = "extraEnv[0].name=LEVEL,extraEnv[0].valueFrom.secretKeyRef.name=a"

@@ -5,9 +5,7 @@ import re
 import pytest
 import yaml
 
-from deploy.test_chart import ROOT
-from deploy.test_installer import check_rendered
-from deploy.test_values import SCHEMA
+from deploy.rendered import ROOT, SCHEMA, check_rendered
 from deploy.variants import HAS_POLICIES
 
 SNIPPETS = {

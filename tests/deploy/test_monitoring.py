@@ -11,15 +11,14 @@ import yaml
 from prometheus_client.registry import CollectorRegistry
 
 import spegel_gossip
+from deploy.rendered import CHART, DASHBOARD
 from spegel_gossip.diagnostics.status.metrics import FindingsCollector
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.swim.introspection import SwimCounters
 from spegel_gossip.util.findings import Check
 
-CHART = Path(__file__).resolve().parents[2] / "deploy" / "chart"
 ALERTS = CHART / "alerts" / "spegel-gossip.yaml"
 OPERATIONS = CHART.parents[1] / "docs" / "operations.md"
-DASHBOARD = CHART / "dashboards" / "spegel-gossip.json"
 NAME = re.compile(r"spegel_gossip_[a-z_]+")
 ENDINGS = {"counter": ["_total"], "gauge": [""], "histogram": ["_bucket", "_sum", "_count"]}
 

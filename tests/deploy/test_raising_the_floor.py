@@ -7,7 +7,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from deploy.test_installer import member
+from deploy.node_objects import member
 from fakes import kubectl
 from fakes.kube_objects import kubelet
 from installer import __main__ as main

@@ -12,13 +12,12 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy.test_chart import CHART, NODES, arguments_of, config_of, named
+from deploy.rendered import CHART, NODES, SCHEMA, arguments_of, config_of, named
 from deploy.variants import CUSTOM, MONITORING
 
 Objects = list[dict[str, Any]]
 Render = Callable[..., Objects]
 
-SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 SECTIONS = json.loads((CHART / "sections.json").read_text())
 EVERYTHING = [
     *("--set", ",".join(MONITORING)),

@@ -6,7 +6,7 @@ from guest.qemu import PYTHON
 
 # Without the repository's settings, which need the development tools.
 PYTEST = f"{PYTHON} -m pytest -q --noconftest -c /dev/null --rootdir . --import-mode importlib --assert plain"
-CGROUP_TESTS = f"{PYTEST} tests/e2e/test_lab_cgroups.py"
+CGROUP_TESTS = f"{PYTEST} tests/e2e/harness/test_lab_cgroups.py"
 
 
 def test_cgroups_work_on_a_host_with_systemd(guest):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from image.test_image import IMPORT_EVERYTHING, ROOT
+from image.programs import IMPORT_EVERYTHING, ROOT
 from kubelab.archives import read_archive
 from lab.absent import not_run
 from lab.ports import free_port

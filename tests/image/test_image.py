@@ -7,13 +7,13 @@ import stat
 import subprocess
 import tarfile
 import tomllib
-from pathlib import Path
 from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from image.programs import IMPORT_EVERYTHING, ROOT
 from kubelab.archives import read_archive
 from lab.built import image_archive
 from lab.images import Artifact
@@ -21,7 +21,6 @@ from lab.process import run
 from spegel_gossip.version import __version__
 
 MAX_COMPRESSED_BYTES = 40_000_000
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture(scope="module")
@@ -54,18 +53,6 @@ def test_the_image_has_no_shell_and_no_setuid_files(files: dict[str, int]) -> No
     assert programs == {"usr/bin/python3.11", "usr/local/bin/spegel-gossip"}
     rights = stat.S_ISUID | stat.S_ISGID | stat.S_IWOTH
     assert not [path for path, mode in files.items() if mode & rights]
-
-
-IMPORT_EVERYTHING = """
-import importlib, pkgutil, spegel_gossip
-for module in pkgutil.walk_packages(spegel_gossip.__path__, "spegel_gossip."):
-    importlib.import_module(module.name)
-import dns.asyncresolver, rich.progress, rich.traceback
-from kubernetes.client import DiscoveryV1Api
-import ctypes, glob
-for library in glob.glob("/usr/**/*.so", recursive=True):
-    ctypes.CDLL(library)
-"""
 
 
 def test_nothing_that_the_program_imports_was_pruned(image, tmp_path):

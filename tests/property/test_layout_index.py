@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from property.test_oci_names import digests
-from property.test_oci_names import tag_names as all_tag_names
+from property.oci_names import digests
+from property.oci_names import tag_names as all_tag_names
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName

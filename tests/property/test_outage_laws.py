@@ -89,7 +89,7 @@ def alone(result):
     return replace(result, server=result, hosts=(result,))
 
 
-class Node:
+class ScriptedOutage:
     def __init__(self, *, is_public, has_cri):
         self.is_public, self.current, self.faults, self.first_test = is_public, None, 0, None
         self.mirror = LoneResolver(
@@ -208,7 +208,7 @@ def run(steps, *, is_public=False, has_cri=True, then_wait=0):
         history.append(Record(pull, await node.pull(pull), began_at, trio.current_time()))
 
     async def main():
-        node = Node(is_public=is_public, has_cri=has_cri)
+        node = ScriptedOutage(is_public=is_public, has_cri=has_cri)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.mirror.resolver.run)
             for step in steps:

@@ -4,8 +4,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from engines.swarm.containerd import Image
+from engines.swarm.faults import cancel, cut_off, kill_mirror, throttle
 from engines.swarm.herds import cluster
-from engines.swarm.test_herds import cancel, cut_off, kill_mirror, throttle
 
 FAULTS = st.tuples(
     st.floats(0, 1), st.integers(0, 6), st.sampled_from([kill_mirror, cut_off, cancel, throttle])

@@ -1,4 +1,4 @@
-"""The model of a pull through containerd's CRI plugin. `tests/e2e/test_model.py` holds it to the real one."""
+"""The model of a pull through containerd's CRI plugin. `tests/e2e/harness` holds it to the real one."""
 
 import itertools
 import json

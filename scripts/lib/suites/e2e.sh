@@ -18,16 +18,16 @@ if [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" = false ]; then
     sh scripts/make previous
 else
     say "mixed releases: not run, because this checkout has no history"
-    export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} --ignore=tests/e2e/test_mixed_releases.py"
+    export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} --ignore=tests/e2e/membership/test_mixed_releases.py"
 fi
 others() {
     say "end-to-end tests, two at a time"
-    "$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore-glob="*/test_swarm_*" tests/e2e
+    "$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore=tests/e2e/swarm tests/e2e
 }
 # These saturate the CPUs, so they run alone.
 herds() {
     say "end-to-end tests with many simultaneous pulls"
-    "$venv/bin/pytest" -q -m "not matrix" tests/e2e/test_swarm_*
+    "$venv/bin/pytest" -q -m "not matrix" tests/e2e/swarm
 }
 case "$*" in
 "")

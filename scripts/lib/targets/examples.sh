@@ -1,7 +1,7 @@
 # The command output in the manual.
 #
 # Runs the commands in the manual's `console` blocks on a cluster of three real containerds, and rewrites the pages whose
-# output has changed. Needs root. tests/e2e/test_manual_examples.py describes the cluster.
+# output has changed. Needs root. tests/e2e/commands/test_manual_examples.py describes the cluster.
 need_lab
 ensure_venv
-UPDATE_EXAMPLES=1 exec "$venv/bin/pytest" -q tests/e2e/test_manual_examples.py
+UPDATE_EXAMPLES=1 exec "$venv/bin/pytest" -q tests/e2e/commands/test_manual_examples.py

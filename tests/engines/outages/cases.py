@@ -7,7 +7,7 @@ from itertools import product
 import trio
 from trio.testing import MockClock
 
-from engines.outages.node import Node
+from engines.outages.node import ResolvingNode
 from engines.outages.registry import TIMEOUTS, Fault, Registry
 
 BACK_OFFS = (10, 20)
@@ -80,7 +80,7 @@ CASES = [
 @dataclass
 class Story:
     case: Case
-    node: Node
+    node: ResolvingNode
 
     began_at: float = 0.0
     recovered_at: float = 0.0
@@ -130,7 +130,7 @@ def play(case, seed=0):
             await node.pull(_NEIGHBOUR, has_secret=number % 4 != 3)
 
     async def main():
-        story = Story(case, node := Node(registry, has_cri=case.has_cri, logins=case.logins))
+        story = Story(case, node := ResolvingNode(registry, has_cri=case.has_cri, logins=case.logins))
         async with trio.open_nursery() as background:
             background.start_soon(node.resolver.run)
             await node.pull("well/first")

@@ -48,7 +48,7 @@ class Attempt:
     """Whether the cluster resolved it, and the mirror later forgot that its registry is down."""
 
 
-class Node:
+class ResolvingNode:
     def __init__(self, registry, *, has_cri=True, logins="unseen"):
         self._logins = logins
         self.registry, self.attempts, self.test_pulls = registry, [], 0

@@ -4,6 +4,7 @@ import pytest
 
 from engines.swarm.containerd import Image
 from engines.swarm.drawn_clusters import draw, simulate
+from engines.swarm.faults import cancel, cut_off, kill_mirror, throttle
 from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
 from engines.swarm.links import MBIT
 from spegel_gossip.swarm.estimate import PATIENCE
@@ -290,26 +291,6 @@ def test_a_pull_that_is_far_ahead_does_not_wait_for_a_new_lease():
     swarm[1].kept[LAYER.layers[0]] = 90 << 20
     cold(swarm, LAYER, head_start=0.25).run()
     assert swarm[1].seconds < swarm[0].seconds / 2
-
-
-def kill_mirror(swarm, node):
-    node.mirror.kill()
-    swarm.lose(node)
-
-
-def cut_off(swarm, node):
-    node.host.is_cut = True
-    swarm.lose(node)
-
-
-def cancel(swarm, node):
-    node.containerd.cancel()
-    swarm.pulling.pop(node, None)
-
-
-def throttle(swarm, node):
-    node.host.down = node.host.up = 2_000
-    swarm.pulling.pop(node, None)
 
 
 @pytest.mark.parametrize("victim", ["origin", "owner", "both", "relay"])

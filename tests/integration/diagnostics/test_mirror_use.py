@@ -19,7 +19,7 @@ from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
 
-class Node:
+class ObservedNode:
     def __init__(self, directory, port, nursery):
         self.directory, self.port, self.nursery = directory, port, nursery
         self.bypasses = []
@@ -79,7 +79,7 @@ class Node:
 @pytest.fixture
 async def node(tmp_path, nursery):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        yield Node(tmp_path, listener.getsockname()[1], nursery)
+        yield ObservedNode(tmp_path, listener.getsockname()[1], nursery)
 
 
 @pytest.mark.parametrize(("write_hosts", "remedy"), [(True, "set config_path"), (False, "--write-hosts")])

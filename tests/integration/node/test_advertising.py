@@ -46,7 +46,7 @@ class ApiServer(NameServer):
         return await super().find()
 
 
-class Node:
+class MultihomedNode:
     """A node with one address in each network, and a default route unless its network is down."""
 
     def __init__(self, *sources: NamedSeeds | NameServer, given: str | None = None) -> None:
@@ -81,7 +81,7 @@ class Node:
 async def test_slow_dns_does_not_hide_static_seeds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    node = Node(NamedSeeds("--seed", SEED.host, PORT), NameServer(LATER, seconds=math.inf))
+    node = MultihomedNode(NamedSeeds("--seed", SEED.host, PORT), NameServer(LATER, seconds=math.inf))
     started_at = trio.current_time()
 
     assert await node.start() == ["10.0.0.5"]
@@ -91,7 +91,7 @@ async def test_slow_dns_does_not_hide_static_seeds(
 async def test_an_address_chosen_without_seeds_is_corrected_once_they_are_found(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    node = Node(NameServer(LATER, seconds=1.5))
+    node = MultihomedNode(NameServer(LATER, seconds=1.5))
     assert await node.start() == ["203.0.113.5"]
 
     assert await node.find_seeds() == (LATER,)
@@ -103,7 +103,7 @@ async def test_an_address_chosen_without_seeds_is_corrected_once_they_are_found(
 async def test_a_first_node_derives_its_address_from_joining_members(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    node = Node()
+    node = MultihomedNode()
     assert await node.start() == ["203.0.113.5"]
     node.members = [SEED, LATER]
     for _ in range(3):
@@ -117,7 +117,7 @@ async def test_a_first_node_derives_its_address_from_joining_members(
 async def test_a_brief_network_outage_does_not_change_the_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    node = Node(NameServer(SEED, seconds=0.0))
+    node = MultihomedNode(NameServer(SEED, seconds=0.0))
     assert await node.start() == ["10.0.0.5"]
     node.is_down = True
     with capture_logs() as lines:
@@ -132,19 +132,19 @@ async def test_a_brief_network_outage_does_not_change_the_address(
 
 
 async def test_a_configured_address_is_kept(autojump_clock: trio.testing.MockClock) -> None:
-    node = Node(NameServer(SEED, seconds=0.0), given="198.51.100.1")
+    node = MultihomedNode(NameServer(SEED, seconds=0.0), given="198.51.100.1")
     assert await node.start() == ["198.51.100.1"]
     await node.find_seeds()
     assert node.told == []
     with pytest.raises(ConfigError, match="on loopback"):
-        await Node(NameServer(SEED, seconds=0.0), given="127.0.0.1").start()
+        await MultihomedNode(NameServer(SEED, seconds=0.0), given="127.0.0.1").start()
 
 
 async def test_an_unreachable_api_server_is_reported_until_it_responds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     api_server = ApiServer(SEED, seconds=0.0)
-    node = Node(NamedSeeds("--seed", SEED.host, PORT), api_server)
+    node = MultihomedNode(NamedSeeds("--seed", SEED.host, PORT), api_server)
     await node.start()
     assert node.troubles() == [Check.API_SERVER]
 

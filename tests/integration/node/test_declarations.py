@@ -1,14 +1,13 @@
 """`pause`, `outage` and `purge` on real nodes on loopback, which join, restart and miss commands."""
 
 import json
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from integration.node.test_released_routes_and_files import Running
+from integration.node.released_state import UpgradedNode
+from lab.layout_node import LayoutNode
 from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, wait_until
@@ -16,22 +15,7 @@ from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 
 
-class Node:
-    def __init__(self, directory: Path, name: str) -> None:
-        self.name, self.state, self.log = name, directory / name, directory / f"{name}.log"
-        self.ports = dict(zip(("registry", "peer", "status"), free_ports(3), strict=True))
-        self.process: Process | None = None
-
-    def start(self, seed: "Node") -> None:
-        options = ["--plaintext", "--store", "layout", "--state-dir", str(self.state)]
-        options += [f"--{name}-listen=127.0.0.1:{port}" for name, port in self.ports.items()]
-        options += ["--node-name", self.name, "--seed", f"127.0.0.1:{seed.ports['peer']}"]
-        self.process = Process([str(PROGRAM), "run", *options], log=self.log)
-
-    def stop(self) -> None:
-        if self.process is not None:
-            self.process.kill()
-
+class DeclaringNode(LayoutNode):
     def cli(self, *arguments: str) -> int:
         return run_cli([*arguments, "--state-dir", str(self.state)])
 
@@ -55,17 +39,14 @@ class Node:
         wait_until(agrees, what=f"{self.name} to report {checks}", logs=[self.log])
 
     def refusal(self) -> str:
-        url = f"http://127.0.0.1:{self.ports['registry']}/v2/app/blobs/sha256:{'0' * 64}"
-        with pytest.raises(urllib.error.HTTPError) as raised:
-            urllib.request.urlopen(url, timeout=30)
-        with raised.value as response:
-            assert response.status == 404
-            return response.read().decode()
+        status, body = self.get(self.registry, f"/v2/app/blobs/sha256:{'0' * 64}")
+        assert status == 404
+        return body.decode()
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[tuple[Node, Node]]:
-    pair = Node(tmp_path, "a"), Node(tmp_path, "b")
+def nodes(tmp_path: Path) -> Iterator[tuple[DeclaringNode, DeclaringNode]]:
+    pair = DeclaringNode(tmp_path, "a"), DeclaringNode(tmp_path, "b")
     yield pair
     for node in pair:
         node.stop()
@@ -73,7 +54,7 @@ def nodes(tmp_path: Path) -> Iterator[tuple[Node, Node]]:
 
 def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, capsys):
     a, b = nodes
-    a.start(a)
+    a.start(seed=a)
     a.wait_for(members=1)
     assert a.cli("pause") == 0
     assert a.cli("outage", "start", "https://Registry-1.docker.io/v2/", "--for", "2h") == 0
@@ -81,7 +62,7 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     a.cli("purge", "nginx", "--json")
     purged_at = json.loads(capsys.readouterr().out)["at"]
 
-    b.start(a)
+    b.start(seed=a)
     b.wait_for("pause", "outage", members=2)
     assert "paused" in b.refusal()
     assert admin_get(b.state / "admin.sock", "/explain?image=nginx")["tag"]["purged_at"] == purged_at
@@ -99,17 +80,17 @@ def test_declarations_reach_nodes_that_join_restart_or_miss_a_command(nodes, cap
     a.cli("resume")
     assert "no response from b" in capsys.readouterr().err
     a.stop()
-    b.start(a)
+    b.start(seed=a)
     b.wait_for("pause", members=1)
 
-    a.start(a)
+    a.start(seed=a)
     b.wait_for(members=2)
     assert "paused" not in b.refusal()
 
 
 def test_the_outage_of_a_repository_is_listed_and_ended_by_its_own_name(nodes, capsys):
     a, _ = nodes
-    a.start(a)
+    a.start(seed=a)
     a.wait_for(members=1)
 
     a.cli("outage", "start", "https://R.test:443/v2/vendor/v2/", "--json")
@@ -127,7 +108,7 @@ def test_the_outage_of_a_repository_is_listed_and_ended_by_its_own_name(nodes, c
 def test_an_uninstall_ends_a_pause_even_for_a_node_that_keeps_it(nodes):
     a, b = nodes
     for node in nodes:
-        node.start(a)
+        node.start(seed=a)
     a.wait_for(members=2)
     a.cli("pause")
     b.wait_for("pause", members=2)
@@ -138,22 +119,22 @@ def test_an_uninstall_ends_a_pause_even_for_a_node_that_keeps_it(nodes):
     b.clean_up("--keep-declarations")
     a.clean_up()
 
-    b.start(a)
+    b.start(seed=a)
     b.wait_for("pause", members=1)
-    a.start(a)
+    a.start(seed=a)
     for node in nodes:
         node.wait_for(members=2)
 
 
 def test_an_outage_of_a_misspelt_registry_suggests_the_near_name(tmp_path, capsys):
-    node = Running(tmp_path)
+    node = UpgradedNode(tmp_path)
     try:
         wait_until(node.is_ready, what="the node", logs=[node.log])
         registry = node.image.partition("/")[0]
         warnings = []
         repository = node.image.rpartition(":")[0]
         for name in (registry, registry.replace("127.0.0.1", "127.0.0.11"), repository, repository[:-1]):
-            assert run_cli(["outage", "start", name, "--state-dir", str(tmp_path)]) == 0
+            assert run_cli(["outage", "start", name, "--state-dir", str(node.state)]) == 0
             warnings.append(capsys.readouterr().err)
     finally:
         node.process.kill()
@@ -174,4 +155,4 @@ def test_an_outage_of_a_misspelt_registry_suggests_the_near_name(tmp_path, capsy
     ],
 )
 def test_an_invalid_outage_is_refused_before_the_node_is_asked(arguments, tmp_path):
-    assert Node(tmp_path, "absent").cli("outage", *arguments) == 2
+    assert DeclaringNode(tmp_path, "absent").cli("outage", *arguments) == 2

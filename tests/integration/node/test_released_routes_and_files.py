@@ -1,82 +1,24 @@
 """A node serves the routes and reads the files of earlier releases (docs/reference/compatibility.md)."""
 
-import http.client
 import json
 import re
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from pathlib import Path
+from contextlib import closing
 
 import pytest
 
-from lab import images
+from integration.node.released_state import DIGESTS, RELEASED, TESTS, UpgradedNode
 from lab.node import PROGRAM
-from lab.ports import free_ports
-from lab.process import Process, run, wait_until
+from lab.process import run, wait_until
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.swim.address import Address
 
-TESTS = Path(__file__).parents[2]
-RELEASED = json.loads((TESTS / "golden" / "released-0.1.0.json").read_text())
-IMAGE = images.image(52)
-DIGESTS = {"manifest": IMAGE.root.digest, "blob": IMAGE.blobs[0].digest}
-
-
-class Running:
-    """A node with an image in its layout, and a state directory written by an earlier release."""
-
-    def __init__(self, state: Path) -> None:
-        self.state = state
-        self.registry, self.peer, self.status = free_ports(3)
-        # Use the mirror's own port as the registry, so that a miss contacts no other host.
-        self.image = f"127.0.0.1:{self.registry}/team/app:v1"
-        self._write_layout(state / "layout")
-        for name, content in RELEASED["state"].items():
-            text = json.dumps(content).replace("{image}", self.image)
-            (state / name).write_text(text.replace("{manifest}", IMAGE.root.digest))
-        self.log = state / "node.log"
-        options = ["--plaintext", "--store", "layout", "--state-dir", str(state), "--node-name", "a"]
-        for name in ("registry", "peer", "status"):
-            options += [f"--{name}-listen", f"127.0.0.1:{getattr(self, name)}"]
-        self.process = Process([str(PROGRAM), "run", *options], log=self.log)
-
-    def _write_layout(self, root: Path) -> None:
-        for blob in (*IMAGE.manifests, *IMAGE.blobs):
-            path = root / "blobs" / blob.digest.replace(":", "/")
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(b"".join(blob.chunks()))
-        entry = IMAGE.root.descriptor(annotations={"org.opencontainers.image.ref.name": self.image})
-        (root / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [entry]}))
-        (root / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
-
-    def is_ready(self) -> bool:
-        """Whether the node responds and has verified its image, which it must do before serving it."""
-        try:
-            return self.ask(self.status, "/readyz") == 200 and self.json("status.json")["store"]["tags"] == 1
-        except ConnectionRefusedError:
-            return False
-
-    def ask(self, port: int, path: str) -> int:
-        with self.asked(port, path) as response:
-            return response.status
-
-    def json(self, name: str) -> dict:
-        with self.asked(self.status, f"/api/{name}") as response:
-            return json.load(response)
-
-    @contextmanager
-    def asked(self, port: int, path: str) -> Iterator[http.client.HTTPResponse]:
-        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
-            connection.request("GET", path.format(image=self.image, **DIGESTS))
-            yield connection.getresponse()
-
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    node = Running(tmp_path_factory.mktemp("state"))
+    node = UpgradedNode(tmp_path_factory.mktemp("state"))
     try:
         wait_until(
             node.is_ready,

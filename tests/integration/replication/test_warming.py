@@ -24,7 +24,7 @@ from spegel_gossip.replication.warming.warmer import CONFIRM_TIMEOUT, RETRY_INTE
 COPY_SECONDS = 3
 
 
-class Node:
+class WarmingNode:
     """One node's store and view of the directory."""
 
     obstacle, is_giving_way = None, False
@@ -168,7 +168,7 @@ class Cluster:
         self.requests, self.loses_announcements = [], False
 
     def add(self, **settings):
-        return Node(self, f"n{len(self.nodes)}", **settings)
+        return WarmingNode(self, f"n{len(self.nodes)}", **settings)
 
     async def call(self, peer, path, body, sender=""):
         responses = []

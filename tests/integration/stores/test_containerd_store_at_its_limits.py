@@ -1,13 +1,13 @@
 import shutil
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 import trio
 from prometheus_client import REGISTRY
 
-from integration.stores.conformance import Witness, content_of, read_all
+from integration.stores.conformance import content_of, read_all
+from integration.stores.containerd_table import NAME, TAG, Table
 from integration.stores.fake_containerd import FakeContainerd
 from lab import images
 from lab.process import WAIT_TIMEOUT
@@ -22,29 +22,8 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd.api import events_pb2
 from spegel_gossip.stores.containerd.store import ContainerdStore
 
-NAME = "registry.test/app:v1"
-TAG = TagName.parse(NAME)
 MANY = 10_000
 QUEUE_LIMIT = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
-
-
-@dataclass
-class Table:
-    containerd: FakeContainerd
-    store: ContainerdStore
-    nursery: trio.Nursery
-    witness: Witness = field(default_factory=Witness)
-
-    async def follow(self) -> None:
-        self.containerd.start()
-        self.nursery.start_soon(self.store.run, self.witness.emit)
-        await self.witness.until(lambda: self.store.availability().is_connected)
-
-    def put(self, artifact: images.Artifact, name: str) -> None:
-        for blob in (*artifact.blobs, *artifact.manifests):
-            self.containerd.add_blob(content_of(blob))
-        root = artifact.root
-        self.containerd.add_image(name, root.digest, root.size, root.media_type)
 
 
 class LargestTurn(trio.abc.Instrument):

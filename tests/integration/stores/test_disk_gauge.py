@@ -1,4 +1,4 @@
-"""tests/e2e/test_small_disks.py has the real btrfs."""
+"""tests/e2e/storage/test_small_disks.py has the real btrfs."""
 
 import os
 

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from integration.stores.conformance import content_of, read_all, root_of
+from integration.stores.containerd_table import NAME, TAG, Table
 from integration.stores.fake_containerd import FakeContainerd
-from integration.stores.test_containerd_store_at_its_limits import NAME, TAG, Table
 from lab import images
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ContentNotFoundError, TagRemoved
 from spegel_gossip.oci.descriptor import Descriptor

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import trio
 
 from fakes.memory_store import MemoryStore
-from integration.routing.lookup.nodes import Node, until_true
+from integration.routing.lookup.nodes import LookupNode, until_true
 from spegel_gossip.interfaces.content import BlobRemoved
 from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
@@ -27,7 +27,7 @@ PATIENT = TransferConfig(first_byte_timeout=10.0, stall_timeout=10.0)
 
 @dataclass
 class Member:
-    node: Node
+    node: LookupNode
     store: MemoryStore
     swarm: Swarm
     fetcher: PeerBlobFetcher

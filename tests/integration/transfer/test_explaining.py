@@ -6,7 +6,7 @@ import pytest
 
 from fakes.memory_store import MemoryStore
 from fakes.runtime import Runtime, digest_of
-from integration.routing.lookup.nodes import Node, Nodes, until_true
+from integration.routing.lookup.nodes import LookupNode, Nodes, until_true
 from integration.transfer.swarms import join
 from lab import images
 from spegel_gossip.config import NodeConfig
@@ -31,7 +31,7 @@ async def fetch_manifest(digest: Digest, *, may_lease: bool) -> bytes:
 
 
 async def explain(
-    node: Node, key: Digest, *, store: MemoryStore, ledger: Ledger | None = None, swarm: bool = True
+    node: LookupNode, key: Digest, *, store: MemoryStore, ledger: Ledger | None = None, swarm: bool = True
 ) -> ExplainShape:
     parts = SimpleNamespace(
         config=NodeConfig(node_name=node.name, plaintext=True, swarm=swarm),
@@ -45,7 +45,9 @@ async def explain(
     return await Explainer(parts, None).explain({"image": str(key)})
 
 
-async def explained(node: Node, *, store: MemoryStore | None = None, swarm: bool = True) -> DecisionShape:
+async def explained(
+    node: LookupNode, *, store: MemoryStore | None = None, swarm: bool = True
+) -> DecisionShape:
     """Return what a pull of the blob on a node would do."""
     [part] = (await explain(node, BLOB, store=store or MemoryStore(), swarm=swarm))["parts"]
     return part["decision"]

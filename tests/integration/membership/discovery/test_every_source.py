@@ -13,7 +13,7 @@ import trio
 from kubernetes.client import Configuration
 
 from integration.membership.discovery import api_server as api
-from integration.membership.discovery.test_srv import NameServer, replying
+from integration.membership.discovery.name_server import NameServer, replying
 from spegel_gossip.membership.discovery.kubernetes import KubernetesSeeds
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, NamedSeeds, Seeds, SeedSource
 from spegel_gossip.membership.discovery.srv import SrvSeeds

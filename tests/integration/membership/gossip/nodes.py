@@ -37,7 +37,7 @@ KEYRING = Keyring((bytes(range(32)),))
 
 
 @dataclass(eq=False)
-class Node:
+class GossipNode:
     """A running member, and the membership events that it received."""
 
     name: str
@@ -116,7 +116,7 @@ class Nodes:
         clock: Callable[[], float] = time.time,
         hosts: Sequence[str] = ("127.0.0.1",),
         listens_on: str = "::",
-    ) -> Node:
+    ) -> GossipNode:
         """Start a node.
 
         Args:
@@ -164,7 +164,7 @@ class Nodes:
             on_event=lambda event: told[0](event),
             clock=clock,
         )
-        node = Node(name, address, gossip, member_cache, client, credentials)
+        node = GossipNode(name, address, gossip, member_cache, client, credentials)
         told.append(node.record)
 
         async def run(*, task_status: trio.TaskStatus[None]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from integration.membership.gossip.nodes import Node, Nodes
+from integration.membership.gossip.nodes import GossipNode, Nodes
 from integration.routing.lookup.nodes import until_true
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import joining
@@ -19,12 +19,12 @@ NOWHERE = "127.0.0.77"
 """A loopback address that has no listener when a node binds only ::1."""
 
 
-def address_in_use(node: Node, of: str) -> Address:
+def address_in_use(node: GossipNode, of: str) -> Address:
     (detail,) = [one for one in node.gossip.details() if one.member.name == of]
     return detail.address
 
 
-async def reach_each_other(*nodes: Node) -> None:
+async def reach_each_other(*nodes: GossipNode) -> None:
     for asker in nodes:
         for peer in nodes:
             if asker is not peer:

@@ -36,7 +36,7 @@ def engine(address):
     return made
 
 
-class Node:
+class JoiningNode:
     """A joining node and its DNS. Only `SEED` responds, and connections to other addresses time out."""
 
     name = "--seed-dns"
@@ -114,7 +114,7 @@ class Node:
 
 @pytest.fixture
 async def node(tmp_path, nursery):
-    return Node(tmp_path, nursery)
+    return JoiningNode(tmp_path, nursery)
 
 
 @pytest.mark.parametrize("delay", [0.1, 5.3, 17.0, 61.7])

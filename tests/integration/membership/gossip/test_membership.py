@@ -10,7 +10,7 @@ import trio
 from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
-from integration.membership.gossip.nodes import FAST, KEYRING, Node, Nodes
+from integration.membership.gossip.nodes import FAST, KEYRING, GossipNode, Nodes
 from integration.routing.lookup.nodes import until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.routing import Peer
@@ -311,7 +311,7 @@ async def test_an_unhandled_exception_fails_only_its_push_pull(
     ]
 
 
-async def until_one_failed(node: Node) -> None:
+async def until_one_failed(node: GossipNode) -> None:
     await until_true(lambda: node.gossip.status().counters.push_pulls_failed != 0)
 
 
@@ -391,7 +391,7 @@ async def test_acks_track_a_clock_jump_before_any_request_is_refused(nodes: Node
     assert a.told(MemberDied) == b.told(MemberDied) == []
 
 
-def differs(node: Node, seconds: float) -> bool:
+def differs(node: GossipNode, seconds: float) -> bool:
     """Return whether the node's latest clock skew event reported this offset."""
     told = [event.seconds for event in node.events if isinstance(event, ClockDiffers)]
     return bool(told) and abs(told[-1] - seconds) < 1.0

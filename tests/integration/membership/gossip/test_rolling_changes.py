@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from integration.membership.gossip.nodes import KEYRING, Node, Nodes
+from integration.membership.gossip.nodes import KEYRING, GossipNode, Nodes
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.swim.events import MemberDied, NoteReceived
@@ -16,12 +16,12 @@ NAMES = ("a", "b", "c")
 OLD, NEW = KEYRING.primary, bytes(range(32, 64))
 
 
-async def until_whole(cluster: dict[str, Node]) -> None:
+async def until_whole(cluster: dict[str, GossipNode]) -> None:
     for node in cluster.values():
         await node.until_live(*NAMES)
 
 
-async def until_all_reach_each_other(cluster: dict[str, Node]) -> None:
+async def until_all_reach_each_other(cluster: dict[str, GossipNode]) -> None:
     """Wait until TCP requests succeed between all nodes. A refused request reveals the peer's mode."""
     for asker in cluster.values():
         for peer in cluster.values():
@@ -30,7 +30,7 @@ async def until_all_reach_each_other(cluster: dict[str, Node]) -> None:
                 assert answer.status == 200
 
 
-async def until_datagrams_reach_all(cluster: dict[str, Node], note: bytes) -> None:
+async def until_datagrams_reach_all(cluster: dict[str, GossipNode], note: bytes) -> None:
     for sender in cluster.values():
         for name in cluster:
             sender.gossip.set_note(name, note)
@@ -65,7 +65,7 @@ SEALED: tuple[Keyring | None, bool] = (KEYRING, False)
 async def test_a_cluster_changes_between_plaintext_and_sealed_node_by_node(
     nodes: Nodes, path: tuple[tuple[Keyring | None, bool], ...]
 ) -> None:
-    cluster: dict[str, Node] = {}
+    cluster: dict[str, GossipNode] = {}
 
     async def start(name: str, mode: tuple[Keyring | None, bool]) -> None:
         keyring, accepts_plaintext = mode

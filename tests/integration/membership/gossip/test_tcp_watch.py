@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from integration.membership.gossip.nodes import Node, Nodes
+from integration.membership.gossip.nodes import GossipNode, Nodes
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import tcp_watch
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFailure, TcpFault, TcpWatch, probe_tcp
@@ -185,14 +185,14 @@ async def test_probes_of_many_failing_members_are_rate_limited(nursery, autojump
 
 
 @pytest.fixture
-async def pair(nodes: Nodes) -> tuple[Node, Node]:
+async def pair(nodes: Nodes) -> tuple[GossipNode, GossipNode]:
     return await nodes.start("a"), await nodes.start("b")
 
 
 Way = Callable[[trio.SocketStream, Address], Awaitable[None]]
 
 
-async def through(nursery: trio.Nursery, way: Way, to: Node) -> Peer:
+async def through(nursery: trio.Nursery, way: Way, to: GossipNode) -> Peer:
     """Return a peer that reaches `to` through a faulty proxy."""
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     nursery.start_soon(trio.serve_listeners, lambda stream: way(stream, to.address), listeners)
@@ -216,7 +216,9 @@ async def carrying(stream: trio.SocketStream, to: Address, *, at_most: int) -> N
         both.cancel_scope.cancel()
 
 
-async def test_a_probe_succeeds_on_a_healthy_path(pair: tuple[Node, Node], nursery: trio.Nursery) -> None:
+async def test_a_probe_succeeds_on_a_healthy_path(
+    pair: tuple[GossipNode, GossipNode], nursery: trio.Nursery
+) -> None:
     a, b = pair
     assert await probe_tcp(a.client, Peer("b", "", (b.address,))) is None
     answer = await a.client.call(Peer("b", "", (b.address,)), "GET", f"/gossip/ping?bytes={PADDING}")
@@ -227,7 +229,10 @@ async def test_a_probe_succeeds_on_a_healthy_path(pair: tuple[Node, Node], nurse
 
 
 async def test_a_probe_identifies_each_kind_of_fault(
-    pair: tuple[Node, Node], nursery: trio.Nursery, unused_port: int, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[GossipNode, GossipNode],
+    nursery: trio.Nursery,
+    unused_port: int,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tcp_watch, "PROBE_TIMEOUT", 0.5)
     a, b = pair

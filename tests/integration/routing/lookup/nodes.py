@@ -58,9 +58,7 @@ async def until_true(holds: Callable[[], bool]) -> None:
 
 
 @dataclass
-class Node:
-    """One node."""
-
+class LookupNode:
     record: MemberRecord
     lookup: Lookup
     declarations: Declarations
@@ -97,16 +95,16 @@ class Node:
         fact = Fact(int(1000 * (time.time() + ahead)), digest)
         self.lookup.facts.publish(FactKey(FactKind.CONFIRMED, str(tag)), fact)
 
-    def meets(self, *others: Node) -> None:
+    def meets(self, *others: LookupNode) -> None:
         """Have both sides know each other live."""
         for other in others:
             self.lookup.on_membership(MemberJoined(other.member))
             other.lookup.on_membership(MemberJoined(self.member))
 
-    def buries(self, other: Node) -> None:
+    def buries(self, other: LookupNode) -> None:
         self.lookup.on_membership(MemberDied(other.member))
 
-    def pings(self, other: Node) -> None:
+    def pings(self, other: LookupNode) -> None:
         """Take the note for a member there."""
         other.lookup.on_membership(NoteReceived(self.name, self.notes.get(other.name, b"")))
 
@@ -118,7 +116,7 @@ class Nodes:
         self._nursery = nursery
         self._stack = stack
         self._keyring = keyring
-        self._made: dict[str, Node] = {}
+        self._made: dict[str, LookupNode] = {}
 
     async def make(
         self,
@@ -132,7 +130,7 @@ class Nodes:
         clock: Callable[[], float] = time.time,
         keyring: Keyring | None = None,
         cluster: str = "test",
-    ) -> Node:
+    ) -> LookupNode:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
         credentials = Credentials(name=name, boot=boot, cluster=cluster, keyring=keyring or self._keyring)
@@ -174,20 +172,20 @@ class Nodes:
         )
         declarations.restore_purges(lookup.saved_tags.purged)
         scope = trio.CancelScope()
-        node = self._made[name] = Node(
+        node = self._made[name] = LookupNode(
             record, lookup, declarations, datagrams, server, client, scope, hidden, notes, blocked
         )
         await self._nursery.start(self._run, node)
         return node
 
-    async def three(self) -> tuple[Node, Node, Node]:
+    async def three(self) -> tuple[LookupNode, LookupNode, LookupNode]:
         """Return three nodes who know each other."""
         a, b, c = [await self.make(name) for name in ("a", "b", "c")]
         a.meets(b, c)
         b.meets(c)
         return a, b, c
 
-    async def _run(self, node: Node, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _run(self, node: LookupNode, *, task_status: trio.TaskStatus[None]) -> None:
         with node.scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(node.datagrams.run)

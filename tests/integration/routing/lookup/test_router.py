@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from fakes.virtual_time import settle
-from integration.routing.lookup.nodes import Node, Nodes, until_true
+from integration.routing.lookup.nodes import LookupNode, Nodes, until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
 from spegel_gossip.interfaces.routing import (
@@ -58,7 +58,7 @@ async def until_nobody(ask: Callable[[], Awaitable[object]]) -> None:
             await trio.sleep(0.02)
 
 
-async def until_told(*nodes: Node) -> None:
+async def until_told(*nodes: LookupNode) -> None:
     """Wait until everybody has told everybody everything: then pings carry notes."""
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
@@ -67,7 +67,7 @@ async def until_told(*nodes: Node) -> None:
             await trio.sleep(0.02)
 
 
-async def until_advertised(node: Node, owners: tuple[Node, ...], key: Digest | TagName) -> None:
+async def until_advertised(node: LookupNode, owners: tuple[LookupNode, ...], key: Digest | TagName) -> None:
     """Wait until all owners name a node as a holder."""
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
@@ -78,11 +78,11 @@ async def until_advertised(node: Node, owners: tuple[Node, ...], key: Digest | T
             await trio.sleep(0.02)
 
 
-def finding(node: Node, digest: Digest) -> Callable[[], Awaitable[Holders]]:
+def finding(node: LookupNode, digest: Digest) -> Callable[[], Awaitable[Holders]]:
     return lambda: node.lookup.lookup(digest)
 
 
-def finding_tag(node: Node) -> Callable[[], Awaitable[TagHolders]]:
+def finding_tag(node: LookupNode) -> Callable[[], Awaitable[TagHolders]]:
     return lambda: node.lookup.lookup_tag(TAG)
 
 
@@ -90,12 +90,12 @@ def names(found: Holders | TagHolders) -> list[str]:
     return sorted(peer.name for peer in found.holders)
 
 
-async def add(node: Node, *digests: Digest, size: int = 7) -> None:
+async def add(node: LookupNode, *digests: Digest, size: int = 7) -> None:
     for digest in digests:
         await node.lookup.on_content(BlobAdded(digest, size))
 
 
-async def tag(node: Node, digest: Digest) -> None:
+async def tag(node: LookupNode, digest: Digest) -> None:
     target = Descriptor(digest, 500, "application/vnd.oci.image.manifest.v1+json")
     await node.lookup.on_content(TagChanged(TAG, target, updated_at=0.0))
 

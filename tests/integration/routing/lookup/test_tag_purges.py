@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from integration.routing.lookup.nodes import Node, Nodes, until_true
+from integration.routing.lookup.nodes import LookupNode, Nodes, until_true
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.interfaces.content import BlobAdded, TagChanged
@@ -23,7 +23,7 @@ OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
 DAY = 86_400
 
 
-async def pulled(node: Node, digest: Digest, tag: TagName = TAG) -> None:
+async def pulled(node: LookupNode, digest: Digest, tag: TagName = TAG) -> None:
     """Have a node pull an image from upstream, as its mirror answered 404."""
     node.confirm(tag, digest)
     await node.lookup.on_content(BlobAdded(digest, 500))
@@ -37,7 +37,7 @@ async def next_millisecond() -> None:
     await until_true(lambda: time.time() > now + 0.002)
 
 
-async def until_named(node: Node, digest: Digest | None, tag: TagName = TAG) -> None:
+async def until_named(node: LookupNode, digest: Digest | None, tag: TagName = TAG) -> None:
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""tests/e2e/test_as_shipped.py has real containerds of both kinds."""
+"""tests/e2e/platforms/test_as_shipped.py has real containerds of both kinds."""
 
 from types import SimpleNamespace
 
