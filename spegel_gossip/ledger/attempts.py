@@ -84,26 +84,39 @@ class _Event(Enum):
     LATER_STORED = auto()
 
 
-_DEFERRED, _DOOMED, _RETRIED, _COVERABLE, _OVERTAKEN, _SUPERSEDED, _SERVED, _ENDED = AttemptState
-
-# fmt: off
 _TRANSITIONS: Final = {
-    #             RETRY        OTHER_SERVED EARLIER_STORED LATER_STORED
-    _DEFERRED:   (_RETRIED,    _COVERABLE,  _OVERTAKEN,    _SUPERSEDED),
-    _DOOMED:     (_RETRIED,    _COVERABLE,  _OVERTAKEN,    _SUPERSEDED),
-    _RETRIED:    (_RETRIED,    _OVERTAKEN,  _OVERTAKEN,    _SUPERSEDED),
-    _COVERABLE:  (_OVERTAKEN,  _COVERABLE,  _OVERTAKEN,    _SUPERSEDED),
-    _OVERTAKEN:  (_OVERTAKEN,  _OVERTAKEN,  _OVERTAKEN,    _SUPERSEDED),
-    _SUPERSEDED: (_SUPERSEDED, _SUPERSEDED, _SUPERSEDED,   _SUPERSEDED),
-    _SERVED:     (_SERVED,     _SERVED,     _SERVED,       _SERVED),
-    _ENDED:      (_ENDED,      _ENDED,      _ENDED,        _ENDED),
+    _Event.RETRY: {
+        AttemptState.DEFERRED: AttemptState.RETRIED,
+        AttemptState.DOOMED: AttemptState.RETRIED,
+        AttemptState.COVERABLE: AttemptState.OVERTAKEN,
+    },
+    _Event.OTHER_SERVED: {
+        AttemptState.DEFERRED: AttemptState.COVERABLE,
+        AttemptState.DOOMED: AttemptState.COVERABLE,
+        AttemptState.RETRIED: AttemptState.OVERTAKEN,
+    },
+    _Event.EARLIER_STORED: {
+        AttemptState.DEFERRED: AttemptState.OVERTAKEN,
+        AttemptState.DOOMED: AttemptState.OVERTAKEN,
+        AttemptState.RETRIED: AttemptState.OVERTAKEN,
+        AttemptState.COVERABLE: AttemptState.OVERTAKEN,
+    },
+    _Event.LATER_STORED: {
+        AttemptState.DEFERRED: AttemptState.SUPERSEDED,
+        AttemptState.DOOMED: AttemptState.SUPERSEDED,
+        AttemptState.RETRIED: AttemptState.SUPERSEDED,
+        AttemptState.COVERABLE: AttemptState.SUPERSEDED,
+        AttemptState.OVERTAKEN: AttemptState.SUPERSEDED,
+    },
 }
-"""What other attempts of its name mean for an attempt. It ends only when it has nothing left to store."""
-# fmt: on
+"""What other attempts of its name mean for an attempt. A state that is not listed stays as it is.
 
-_AWAITING_RETRY: Final = frozenset({_DEFERRED, _DOOMED, _COVERABLE})
-_UNFINISHED: Final = frozenset({_DEFERRED, _DOOMED, _RETRIED})
-_AT_REGISTRY: Final = _UNFINISHED | {_COVERABLE, _OVERTAKEN}
+An attempt ends only when it has nothing left to store.
+"""
+
+_AWAITING_RETRY: Final = frozenset({AttemptState.DEFERRED, AttemptState.DOOMED, AttemptState.COVERABLE})
+_UNFINISHED: Final = frozenset({AttemptState.DEFERRED, AttemptState.DOOMED, AttemptState.RETRIED})
+_AT_REGISTRY: Final = _UNFINISHED | {AttemptState.COVERABLE, AttemptState.OVERTAKEN}
 
 
 class Cover(Enum):
@@ -162,9 +175,9 @@ class PullAttempt:
         return now_ms - self.decided_at_ms < PULL_TTL * 1000
 
     def apply(self, event: _Event) -> None:
-        self.state = _TRANSITIONS[self.state][list(_Event).index(event)]
-        if self.state is _SUPERSEDED and not self.digests:
-            self.state = _ENDED
+        self.state = _TRANSITIONS[event].get(self.state, self.state)
+        if self.state is AttemptState.SUPERSEDED and not self.digests:
+            self.state = AttemptState.ENDED
 
 
 @dataclass(slots=True)
@@ -199,9 +212,9 @@ class Attempts:
     def add(self, attempt: PullAttempt) -> None:
         name, now_ms = attempt.name, attempt.decided_at_ms
         for other in self._named(name):
-            if other.state is _SERVED and self._is_abandoned(other, now_ms):
-                other.state = _ENDED
-            elif other.state is not _SERVED and attempt.state is _SERVED:
+            if other.state is AttemptState.SERVED and self._is_abandoned(other, now_ms):
+                other.state = AttemptState.ENDED
+            elif other.state is not AttemptState.SERVED and attempt.state is AttemptState.SERVED:
                 if other.is_resolved:
                     other.apply(_Event.RETRY)
                 other.digests -= attempt.digests  # The served image must not pass for the registry's.
@@ -210,7 +223,7 @@ class Attempts:
         self._attempts[repository_of(name)] = _trimmed([*kept, attempt])
         queue = self._queues[name.registry] = self._queues.get(name.registry) or _RegistryQueue(now_ms)
         queue.drained_at_ms, queue.moved_at_ms = self._drained_at_ms(name.registry, now_ms), now_ms
-        if attempt.cover is Cover.HELD and attempt.state is not _SERVED:
+        if attempt.cover is Cover.HELD and attempt.state is not AttemptState.SERVED:
             queue.latest_held = attempt
 
     def blob_requested(self, name: Reference, digest: Digest, now_ms: int) -> None:
@@ -220,7 +233,9 @@ class Attempts:
     def manifest_requested(self, name: Reference, digest: Digest, now_ms: int) -> None:
         self._manifests[digest] = name, now_ms
         self.blob_requested(name, digest, now_ms)
-        for attempt in () if self.served(name, digest, now_ms) else self._beside(name):
+        if self.served(name, digest, now_ms):
+            return
+        for attempt in self._beside(name):
             # Each pull of the repository requests an index and a manifest.
             if attempt.state in _AT_REGISTRY and len(attempt.digests) < 2 * MAX_UNFINISHED_PULLS:
                 attempt.digests.add(digest)
@@ -236,11 +251,11 @@ class Attempts:
     def finish_served(self, name: Reference, digest: Digest) -> None:
         """End the attempts that the cluster resolved to an image that is now in the store."""
         attempts = self._named(name)
-        if served := [one for one in attempts if one.state is _SERVED and digest in one.digests]:
+        if served := [one for one in attempts if one.state is AttemptState.SERVED and digest in one.digests]:
             for attempt in attempts:
                 attempt.apply(_Event.OTHER_SERVED)
             for attempt in served:
-                attempt.state = _ENDED
+                attempt.state = AttemptState.ENDED
 
     def finish_deferred(
         self, name: Reference, digest: Digest, stored_at_ms: int, *, children: Set[Digest] = frozenset()
@@ -254,8 +269,8 @@ class Attempts:
         best = max(matching, key=lambda one: (digest in one.digests, one.decided_at_ms), default=None)
         if best is None:
             return None
-        best.state = _ENDED
-        for other in (one for one in self._beside(name) if one.state is not _SERVED):
+        best.state = AttemptState.ENDED
+        for other in (one for one in self._beside(name) if one.state is not AttemptState.SERVED):
             if other.name == name and other.decided_at_ms <= best.decided_at_ms:
                 other.digests -= best.digests
                 other.apply(_Event.LATER_STORED)
@@ -273,7 +288,9 @@ class Attempts:
         return [
             one
             for one in self._beside(name)
-            if one.state is _SERVED and digest in one.digests and now_ms - one.decided_at_ms <= MAX_PULL_MS
+            if one.state is AttemptState.SERVED
+            and digest in one.digests
+            and now_ms - one.decided_at_ms <= MAX_PULL_MS
         ]
 
     def failed(self, name: Reference, now_ms: int, login: str | None = None) -> PullAttempt | None:
@@ -305,7 +322,8 @@ class Attempts:
         for attempts in self._attempts.values():
             for name in dict.fromkeys(one.name for one in attempts if one.cover is Cover.HELD):
                 unfinished = self.unfinished(name, now_ms)
-                if sum(one.has_failed(now_ms) for one in unfinished) >= FAILING_AFTER:
+                failed = [one for one in unfinished if one.has_failed(now_ms)]
+                if len(failed) >= FAILING_AFTER:
                     yield unfinished[-1]
 
     def expects(self, name: Reference, digest: Digest, stored_at_ms: int) -> bool:
@@ -316,8 +334,8 @@ class Attempts:
         def may_have_stored(attempt: PullAttempt) -> bool:
             age_ms = stored_at_ms - attempt.decided_at_ms
             if digest in attempt.digests or not self.sees_manifests:
-                return attempt.state is not _SERVED and 0 <= age_ms <= MAX_PULL_MS
-            return attempt.state is _DEFERRED and 0 <= age_ms <= MAX_UNCHANGED_PULL_MS
+                return attempt.state is not AttemptState.SERVED and 0 <= age_ms <= MAX_PULL_MS
+            return attempt.state is AttemptState.DEFERRED and 0 <= age_ms <= MAX_UNCHANGED_PULL_MS
 
         return [*filter(may_have_stored, self._named(name))]
 
@@ -331,7 +349,9 @@ class Attempts:
         return queue.drained_at_ms if queue and now_ms - queue.moved_at_ms < PULL_TTL * 1000 else now_ms
 
     def _beside(self, name: Reference) -> list[PullAttempt]:
-        return [one for one in self._attempts.get(repository_of(name), ()) if one.state is not _ENDED]
+        return [
+            one for one in self._attempts.get(repository_of(name), ()) if one.state is not AttemptState.ENDED
+        ]
 
     def _named(self, name: Reference) -> list[PullAttempt]:
         return [one for one in self._beside(name) if one.name == name]

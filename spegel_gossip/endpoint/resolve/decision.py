@@ -114,7 +114,9 @@ class NameDecision:
 
     @property
     def why(self) -> str:
-        return self.reason.words(self.detail) if self.reason else self.detail or _WHY_SERVED[self.action]
+        if self.reason:
+            return self.reason.words(self.detail)
+        return self.detail or _WHY_SERVED[self.action]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,39 +221,73 @@ class Situation:
             "image": self.origin.name.lower(),
             "attempt": attempt,
             "registry": f"{registry_state(self).name.lower().replace('_', ' ')} ({self.detail})",
-            "probes": "blocked" if self.are_probes_blocked else "",
-            "login": {None: "", True: "known", False: "unknown"}[self.has_grant],
-            "outage": "not confirmed by a test pull" if self.is_proved is False else "",
         }
-        return {name: value for name, value in inputs.items() if value}
+        if self.are_probes_blocked:
+            inputs["probes"] = "blocked"
+        if self.has_grant is not None:
+            inputs["login"] = "known" if self.has_grant else "unknown"
+        if self.is_proved is False:
+            inputs["outage"] = "not confirmed by a test pull"
+        return inputs
 
 
-_DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT, _POLICY = Action
-
-# fmt: off
-_TABLE: Final = {
-    #                             PULLED   IMPORTED RETAGGED ABSENT
-    RegistryState.HAS_IMAGE:     (_DEFER,  _DEFER,  _DEFER,  _DEFER),
-    RegistryState.LACKS_IMAGE:   (_DEFER,  _IMPORT, _IMPORT, _DEFER),
-    RegistryState.UNDISCLOSED:   (_DEFER,  _IMPORT, _DEFER,  _DEFER),
-    RegistryState.RATE_LIMITED:  (_LIMIT,  _IMPORT, _DEFER,  _DEFER),
-    RegistryState.SUSPECT:       (_REPORT, _IMPORT, _REPORT, _REPORT),
-    RegistryState.NEVER_REACHED: (_REPORT, _IMPORT, _IMPORT, _REPORT),
-    RegistryState.DOWN:          (_OUTAGE, _IMPORT, _IMPORT, _REPORT),
+_ACTIONS: Final = {
+    RegistryState.HAS_IMAGE: {
+        Origin.PULLED: Action.DEFER,
+        Origin.IMPORTED: Action.DEFER,
+        Origin.RETAGGED: Action.DEFER,
+        Origin.ABSENT: Action.DEFER,
+    },
+    RegistryState.LACKS_IMAGE: {
+        Origin.PULLED: Action.DEFER,
+        Origin.IMPORTED: Action.SERVE_IMPORT,
+        Origin.RETAGGED: Action.SERVE_IMPORT,
+        Origin.ABSENT: Action.DEFER,
+    },
+    RegistryState.UNDISCLOSED: {
+        Origin.PULLED: Action.DEFER,
+        Origin.IMPORTED: Action.SERVE_IMPORT,
+        Origin.RETAGGED: Action.DEFER,
+        Origin.ABSENT: Action.DEFER,
+    },
+    RegistryState.RATE_LIMITED: {
+        Origin.PULLED: Action.SERVE_RATE_LIMIT,
+        Origin.IMPORTED: Action.SERVE_IMPORT,
+        Origin.RETAGGED: Action.DEFER,
+        Origin.ABSENT: Action.DEFER,
+    },
+    RegistryState.SUSPECT: {
+        Origin.PULLED: Action.REPORT_OUTAGE,
+        Origin.IMPORTED: Action.SERVE_IMPORT,
+        Origin.RETAGGED: Action.REPORT_OUTAGE,
+        Origin.ABSENT: Action.REPORT_OUTAGE,
+    },
+    RegistryState.NEVER_REACHED: {
+        Origin.PULLED: Action.REPORT_OUTAGE,
+        Origin.IMPORTED: Action.SERVE_IMPORT,
+        Origin.RETAGGED: Action.SERVE_IMPORT,
+        Origin.ABSENT: Action.REPORT_OUTAGE,
+    },
+    RegistryState.DOWN: {
+        Origin.PULLED: Action.SERVE_OUTAGE,
+        Origin.IMPORTED: Action.SERVE_IMPORT,
+        Origin.RETAGGED: Action.SERVE_IMPORT,
+        Origin.ABSENT: Action.REPORT_OUTAGE,
+    },
 }
-# fmt: on
+"""Who resolves a name. Each `SERVE_` entry skips the registry, and so its check of the pull secret."""
 
 _WHY_SERVED: Final = {
-    _IMPORT: "the image was imported on a node, and the registry is not known to have it",
-    _OUTAGE: "the registry is down",
-    _LIMIT: "the registry is rate limiting a public repository",
-    _POLICY: "--resolve-policy lets the cluster resolve this image",
+    Action.SERVE_IMPORT: "the image was imported on a node, and the registry is not known to have it",
+    Action.SERVE_OUTAGE: "the registry is down",
+    Action.SERVE_RATE_LIMIT: "the registry is rate limiting a public repository",
+    Action.SERVE_POLICY: "--resolve-policy lets the cluster resolve this image",
 }
 
 
 def decide(situation: Situation) -> NameDecision | Need:
     if situation.policy is ResolvePolicy.REGISTRY:
-        return NameDecision(_DEFER, DeclineReason.ONLY_THE_REGISTRY)
+        return NameDecision(Action.DEFER, DeclineReason.ONLY_THE_REGISTRY)
     if request := _next_request(situation):
         return request
     action = _action(situation)
@@ -259,11 +295,13 @@ def decide(situation: Situation) -> NameDecision | Need:
         return NameDecision(action, DeclineReason.REGISTRY_DECIDES)
     refusal = _action(replace(situation, origin=Origin.ABSENT))
     if situation.policy is ResolvePolicy.LOGIN and not situation.has_grant:
-        unknown = NameDecision(refusal, DeclineReason.UNKNOWN_LOGIN)
-        return Need.GRANT if situation.has_grant is None else unknown
+        if situation.has_grant is None:
+            return Need.GRANT
+        return NameDecision(refusal, DeclineReason.UNKNOWN_LOGIN)
+    if situation.has_manifest is None:
+        return Need.MANIFEST
     if not situation.has_manifest:
-        missing = NameDecision(refusal, DeclineReason.NO_MANIFEST)
-        return Need.MANIFEST if situation.has_manifest is None else missing
+        return NameDecision(refusal, DeclineReason.NO_MANIFEST)
     # A proof is the most expensive input, so it comes last, and only if the decision turns on it.
     if situation.is_proved is None and _action(replace(situation, is_proved=False)) is not action:
         return Need.PROOF
@@ -298,8 +336,8 @@ def _next_request(situation: Situation) -> Need | None:
 
 def _action(situation: Situation) -> Action:
     if situation.policy is ResolvePolicy.CLUSTER:
-        return _DEFER if situation.origin is Origin.ABSENT else _POLICY
-    return _TABLE[registry_state(situation)][list(Origin).index(situation.origin)]
+        return Action.DEFER if situation.origin is Origin.ABSENT else Action.SERVE_POLICY
+    return _ACTIONS[registry_state(situation)][situation.origin]
 
 
 def registry_state(situation: Situation) -> RegistryState:
@@ -307,8 +345,10 @@ def registry_state(situation: Situation) -> RegistryState:
     if situation.is_declared_down:
         return RegistryState.DOWN
     outcome = situation.probe.outcome if situation.probe else None
-    if outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
-        return RegistryState.HAS_IMAGE if outcome is ProbeOutcome.FOUND else RegistryState.LACKS_IMAGE
+    if outcome is ProbeOutcome.FOUND:
+        return RegistryState.HAS_IMAGE
+    if outcome is ProbeOutcome.NOT_FOUND:
+        return RegistryState.LACKS_IMAGE
     is_limited = outcome is ProbeOutcome.THROTTLED and _is_rate_limited(situation)
     state = RegistryState.RATE_LIMITED if is_limited else _state_of_failure(situation)
     return RegistryState.HAS_IMAGE if situation.is_listed and state is not RegistryState.DOWN else state
