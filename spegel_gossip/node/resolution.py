@@ -1,16 +1,23 @@
-"""Builds the resolver that maps image names to digests, and the prober that checks upstream registries."""
+"""Builds the resolver that maps image names to digests, and the prober that checks upstream registries.
+
+The resolver reaches a registry in two ways, by a probe and by a test pull, and a pause closes both here.
+"""
 
 from __future__ import annotations
 
 import platform
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Final, ParamSpec
+from typing import ParamSpec
 
 import structlog
 import trio
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.resolve.catalog import Catalog
+from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore
@@ -36,8 +43,6 @@ log = structlog.get_logger(__name__)
 
 _Arguments = ParamSpec("_Arguments")
 
-_PAUSED: Final = "the mirror is paused"
-
 
 def make_resolver(
     config: NodeConfig,
@@ -53,30 +58,29 @@ def make_resolver(
     is_paused: Callable[[], bool],
     pause_changed: AsyncSignal[[]],
 ) -> Resolver:
-    resolver = Resolver(
+    catalog = Catalog(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=contain(_unless_paused(path.probe, is_paused)),
-        second_opinion=None if second_opinion is None else second_opinion.ask,
-        logins=second_opinion,
-        endpoints_of=path.prober.endpoints_of,
-        is_declared_down=is_declared_down,
-        pull_sources=pull_sources,
         platform=_own_platform(),
-        filters=config.content_filter,
-        config=registry,
         wall_clock=clock.local,
         clock_offset=clock.offset,
         saved_times=lookup.saved_tags.resolved,
+        pull_sources=pull_sources,
+    )
+    probe = contain(_unless_paused(path.probe, is_paused))
+    upstreams = Upstreams(
+        ProbeRunner(probe, path.prober.endpoints_of, lookup.facts, catalog.cluster_ms, logins=second_opinion),
+        is_declared_down=is_declared_down,
+        second_opinion=None if second_opinion is None else second_opinion.ask,
         is_paused=is_paused,
     )
 
     async def resume_surveys() -> None:
-        resolver.upstreams.resume_surveys()
+        upstreams.resume_surveys()
 
     pause_changed.connect(resume_surveys)
-    return resolver
+    return Resolver(catalog=catalog, upstreams=upstreams, filters=config.content_filter, config=registry)
 
 
 def _unless_paused(
@@ -86,7 +90,7 @@ def _unless_paused(
         if not is_paused():
             return await probe(*args, **kwargs)
         await trio.lowlevel.checkpoint()
-        return ProbeResult(ProbeOutcome.INCONCLUSIVE, _PAUSED)
+        return ProbeResult(ProbeOutcome.INCONCLUSIVE, DeclineReason.PAUSED.words())
 
     return gated
 
@@ -100,7 +104,7 @@ class _TestPuller(ContainerdPuller):
 
     async def pull(self, image: Reference, login: PullLogin | None = None) -> None:
         if self._is_paused():
-            raise PullFailedError(PullProblem.UNAVAILABLE, _PAUSED)
+            raise PullFailedError(PullProblem.UNAVAILABLE, DeclineReason.PAUSED.words())
         await super().pull(image, login)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import trio
@@ -43,20 +43,24 @@ class Catalog:
     store: ContentStore
     router: Router
     facts: Facts
-    scope: ManifestScope
     platform: Platform
 
     wall_clock: Callable[[], float]
     clock_offset: Callable[[], float]
     """Returns the seconds by which the cluster's clock is ahead of `wall_clock`, which the store uses too."""
 
-    started_at: float
-
     saved_times: Mapping[tuple[TagName, Digest], int]
     """When the registry resolved the local tags (Unix ms), according to a release before 0.5.0."""
 
     pull_sources: PullSources | None
     """None if the store does not record where manifests were pulled from."""
+
+    scope: ManifestScope = field(init=False)
+    started_at: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.scope = ManifestScope(self.facts)
+        self.started_at = self.wall_clock()
 
     def cluster_ms(self, local_time: float | None = None) -> int:
         """Convert a Unix time on this node's clock, by default the present, to the cluster's clock."""

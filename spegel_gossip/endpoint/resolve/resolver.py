@@ -7,7 +7,7 @@ and the name is served or left to the registry. Either way, the attempt goes int
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,7 +20,7 @@ from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.candidates import Candidate
-from spegel_gossip.endpoint.resolve.catalog import Catalog, PullSources
+from spegel_gossip.endpoint.resolve.catalog import Catalog
 from spegel_gossip.endpoint.resolve.choice import Chooser
 from spegel_gossip.endpoint.resolve.decision import (
     Action,
@@ -35,10 +35,8 @@ from spegel_gossip.endpoint.resolve.decision import (
 )
 from spegel_gossip.endpoint.resolve.grants import Grants
 from spegel_gossip.endpoint.resolve.local_images import LocalImages
-from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.report import RegistryReporter
 from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
-from spegel_gossip.endpoint.resolve.scope import ManifestScope
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.responses import (
     DeferredToRegistryError,
@@ -49,23 +47,17 @@ from spegel_gossip.endpoint.responses import (
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.interfaces.content import (
     ContentEvent,
-    ContentStore,
     walk_local,
 )
-from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
+from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.ledger.attempts import Attempts, AttemptState, Cover, Probed, PullAttempt
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.manifest import Platform
-from spegel_gossip.oci.reference import Reference, TagName, pinned
+from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import (
-    EndpointsOf,
-    LoginTester,
-    Probe,
     ProbeResult,
-    SecondOpinion,
 )
 
 log = structlog.get_logger(__name__)
@@ -95,52 +87,34 @@ class Resolver:
     def __init__(
         self,
         *,
-        store: ContentStore,
-        router: Router,
-        facts: Facts,
-        probe: Probe,
-        endpoints_of: EndpointsOf,
-        is_declared_down: Callable[[Reference], bool],
-        pull_sources: PullSources | None,
-        platform: Platform,
+        catalog: Catalog,
+        upstreams: Upstreams,
         filters: ContentFilter,
         config: RegistryConfig,
-        wall_clock: Callable[[], float],
-        clock_offset: Callable[[], float],
-        saved_times: Mapping[tuple[TagName, Digest], int],
-        second_opinion: SecondOpinion | None = None,
-        logins: LoginTester | None = None,
-        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._logins = logins
-        self._store = store
+        """`catalog` knows the cluster's images, and `upstreams` the state of the registries."""
+        self.catalog = catalog
+        self.scope = catalog.scope
+        self.upstreams = upstreams
+        self._store = catalog.store
+        self._probes = upstreams.probes
+        self._logins = upstreams.probes.logins
         self._filters = filters
         self._config = config
-        self._unix_ms: Callable[[], int] = lambda: int(wall_clock() * 1000)
-        self.scope = ManifestScope(facts)
-        self.catalog = Catalog(
-            store=store,
-            router=router,
-            facts=facts,
-            scope=self.scope,
-            platform=platform,
-            wall_clock=wall_clock,
-            clock_offset=clock_offset,
-            started_at=wall_clock(),
-            saved_times=saved_times,
-            pull_sources=pull_sources,
-        )
         self._attempts = Attempts(
-            sees_manifests=pull_sources is not None, is_writing=lambda digest: digest in store.partials()
+            sees_manifests=catalog.pull_sources is not None,
+            is_writing=lambda digest: digest in self._store.partials(),
         )
-        self._probes = ProbeRunner(probe, endpoints_of, facts, self.catalog.cluster_ms, logins)
-        self.upstreams = Upstreams(self._probes, is_declared_down, second_opinion, is_paused)
         self.report = RegistryReporter(self._probes, self.upstreams, self._attempts, self._unix_ms)
         self._chooser = Chooser(self.catalog, self.upstreams, config)
         self.blobs = RequestedBlobs(
-            attempts=self._attempts, send_probe=probe, filters=filters, config=config, unix_ms=self._unix_ms
+            attempts=self._attempts,
+            send_probe=self._probes.raw_probe,
+            filters=filters,
+            config=config,
+            unix_ms=self._unix_ms,
         )
-        self.grants = Grants(facts, self.catalog.cluster_ms)
+        self.grants = Grants(catalog.facts, catalog.cluster_ms)
         self._local = LocalImages(
             self.catalog, self.upstreams, self._attempts, filters=filters, config=config
         )
@@ -289,6 +263,9 @@ class Resolver:
     def is_publishing(self) -> bool:
         """Whether images that existed at startup are still being published."""
         return self._local.is_publishing
+
+    def _unix_ms(self) -> int:
+        return int(self.catalog.wall_clock() * 1000)
 
     def _situation(
         self, name: Reference, candidate: Candidate | None, failed: PullAttempt | None

@@ -50,11 +50,12 @@ class Upstreams:
     def __init__(
         self,
         probes: ProbeRunner,
+        *,
         is_declared_down: Callable[[Reference], bool],
         second_opinion: SecondOpinion | None,
         is_paused: Callable[[], bool],
     ) -> None:
-        self._probes = probes
+        self.probes = probes
         self.is_declared_down = is_declared_down
         self.is_slow_to_fail = probes.is_slow_to_fail
         self.latest_result = probes.latest_result
@@ -67,14 +68,14 @@ class Upstreams:
 
     async def refresh(self, registry: str) -> None:
         """Ask the cluster whether probes of `registry` are blocked. Call this before `recall`."""
-        if blocked_at_ms := await self._probes.reachability.blocked_at_ms(registry):
-            evidence = self._probes.registry(registry).evidence
+        if blocked_at_ms := await self.probes.reachability.blocked_at_ms(registry):
+            evidence = self.probes.registry(registry).evidence
             evidence.blocked(self._instant_of(blocked_at_ms), trio.current_time())
 
     def recall(self, name: Reference, situation: Situation) -> Situation:
         """Add what this node knows about the registry without a request."""
-        known, now = self._probes.registries.get(name.registry), trio.current_time()
-        furthest = self._probes.best_contact(name.registry)
+        known, now = self.probes.registries.get(name.registry), trio.current_time()
+        furthest = self.probes.best_contact(name.registry)
         situation = replace(situation, is_declared_down=self.is_declared_down(name), furthest=furthest)
         if known is None:
             return situation
@@ -92,7 +93,7 @@ class Upstreams:
 
     def assume(self, name: Reference, situation: Situation) -> Situation:
         """Fill in the inputs that cost a request, as if each ended like the latest one."""
-        known, failure = self._probes.registries.get(name.registry), situation.earlier or NO_RESULT
+        known, failure = self.probes.registries.get(name.registry), situation.earlier or NO_RESULT
         runs = [
             run for host in failure.failures if known for run in known.evidence.runs_at(host, name.repository)
         ]
@@ -122,12 +123,12 @@ class Upstreams:
                     situation = replace(situation, check=result, furthest=await self._furthest(name, result))
                 case Need.PROBE:
                     if run is None or run.kind.is_check:
-                        run = self._probes.start(name, ProbeKind.RESOLVE)
+                        run = self.probes.start(name, ProbeKind.RESOLVE)
                     situation = await self._add_probe(situation, run, deadline)
                 case Need.LOGIN:
                     situation = replace(situation, is_login_tested=True)
                     if (login := await login_to_test()).can_be_tested:
-                        run = self._probes.start(
+                        run = self.probes.start(
                             name, ProbeKind.RESOLVE, repeats=_with_login(situation.result, login)
                         )
                         situation = await self._add_probe(situation, run, deadline)
@@ -138,7 +139,7 @@ class Upstreams:
                 case Need.PROOF:
                     situation = await self._add_proof(situation, run, deadline)
         if run is None and situation.are_probes_blocked and not situation.is_declared_down:
-            self._probes.start(name, ProbeKind.PING).is_awaited = True  # to learn when they get further
+            self.probes.start(name, ProbeKind.PING).is_awaited = True  # to learn when they get further
         is_found = situation.probe is not None and situation.probe.outcome is ProbeOutcome.FOUND
         if is_found and situation.origin is Origin.PULLED:
             await trio.sleep_until(min(deadline, trio.current_time() + RATE_WINDOW))
@@ -148,7 +149,7 @@ class Upstreams:
         """Return what a probe of `name` finds within `PROBE_WAIT`. In a declared outage, none is sent."""
         if self.is_declared_down(name):
             return NO_RESULT
-        run = self._probes.start(name, ProbeKind.RESOLVE)
+        run = self.probes.start(name, ProbeKind.RESOLVE)
         run.is_awaited = True
         with trio.move_on_at(run.started_at + PROBE_WAIT):
             await run.done.wait()
@@ -158,13 +159,13 @@ class Upstreams:
         """Return whether the registry answers a probe of `name` now. In doubt, return False."""
         if self.is_declared_down(name):
             return False
-        run = self._probes.start(name, ProbeKind.RESOLVE)
+        run = self.probes.start(name, ProbeKind.RESOLVE)
         await run.done.wait()
         return run.result.contact is Contact.COMPLETED and not run.result.outcome.is_failure
 
     def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
         """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
-        probes, at = self._probes, self._instant_of(resolved_at_ms)
+        probes, at = self.probes, self._instant_of(resolved_at_ms)
         registry = probes.registry(name.registry)
         registry.evidence.pulled(name.repository, at, has_cache=registry.result.has_cache)
         registry.notify()
@@ -176,35 +177,35 @@ class Upstreams:
         self._surveyor.survey_repository(name)
 
     def login_accepted(self, registry: str, login_key: str) -> None:
-        if self._probes.logins is not None:
-            self._probes.logins.accepted(registry, login_key)
+        if self.probes.logins is not None:
+            self.probes.logins.accepted(registry, login_key)
 
     def note_pulled_image(self, name: Reference, *, is_local: bool) -> None:
         """Record that the cluster holds an image that was pulled, so the cluster is not air-gapped."""
-        self._probes.registry(name.registry).has_pulled_images = True
-        if is_local and not self._probes.best_contact(name.registry):
+        self.probes.registry(name.registry).has_pulled_images = True
+        if is_local and not self.probes.best_contact(name.registry):
             self._surveyor.survey_registry(name)
 
     def distance(self, registry: str) -> float:
         """Return the round-trip time of the probes' latest connection in seconds, or 0 before the first."""
-        return known.round_trip if (known := self._probes.registries.get(registry)) else 0.0
+        return known.round_trip if (known := self.probes.registries.get(registry)) else 0.0
 
     def _start_check(self, name: Reference) -> ProbeRun | None:
         """Return the check that serves a pull, or None if the latest one suffices."""
-        registry = self._probes.registry(name.registry)
+        registry = self.probes.registry(name.registry)
         if registry.check is None or trio.current_time() - registry.check.started_at >= CHECK_INTERVAL:
-            registry.check = self._probes.start(name, ProbeKind.PING)
+            registry.check = self.probes.start(name, ProbeKind.PING)
         elif registry.check.done.is_set():
-            return self._probes.start(name, ProbeKind.CONNECT) if registry.result.round_trip <= NEAR else None
+            return self.probes.start(name, ProbeKind.CONNECT) if registry.result.round_trip <= NEAR else None
         return registry.check
 
     async def _add_probe(self, situation: Situation, run: ProbeRun, deadline: float) -> Situation:
-        name, access, now = run.name, self._probes.access, trio.current_time()
+        name, access, now = run.name, self.probes.access, trio.current_time()
         result = await self._wait(run, situation, deadline)
-        evidence, is_listed = self._probes.registry(name.registry).evidence, False
+        evidence, is_listed = self.probes.registry(name.registry).evidence, False
         recovered_ago = min(situation.recovered_ago, now - evidence.recovered_at(name.repository))
         if situation.origin.is_local and result.outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
-            self._probes.start_soon(partial(access.record_listing, name, result, self._probes.unix_ms()))
+            self.probes.start_soon(partial(access.record_listing, name, result, self.probes.unix_ms()))
         elif situation.origin.is_local:
             is_listed = result is SKIPPED or await access.is_listed(name)
         return replace(
@@ -231,10 +232,10 @@ class Upstreams:
 
     async def _wait(self, run: ProbeRun, situation: Situation, deadline: float) -> ProbeResult:
         """Return a probe's result, or its pending result once it has stalled. It then runs on."""
-        registry, run.is_awaited = self._probes.registry(run.name.registry), True
+        registry, run.is_awaited = self.probes.registry(run.name.registry), True
         while not run.done.is_set():
             if trio.current_time() >= (stalls_at := min(deadline, self._stalls_at(run, situation))):
-                so_far = await self._probes.without_cache_miss(run.name.registry, run.result)
+                so_far = await self.probes.without_cache_miss(run.name.registry, run.result)
                 return run.result if run.done.is_set() else so_far
             with trio.move_on_at(stalls_at):
                 await registry.changed.wait()
@@ -242,7 +243,7 @@ class Upstreams:
 
     def _stalls_at(self, run: ProbeRun, situation: Situation) -> float:
         """Return when a pull stops waiting, unless its probe gets further before."""
-        evidence = self._probes.registry(run.name.registry).evidence
+        evidence = self.probes.registry(run.name.registry).evidence
         waiting = [host for host in run.result.hosts if host.is_pending]
         step = max((host.step for host in waiting), default=ResolveStep.CONNECTION)
         if run.kind.is_check and step > ResolveStep.CONNECTION:
@@ -260,11 +261,11 @@ class Upstreams:
 
     async def _furthest(self, name: Reference, result: ProbeResult) -> Contact:
         if result.outcome.is_failure:
-            return await self._probes.adopt_contact(name.registry)
-        return self._probes.best_contact(name.registry)
+            return await self.probes.adopt_contact(name.registry)
+        return self.probes.best_contact(name.registry)
 
     def _instant_of(self, unix_ms: int) -> float:
-        return trio.current_time() - (self._probes.unix_ms() - unix_ms) / 1000
+        return trio.current_time() - (self.probes.unix_ms() - unix_ms) / 1000
 
 
 def _with_login(answer: ProbeResult, login: LoginIdentity) -> ProbeResult:

@@ -5,7 +5,10 @@ import trio
 from fakes.memory_store import MemoryStore
 from lab import images
 from spegel_gossip.endpoint.manifests import Manifests
+from spegel_gossip.endpoint.resolve.catalog import Catalog
+from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.responses import DeferredToRegistryError, RegistryDownError
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.interfaces.content import ImageChanged
@@ -38,25 +41,28 @@ def _wall_clock():
 
 
 class LoneResolver:
-    """`upstream` has the arguments of `Resolver` that reach a registry, such as `probe`."""
-
-    def __init__(self, config=None, **upstream):
+    def __init__(self, config=None, *, probe, endpoints_of, second_opinion, logins=None):
         self._store, self._sources = MemoryStore(), set()
         self._store.add_blob(_IMAGE.root.head)
         self._manifests = Manifests(store=self._store, fetcher=None)
-        self.resolver = Resolver(
+        catalog = Catalog(
             store=self._store,
             router=None,
             facts=_Facts(),
-            is_declared_down=lambda _: False,
             pull_sources=self._pull_sources,
             platform=Platform("linux", "amd64"),
-            filters=ContentFilter(),
-            config=config or RegistryConfig(),
             wall_clock=_wall_clock,
             clock_offset=lambda: 0.0,
             saved_times={},
-            **upstream,
+        )
+        upstreams = Upstreams(
+            ProbeRunner(probe, endpoints_of, catalog.facts, catalog.cluster_ms, logins),
+            is_declared_down=lambda _: False,
+            second_opinion=second_opinion,
+            is_paused=lambda: False,
+        )
+        self.resolver = Resolver(
+            catalog=catalog, upstreams=upstreams, filters=ContentFilter(), config=config or RegistryConfig()
         )
 
     async def _pull_sources(self, _digest):

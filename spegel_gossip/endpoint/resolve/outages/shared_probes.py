@@ -140,7 +140,7 @@ class ProbeRunner:
         self.reachability = Reachability(facts, unix_ms)
         self.unix_ms = unix_ms
         self.registries: BoundedTable[str, KnownRegistry] = BoundedTable(MAX_REGISTRIES)
-        self._probe = probe
+        self.raw_probe = probe
         self._endpoints_of = endpoints_of
         self._running: list[ProbeRun] = []
         self._repetitions = trio.Semaphore(MAX_PROBES)
@@ -217,13 +217,13 @@ class ProbeRunner:
 
     async def send(self, name: Reference, kind: ProbeKind, *, skips_caches: bool = False) -> ProbeResult:
         """Send a probe whose result the caller alone receives."""
-        result = await self._probe(name, kind, skips_caches=skips_caches)
+        result = await self.raw_probe(name, kind, skips_caches=skips_caches)
         return await self.without_cache_miss(name.registry, await self._without_rootless(name, kind, result))
 
     async def _send_run(self, run: ProbeRun, on_progress: OnProgress) -> ProbeResult:
         if self.logins and run.repeats and run.repeats.login:
             return await self.logins.probe(run.name, run.repeats, on_progress)
-        result = await self._probe(run.name, run.kind, repeats=run.repeats, on_progress=on_progress)
+        result = await self.raw_probe(run.name, run.kind, repeats=run.repeats, on_progress=on_progress)
         return await self._without_rootless(run.name, run.kind, result)
 
     async def has_had_root(self, registry: str) -> bool:

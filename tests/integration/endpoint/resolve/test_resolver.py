@@ -19,11 +19,14 @@ from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.resolve import grants, upstreams
+from spegel_gossip.endpoint.resolve.catalog import Catalog
 from spegel_gossip.endpoint.resolve.outages import shared_probes
 from spegel_gossip.endpoint.resolve.outages.access import Access
 from spegel_gossip.endpoint.resolve.outages.evidence import MEMORY
+from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.outages.survey import SURVEY_INTERVAL_MS
 from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
@@ -80,18 +83,25 @@ class Mirror:
         self.sources, self.correction, self.may_redirect = {}, 0, True
         self.reaches_token_service = True
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
-        self.resolver = Resolver(
+        catalog = Catalog(
+            store=self.store,
+            router=node.lookup,
             facts=node.lookup.facts,
-            probe=self._probe,
-            logins=SimpleNamespace(own_login=self._own_login, accepted=lambda *_: None),
-            endpoints_of=self._endpoints_of,
-            is_declared_down=lambda name: self.is_declared and name.repository == NAME.repository,
             pull_sources=self._pull_sources,
             platform=Platform("linux", "amd64"),
             wall_clock=lambda: clock() + self.clock_offset,
             clock_offset=lambda: self.correction,
             saved_times=node.lookup.saved_tags.resolved,
-            **shared,
+        )
+        logins = SimpleNamespace(own_login=self._own_login, accepted=lambda *_: None)
+        registries = Upstreams(
+            ProbeRunner(self._probe, self._endpoints_of, catalog.facts, catalog.cluster_ms, logins),
+            is_declared_down=lambda name: self.is_declared and name.repository == NAME.repository,
+            second_opinion=None,
+            is_paused=lambda: False,
+        )
+        self.resolver = Resolver(
+            catalog=catalog, upstreams=registries, filters=ContentFilter(), config=config
         )
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
         self.port = listener.getsockname()[1]
