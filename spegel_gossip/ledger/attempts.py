@@ -210,7 +210,8 @@ class Attempts:
         return attempt
 
     def add(self, attempt: PullAttempt) -> None:
-        name, now_ms = attempt.name, attempt.decided_at_ms
+        name = attempt.name
+        now_ms = attempt.decided_at_ms
         for other in self._named(name):
             if other.state is AttemptState.SERVED and self._is_abandoned(other, now_ms):
                 other.state = AttemptState.ENDED
@@ -222,7 +223,8 @@ class Attempts:
         kept = [one for one in self._beside(name) if now_ms - one.decided_at_ms <= MAX_PULL_MS]
         self._attempts[repository_of(name)] = _trimmed([*kept, attempt])
         queue = self._queues[name.registry] = self._queues.get(name.registry) or _RegistryQueue(now_ms)
-        queue.drained_at_ms, queue.moved_at_ms = self._drained_at_ms(name.registry, now_ms), now_ms
+        queue.drained_at_ms = self._drained_at_ms(name.registry, now_ms)
+        queue.moved_at_ms = now_ms
         if attempt.cover is Cover.HELD and attempt.state is not AttemptState.SERVED:
             queue.latest_held = attempt
 

@@ -103,9 +103,11 @@ class DownloadRecord:
     def relayed_bytes(self, start: int, stop: int) -> int:
         count = 0
         for relay in sorted(self.relays, key=lambda relay: relay.start):
-            first, last = max(start, relay.start), min(stop, relay.stop)
+            first = max(start, relay.start)
+            last = min(stop, relay.stop)
             if first < last:
-                count, start = count + last - first, last
+                count = count + last - first
+                start = last
         return count
 
 
@@ -199,13 +201,15 @@ class Downloads:
             self.removed(digest)
         download = self._entry(digest)
         if download.requested_at is None:
-            download.offset, download.started_at = start, now
+            download.offset = start
+            download.started_at = now
         elif not is_writing:
             download.offset = min(download.offset, start)
         if download.requested_at is not None:
             # The client has discarded whatever it was sent beyond `start`.
             for relay in download.relays:
-                relay.stop = relay.stop if relay.is_open else min(relay.stop, start)
+                if not relay.is_open:
+                    relay.stop = min(relay.stop, start)
         download.requested_at = download.updated_at = now
         return download
 
@@ -216,7 +220,8 @@ class Downloads:
         return relay
 
     def close_relay(self, relay: Relay, sent: int, now: float) -> None:
-        relay.stop, relay.is_open = relay.start + sent, False
+        relay.stop = relay.start + sent
+        relay.is_open = False
         self._name_senders(relay.download, now)
 
     def written(
@@ -230,7 +235,9 @@ class Downloads:
             download.unnamed += relayed
             self._count(download, REGISTRY, SourceKind.UPSTREAM, offset - download.offset - relayed, now)
             download.updated_at = now
-        download.offset, download.size, download.is_stored = offset, size, is_stored
+        download.offset = offset
+        download.size = size
+        download.is_stored = is_stored
         self._name_senders(download, now)
 
     def removed(self, digest: Digest) -> None:

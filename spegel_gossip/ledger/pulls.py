@@ -214,12 +214,15 @@ class Ledger:
         self, request: ManifestRequest | BlobRequest, now: float, *, is_head: bool, start: int = 0
     ) -> None:
         """Record a request. `start` is the first byte of its range."""
-        name, is_manifest = request.name, isinstance(request, ManifestRequest)
+        name = request.name
+        is_manifest = isinstance(request, ManifestRequest)
         self.has_requests = self.has_current_requests = True
         self._bypasses.pop(name.registry, None)
         if name.digest is None or is_head:
             if is_manifest:
-                self._resolve(name, now).has_root_by_tag |= not is_head
+                resolved = self._resolve(name, now)
+                if not is_head:
+                    resolved.has_root_by_tag = True
             return
         candidates = self._open(name, now) or [
             self._resolve(name if is_manifest else Reference(name.registry, name.repository, None, None), now)
@@ -322,7 +325,8 @@ class Ledger:
 
     def image_stored(self, name: Reference, digest: Digest, manifests: ImageManifests, now: float) -> bool:
         """End the pulls of an image. Return True if the image is new, and the mirror saw no pull of it."""
-        arrived_at, was_stored = self._arrived_at(digest), self.images.get(name) == digest
+        arrived_at = self._arrived_at(digest)
+        was_stored = self.images.get(name) == digest
         is_unseen = arrived_at >= self.observing_since and digest not in self.images.values()
         self.images[name] = digest
         for pull in self._pulls_of(name, digest):
@@ -380,7 +384,8 @@ class Ledger:
             for download in known
             if download is not None and not download.is_claimed and download.updated_at >= pull.started_at
         }
-        pull.root, pull.stored_at = root, now
+        pull.root = root
+        pull.stored_at = now
         for digest, download in pull.downloads.items():
             download.is_claimed = True
             # containerd may discard an unpacked layer before the store has reported it.
@@ -448,18 +453,24 @@ class Ledger:
     def remaining_bytes(self, pull: PullRecord) -> int:
         """Return how much a pull has yet to download, as far as its manifests have been read."""
         sizes = {download.digest: download.size for download in pull.pending}
-        for digest in {*pull.downloads, pull.root} if pull.stored_at is None else ():
-            manifest = self._manifests.get(digest) if digest else None
-            # `ctr` also fetches the manifests of other platforms, but none of their layers.
-            if manifest is not None and any(layer.digest in pull.downloads for layer in manifest.layers):
-                sizes |= {
-                    part.digest: part.size
-                    for part in manifest.children
-                    if part.digest in sizes
-                    or not (part.digest in pull.downloads or part.digest in self._blobs)
-                }
+        if pull.stored_at is None:
+            sizes |= self._sizes_of_missing_parts(pull)
         offsets = {download.digest: download.offset for download in pull.pending}
         return sum(max(0, size - offsets.get(digest, 0)) for digest, size in sizes.items())
+
+    def _sizes_of_missing_parts(self, pull: PullRecord) -> dict[Digest, int]:
+        pending = {download.digest for download in pull.pending}
+        sizes: dict[Digest, int] = {}
+        for digest in {*pull.downloads, pull.root}:
+            manifest = self._manifests.get(digest) if digest else None
+            # `ctr` also fetches the manifests of other platforms, but none of their layers.
+            if manifest is None or not any(layer.digest in pull.downloads for layer in manifest.layers):
+                continue
+            for part in manifest.children:
+                is_unrequested = part.digest not in pull.downloads and part.digest not in self._blobs
+                if is_unrequested or part.digest in pending:
+                    sizes[part.digest] = part.size
+        return sizes
 
     def layers_after(self, digest: Digest) -> dict[Digest, int]:
         """Return the sizes of the missing layers that follow a requested one in its image.

@@ -90,7 +90,8 @@ async def _probe_all(
     repeats: ProbeResult | None,
     on_progress: OnProgress | None,
 ) -> ProbeResult:
-    started_at, has_cache = trio.current_time(), any(endpoint.is_cache for endpoint in endpoints)
+    started_at = trio.current_time()
+    has_cache = any(endpoint.is_cache for endpoint in endpoints)
     results = {endpoint: pending_at(endpoint) for endpoint in endpoints}
     ended = {endpoint: trio.Event() for endpoint in endpoints}
     plain_hosts = {host_of(one.url) for one in endpoints if one.url.startswith("http:")}

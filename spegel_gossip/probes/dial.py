@@ -197,7 +197,8 @@ def _tls_context(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags = VERIFY_FLAGS
     if authorities is None:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     for authority in authorities or ():
         with suppress(ssl.SSLError, ValueError):
             context.load_verify_locations(cadata=authority)

@@ -196,7 +196,8 @@ class _Exchange:
         self._token_url = ""
         self._authorized = repeats.authorized if repeats and not kind.is_check else None
         self._contact = Contact.NONE
-        self._step, self._step_began_at = ResolveStep.CONNECTION, trio.current_time()
+        self._step = ResolveStep.CONNECTION
+        self._step_began_at = trio.current_time()
         self._sent_at = self._step_began_at
         self._response_seconds = 0.0
         self._status = 0
@@ -317,7 +318,9 @@ class _Exchange:
         """Raise if `/v2/` is a 404 too. Whatever else happens to that request, the manifest's 404 stands."""
         with trio.move_on_after(PROBE_WAIT), suppress(_WebPageError, SlowLookupError, OSError, *_HTTP_ERRORS):
             await self._check()
-        self._status, self._is_block_page, self._deadline.deadline = 404, False, math.inf
+        self._status = 404
+        self._is_block_page = False
+        self._deadline.deadline = math.inf
 
     async def _pull(self) -> int:
         method = "GET" if self._kind is ProbeKind.DOWNLOAD else "HEAD"
@@ -402,8 +405,10 @@ class _Exchange:
         return [(name.title().encode(), value.encode()) for name, value in headers]
 
     async def _request(self, method: str, url: str, token: str) -> _Response:
-        pool, body = await self._pool(url), bytearray()
-        self._url, began_at = url, trio.current_time()
+        pool = await self._pool(url)
+        body = bytearray()
+        self._url = url
+        began_at = trio.current_time()
         self._deadline.deadline = began_at + PROBE_PATIENCE
         async with pool.stream(
             method, url, headers=self._headers(url, token), extensions={"trace": self._trace}
@@ -422,7 +427,8 @@ class _Exchange:
         self._status = response.status
         fields: dict[str, str] = {}
         for key, value in response.headers:
-            field, text = key.decode().lower(), value.decode("latin-1")
+            field = key.decode().lower()
+            text = value.decode("latin-1")
             fields[field] = f"{fields[field]}, {text}" if field in fields else text
         return _Response(response.status, fields, bytes(body), url)
 
@@ -447,7 +453,8 @@ class _Exchange:
     def _reach(self, step: ResolveStep) -> None:
         if step <= self._step:
             return
-        self._step, self._step_began_at = step, trio.current_time()
+        self._step = step
+        self._step_began_at = trio.current_time()
         # A proxy may yet report that it cannot connect.
         is_at_proxy = self._contact is Contact.CONNECTED and self._view.proxy_of(self._url) is not None
         contact = Contact.NONE if is_at_proxy else self._contact
@@ -455,7 +462,9 @@ class _Exchange:
         self._on_progress(replace(pending, contact=contact, step=step, authorized=self._authorized))
 
     async def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
-        scheme, proxy = key = urlsplit(url).scheme, self._view.proxy_of(url)
+        scheme = urlsplit(url).scheme
+        proxy = self._view.proxy_of(url)
+        key = (scheme, proxy)
         if key not in self._pools:
             load = partial(self._view.tls_context, self._endpoint, verify=self._verify)
             try:
@@ -496,10 +505,12 @@ def _status_text(status: int) -> str:
 
 def _token_url(challenges: str, repository: str) -> str | None:
     """Return the token URL of the `Bearer` challenge in a `WWW-Authenticate` header, if it has one."""
-    scheme, parameters = "", dict[str, str]()
+    scheme = ""
+    parameters: dict[str, str] = {}
     for item in parse_http_list(challenges):
         if (start := _SCHEME.match(item)) is not None:
-            scheme, item = start[1].lower(), item[start.end() :]
+            scheme = start[1].lower()
+            item = item[start.end() :]
         if scheme == "bearer":
             key, _, value = item.partition("=")
             parameters.setdefault(key.strip().lower(), value.strip(' "'))

@@ -29,7 +29,8 @@ NOISE: Final = 0.05
 
 async def time_sample(body: AsyncIterable[bytes], round_trip: float) -> float:
     """Return the most bytes per second that a download would get, or infinity if the sample cannot tell."""
-    started_at, count = trio.current_time(), 0
+    started_at = trio.current_time()
+    count = 0
     with trio.move_on_after(max(SAMPLE_TIMEOUT, SAMPLE_ROUND_TRIPS * round_trip)):
         async for chunk in body:
             count += len(chunk)

@@ -262,7 +262,8 @@ class Catalog:
 
     async def _record_import(self, image: ImageChanged) -> None:
         """Rank an import by its time, and above the images that had its tag before. Each is ranked once."""
-        key, stored_at_ms = _local_key(image.name, image.digest), int(image.updated_at * 1000)
+        key = _local_key(image.name, image.digest)
+        stored_at_ms = int(image.updated_at * 1000)
         ranked_key = FactKey(FactKind.IMPORTED, key.subject)
         ranked_at_ms = (self.facts.own(ranked_key) or Fact(0)).version
         if self.facts.own(key) is not None and 0 < stored_at_ms <= ranked_at_ms:

@@ -74,7 +74,8 @@ class Chooser:
         """Choose the best image that a node holds, unless the tag policy refuses a better one."""
         if (tag := name.tag_name) is None:
             return Choice(known, known[0])
-        policy, now = self.config.tag_policies.policy_of(tag), self.catalog.cluster_ms() / 1000
+        policy = self.config.tag_policies.policy_of(tag)
+        now = self.catalog.cluster_ms() / 1000
         if policy.is_never:
             return Choice(known, refusal=DeclineReason.TAG_NEVER)
         for candidate in known:

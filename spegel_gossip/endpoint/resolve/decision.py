@@ -317,7 +317,9 @@ def _next_request(situation: Situation) -> Need | None:
         is_unexplained = situation.has_failed and situation.probe.has_answer_of_server
         is_due = is_unexplained and situation.origin is Origin.PULLED and not situation.is_login_tested
         return Need.LOGIN if is_due else None
-    is_held, earlier, check = situation.origin is not Origin.ABSENT, situation.earlier, situation.check
+    is_held = situation.origin is not Origin.ABSENT
+    earlier = situation.earlier
+    check = situation.check
     if situation.origin.is_local or (is_held and situation.is_retry):
         return Need.PROBE
     if situation.are_probes_blocked:
@@ -385,7 +387,8 @@ def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
     This is the configured policy, with one exception. For a tag that matches a `--tag-policy` rule,
     `fallback` (ask the registry first) becomes `cluster` (ask the cluster first).
     """
-    policy, tag = config.resolve_policies.policy_of(name), name.tag_name
+    policy = config.resolve_policies.policy_of(name)
+    tag = name.tag_name
     if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):
         return ResolvePolicy.CLUSTER
     return policy

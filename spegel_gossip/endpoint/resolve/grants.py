@@ -86,9 +86,11 @@ class _SlowHashes:
         return self._budget_full_at - trio.current_time() < HASH_BURST * HASH_INTERVAL / 2
 
     def _may_hash(self) -> bool:
-        now, was_flooded = trio.current_time(), self._is_flooded
+        now = trio.current_time()
+        was_flooded = self._is_flooded
         if self._budget_full_at <= now:
-            self._budget_full_at, self._is_flooded = now, False
+            self._budget_full_at = now
+            self._is_flooded = False
         if self._budget_full_at - now < HASH_BURST * HASH_INTERVAL:
             self._budget_full_at += HASH_INTERVAL
             return True
@@ -180,7 +182,9 @@ class Grants:
     async def has_grant(self, image: Reference, login: LoginIdentity) -> bool:
         if (image, login.grant_key) in self._unhashed:
             return True
-        for key in dict.fromkeys((login.grant_key, login.key)) if login.can_have_grants else ():
+        if not login.can_have_grants:
+            return False
+        for key in dict.fromkeys((login.grant_key, login.key)):
             if (hashed := await self._hashes.of(key)) and await self._exists(_key(image, hashed)):
                 return True
         return False

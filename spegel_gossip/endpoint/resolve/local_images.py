@@ -82,11 +82,8 @@ class LocalImages:
         match event:
             case BlobAdded(digest, is_hidden=False):
                 # Other nodes may be pulling the same image, so this does not wait for the layers.
-                if (
-                    requested := self._attempts.manifest_stored(
-                        digest, int(1000 * self._catalog.wall_clock())
-                    )
-                ) is not None:
+                requested = self._attempts.manifest_stored(digest, int(1000 * self._catalog.wall_clock()))
+                if requested is not None:
                     self._catalog.scope.add(requested, digest)
                     if self._checks_login(requested):
                         self._upstreams.survey_image(requested)
@@ -152,8 +149,9 @@ class LocalImages:
             self._replace_facts(image.name, facts)
             manifests = [visit.digest for visit in visits if visit.manifest]
             self._replace_topics(image.name, self._topics(image, manifests))
-            for digest in manifests if origin is Origin.PULLED and self._may_survey(image) else ():
-                self._upstreams.survey_image(pinned(image.name, digest))
+            if origin is Origin.PULLED and self._may_survey(image):
+                for digest in manifests:
+                    self._upstreams.survey_image(pinned(image.name, digest))
 
     def _may_survey(self, image: ImageChanged) -> bool:
         """Return whether the image came from a registry that the mirror may probe."""

@@ -142,7 +142,8 @@ class RegistryReporter:
         ]
 
     def _repositories_finding(self, registry: str, runs: list[ProbeRun]) -> Finding:
-        names, latest = [repository_of(run.name) for run in runs], min(runs, key=self._age)
+        names = [repository_of(run.name) for run in runs]
+        latest = min(runs, key=self._age)
         return Check.REGISTRY.warn(
             f"{format_names(names)} {'are' if names[1:] else 'is'} considered down ({latest.result.detail}); "
             "the cluster serves the images that it holds, at the latest when a pod retries "
@@ -171,9 +172,11 @@ class RegistryReporter:
         for registry in dict.fromkeys(name.registry for name in failing):
             names = [name for name in failing if name.registry == registry]
             age = (self._unix_ms() - max(failing[name] for name in names)) / 1000
-            seen, remedy = "", f"{READ_POD_ERROR}; {_CHECK_PODS}; {BEHIND_LOGIN}"
+            seen = ""
+            remedy = f"{READ_POD_ERROR}; {_CHECK_PODS}; {BEHIND_LOGIN}"
             if (probe := self._probes.latest_result(registry)).is_block_page:
-                seen, remedy = f"; a probe got {probe.detail}", BLOCKED_REMEDY
+                seen = f"; a probe got {probe.detail}"
+                remedy = BLOCKED_REMEDY
             yield Check.REGISTRY.warn(
                 f"pulls of {format_names([*map(str, names)])} keep failing at {registry}, although the "
                 f"cluster holds the images (last tried {age:.0f} s ago){seen}",
@@ -183,7 +186,8 @@ class RegistryReporter:
 
     def _problem(self, known: KnownRegistry, run: ProbeRun) -> tuple[str, str] | None:
         """Return the summary and the remedy of a warning about a registry, if one is due."""
-        name, result = run.name.registry, run.result
+        name = run.name.registry
+        result = run.result
         if self._upstreams.is_declared_down(_whole(run.name)):
             return None
         declare = f"run {start_command(name)}"

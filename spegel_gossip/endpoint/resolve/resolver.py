@@ -132,8 +132,10 @@ class Resolver:
             DeferredToRegistryError: the upstream registry must resolve the name.
             RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
-        policy, began_at = effective_policy(name, self._config), trio.current_time()
-        login = await self._effective_login(name, login) if login else None
+        policy = effective_policy(name, self._config)
+        began_at = trio.current_time()
+        if login:
+            login = await self._effective_login(name, login)
         failed = self._attempts.take_failed(name, self._unix_ms(), login.key if login else None)
 
         choice = await self._chooser.choose(name)
@@ -223,8 +225,10 @@ class Resolver:
 
     async def preview(self, name: Reference) -> Preview:
         """Predict the result of `resolve` from the latest evidence, without contacting the registry."""
-        now_ms, choice = self._unix_ms(), await self._chooser.choose(name)
-        chosen, known = choice.candidate, choice.known or await self.catalog.find(name)
+        now_ms = self._unix_ms()
+        choice = await self._chooser.choose(name)
+        chosen = choice.candidate
+        known = choice.known or await self.catalog.find(name)
         latest = next(reversed(self._attempts.unfinished(name, now_ms)), None)
         failed = self._attempts.failed(name, now_ms, latest.login if latest else None)
         situation = self.upstreams.assume(name, self._situation(name, chosen, failed))
@@ -339,10 +343,12 @@ class Resolver:
     ) -> None:
         self.catalog.adopt(name, candidate)
         digests = {manifest.digest, *manifest.children}
-        # containerd does not request the manifests that it already has.
-        for child in digests & self._store.blobs().keys() if manifest.is_index else ():
-            for visit in await walk_local(self._store, child):
-                digests.update(part.digest for part in (visit.manifest.children if visit.manifest else ()))
+        if manifest.is_index:
+            # containerd does not request the manifests that it already has.
+            for child in digests & self._store.blobs().keys():
+                for visit in await walk_local(self._store, child):
+                    if visit.manifest:
+                        digests.update(part.digest for part in visit.manifest.children)
         is_by_choice = action is Action.SERVE_POLICY and candidate.origin is Origin.PULLED
         cover = Cover.BY_CHOICE if is_by_choice else Cover.HELD
         self._attempts.add(PullAttempt(name, self._unix_ms(), AttemptState.SERVED, cover, digests=digests))
@@ -370,13 +376,18 @@ class Resolver:
     ) -> None:
         state = registry_state(situation)
         is_down = state is RegistryState.DOWN or (state is RegistryState.NEVER_REACHED and not is_held)
-        cover = Cover.HELD if is_held else Cover.NONE
+        if situation.has_grant is False:
+            cover = Cover.NO_GRANT
+        elif is_held:
+            cover = Cover.HELD
+        else:
+            cover = Cover.NONE
         self._attempts.add(
             PullAttempt(
                 name,
                 self._unix_ms(),
                 AttemptState.DOOMED if is_down else AttemptState.DEFERRED,
-                Cover.NO_GRANT if situation.has_grant is False else cover,
+                cover,
                 situation.probed,
                 version=self.catalog.next_version(name, known),
                 login=login.key if login else None,
@@ -386,7 +397,8 @@ class Resolver:
 
 def _describe(registry: str, situation: Situation, *, is_held: bool) -> str:
     """Return the error that containerd shows if its own attempt fails too."""
-    state, detail = registry_state(situation), situation.detail
+    state = registry_state(situation)
+    detail = situation.detail
     if situation.has_grant is False:
         return f"Registry error: {detail}, and {DeclineReason.UNKNOWN_LOGIN.words()}"
     if state is RegistryState.SUSPECT:

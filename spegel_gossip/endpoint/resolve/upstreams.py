@@ -74,7 +74,8 @@ class Upstreams:
 
     def recall(self, name: Reference, situation: Situation) -> Situation:
         """Add what this node knows about the registry without a request."""
-        known, now = self.probes.registries.get(name.registry), trio.current_time()
+        known = self.probes.registries.get(name.registry)
+        now = trio.current_time()
         furthest = self.probes.best_contact(name.registry)
         situation = replace(situation, is_declared_down=self.is_declared_down(name), furthest=furthest)
         if known is None:
@@ -93,10 +94,11 @@ class Upstreams:
 
     def assume(self, name: Reference, situation: Situation) -> Situation:
         """Fill in the inputs that cost a request, as if each ended like the latest one."""
-        known, failure = self.probes.registries.get(name.registry), situation.earlier or NO_RESULT
-        runs = [
-            run for host in failure.failures if known for run in known.evidence.runs_at(host, name.repository)
-        ]
+        known = self.probes.registries.get(name.registry)
+        failure = situation.earlier or NO_RESULT
+        runs = []
+        if known:
+            runs = [run for host in failure.failures for run in known.evidence.runs_at(host, name.repository)]
         is_proved = not (situation.are_probes_blocked or any(run.is_unconfirmed for run in runs))
         return replace(situation, probe=failure, is_login_tested=True, has_manifest=True, is_proved=is_proved)
 
@@ -165,7 +167,8 @@ class Upstreams:
 
     def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
         """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
-        probes, at = self.probes, self._instant_of(resolved_at_ms)
+        probes = self.probes
+        at = self._instant_of(resolved_at_ms)
         registry = probes.registry(name.registry)
         registry.evidence.pulled(name.repository, at, has_cache=registry.result.has_cache)
         registry.notify()
@@ -200,9 +203,12 @@ class Upstreams:
         return registry.check
 
     async def _add_probe(self, situation: Situation, run: ProbeRun, deadline: float) -> Situation:
-        name, access, now = run.name, self.probes.access, trio.current_time()
+        name = run.name
+        access = self.probes.access
+        now = trio.current_time()
         result = await self._wait(run, situation, deadline)
-        evidence, is_listed = self.probes.registry(name.registry).evidence, False
+        evidence = self.probes.registry(name.registry).evidence
+        is_listed = False
         recovered_ago = min(situation.recovered_ago, now - evidence.recovered_at(name.repository))
         if situation.origin.is_local and result.outcome in {ProbeOutcome.FOUND, ProbeOutcome.NOT_FOUND}:
             self.probes.start_soon(partial(access.record_listing, name, result, self.probes.unix_ms()))
@@ -232,7 +238,8 @@ class Upstreams:
 
     async def _wait(self, run: ProbeRun, situation: Situation, deadline: float) -> ProbeResult:
         """Return a probe's result, or its pending result once it has stalled. It then runs on."""
-        registry, run.is_awaited = self.probes.registry(run.name.registry), True
+        registry = self.probes.registry(run.name.registry)
+        run.is_awaited = True
         while not run.done.is_set():
             if trio.current_time() >= (stalls_at := min(deadline, self._stalls_at(run, situation))):
                 so_far = await self.probes.without_cache_miss(run.name.registry, run.result)

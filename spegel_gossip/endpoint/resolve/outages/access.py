@@ -66,7 +66,8 @@ class Access:
 
     async def _visibility(self, name: Reference) -> tuple[int, int]:
         """Return when a probe last found the repository public, and when private."""
-        repository, endpoints = repository_of(name), await self.endpoints_of(name.registry)
+        repository = repository_of(name)
+        endpoints = await self.endpoints_of(name.registry)
         public = [_key(FactKind.PUBLIC, repository, one) for one in endpoints if one.shows_public_access]
         return await self._latest(public), await self._latest([FactKey(FactKind.PRIVATE, repository)])
 

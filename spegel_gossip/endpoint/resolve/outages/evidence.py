@@ -108,7 +108,8 @@ class FailureRun:
 
     def touch(self, now: float) -> None:
         if now - self.active_at >= IDLE_TIMEOUT:
-            self.length, self.opinion = 0, None
+            self.length = 0
+            self.opinion = None
         self.active_at = now
 
     def is_refuted(self, now: float) -> bool:
@@ -176,9 +177,10 @@ class Evidence:
 
     def is_suspect(self, repository: str, now: float) -> bool:
         """Return whether a probe has lately failed at a step at which a first attempt could be covered."""
-        latest = self._latest(now)
         steps = [run.place.step for run in self.runs(now) if run.place.repository == repository]
-        return not all(step.depends_on_login for step in (*steps, *([latest.result.step] if latest else ())))
+        if latest := self._latest(now):
+            steps.append(latest.result.step)
+        return not all(step.depends_on_login for step in steps)
 
     def failure_of(self, repository: str, now: float) -> tuple[ProbeResult, float] | None:
         """Return the latest failure with its age, if it concerns the repository or the whole host."""
@@ -217,7 +219,9 @@ class Evidence:
         return run
 
     def failed(self, result: ProbeResult, repository: str, began_at: float, now: float) -> None:
-        for host in () if result.has_unknown_hosts else result.failures:
+        if result.has_unknown_hosts:
+            return
+        for host in result.failures:
             if run := self.open(host, repository, began_at, now):
                 run.length += 1
 
@@ -245,13 +249,18 @@ class Evidence:
     # -- containerd -----------------------------------------------------------------------------
 
     def tested(self, run: FailureRun, opinion: Opinion, repository: str, now: float) -> None:
-        run.opinion, run.tested_repository, run.tested_at = opinion, repository, now
+        run.opinion = opinion
+        run.tested_repository = repository
+        run.tested_at = now
         if opinion is Opinion.GOT_FURTHER and not run.place.step.depends_on_login:
-            self._blocked_step, self._blocked_at = run.place.step, now
+            self._blocked_step = run.place.step
+            self._blocked_at = now
 
     def proved(self, run: FailureRun, now: float) -> None:
         """Record that a pull relies on a run. containerd fails too, so probes are not at fault."""
-        run.was_proved, self._proved_at, self._blocked_step = True, now, None
+        run.was_proved = True
+        self._proved_at = now
+        self._blocked_step = None
 
     def pulled(self, repository: str, at: float, *, has_cache: bool) -> None:
         """Record that a host resolved containerd's pull. With a cache, it is unknown which one."""
@@ -263,7 +272,8 @@ class Evidence:
                 else:
                     self.recovered(run, at)
         if at >= self._observed_at and not self.are_probes_blocked:
-            self._observed_at, self._failure = at, None
+            self._observed_at = at
+            self._failure = None
 
     def blocked(self, at: float, now: float) -> None:
         """Record that containerd, on any node, has pulled while its probe could not connect."""

@@ -88,7 +88,8 @@ class OutageProver:
         return await self._await_proof(own, probe)
 
     async def _await_proof(self, run: FailureRun, probe: ProbeRun) -> bool:
-        name, has_tried = probe.name, False
+        name = probe.name
+        has_tried = False
         registry = self._probes.registry(name.registry)
         while (own := probe.failure_at(run.place)) and not run.is_broken:
             now = run.needed_at = trio.current_time()
@@ -123,7 +124,8 @@ class OutageProver:
     async def _run_proof(
         self, registry: KnownRegistry, run: FailureRun, name: Reference, failure: ProbeResult
     ) -> None:
-        began_at, is_long_enough = trio.current_time(), trio.Event()
+        began_at = trio.current_time()
+        is_long_enough = trio.Event()
 
         async def lengthen() -> None:
             repeat = partial(self._probes.repeat, name, _kind_of(run), failure)
@@ -184,9 +186,10 @@ class OutageProver:
     async def _watch(self, run: FailureRun, name: Reference, failure: ProbeResult, began_at: float) -> None:
         """Keep a proof fresh whose tests take so long that no pull should wait for the next one."""
         due_at = 0.0
-        while run.is_like_probes and max(due_at, trio.current_time()) < (
-            run.needed_at + IDLE_TIMEOUT if run.is_of_host else began_at + REPOSITORY_WATCH
-        ):
+        while run.is_like_probes:
+            ends_at = run.needed_at + IDLE_TIMEOUT if run.is_of_host else began_at + REPOSITORY_WATCH
+            if max(due_at, trio.current_time()) >= ends_at:
+                return
             run.is_watched = True
             await trio.sleep_until(due_at)
             due_at = trio.current_time() + TEST_INTERVAL
@@ -242,4 +245,6 @@ def _kind_of(run: FailureRun) -> ProbeKind:
 
 
 def _describe(run: FailureRun, name: Reference) -> dict[str, str]:
-    return {"registry": name.registry} | ({"repository": name.repository} if run.place.repository else {})
+    if run.is_of_host:
+        return {"registry": name.registry}
+    return {"registry": name.registry, "repository": name.repository}

@@ -81,7 +81,9 @@ class ProbeRun:
 
     def failure_at(self, place: Place) -> ProbeResult | None:
         """Return the result for a place's host, if the probe has failed or is waiting at that step."""
-        hosts = () if self.result.has_unknown_hosts else self.result.failures
+        if self.result.has_unknown_hosts:
+            return None
+        hosts = self.result.failures
         return next((one for one in hosts if (one.endpoint, one.step) == (place.host, place.step)), None)
 
     def is_slow_to_fail(self, now: float) -> bool:
@@ -171,8 +173,11 @@ class ProbeRunner:
 
     def is_slow_to_fail(self, name: Reference) -> bool:
         """Return whether a running probe that concerns a name is slow, or the latest one was."""
-        known, now = self.registries.get(name.registry), trio.current_time()
-        runs = [*self._running, *([known.latest] if known and known.latest else ())]
+        known = self.registries.get(name.registry)
+        now = trio.current_time()
+        runs = list(self._running)
+        if known and known.latest:
+            runs.append(known.latest)
         return any(
             run.is_slow_to_fail(now)
             for run in runs
@@ -185,10 +190,12 @@ class ProbeRunner:
     ) -> ProbeRun:
         """Start a probe, or join one that has just begun."""
         now = trio.current_time()
-        for run in self._running if may_join else ():
-            is_same = run.name.registry == name.registry if kind.is_check else run.name == name
-            if is_same and (run.kind, run.repeats) == (kind, repeats) and now - run.started_at < SHARE_WITHIN:
-                return run
+        if may_join:
+            for run in self._running:
+                is_same = run.name.registry == name.registry if kind.is_check else run.name == name
+                is_recent = now - run.started_at < SHARE_WITHIN
+                if is_same and is_recent and (run.kind, run.repeats) == (kind, repeats):
+                    return run
         run = ProbeRun(name, kind, now, now, repeats)
         if len(self._running) < MAX_PROBES:
             self._running.append(run)
@@ -236,12 +243,11 @@ class ProbeRunner:
         hosts = [*result.hosts]
         for index, host in enumerate(hosts):
             if host.lacks_route and not await self.reachability.has_had_root(name.registry, host):
-                contact, step = (
-                    (host.contact, ResolveStep.TOKEN)
-                    if kind.is_check
-                    else (Contact.COMPLETED, ResolveStep.DONE)
-                )
-                hosts[index] = replace(host, outcome=ProbeOutcome.NOT_FOUND, contact=contact, step=step)
+                missing = replace(host, outcome=ProbeOutcome.NOT_FOUND)
+                if kind.is_check:
+                    hosts[index] = replace(missing, step=ResolveStep.TOKEN)
+                else:
+                    hosts[index] = replace(missing, step=ResolveStep.DONE, contact=Contact.COMPLETED)
                 result = replace(
                     combine_hosts(hosts, has_cache=result.has_cache),
                     has_unknown_hosts=result.has_unknown_hosts,
@@ -278,30 +284,37 @@ class ProbeRunner:
             self.start_soon(partial(self.access.record_visibility, name, result.server, self.unix_ms()))
 
     async def _run(self, run: ProbeRun) -> None:
-        name, kind = run.name, run.kind
+        name = run.name
+        kind = run.kind
         result = await self._send_run(run, partial(self._advance, run))
         self._advance(run, result)
         if run.repeats is None:
-            result = result if kind.is_check else await self.without_cache_miss(name.registry, result)
+            if not kind.is_check:
+                result = await self.without_cache_miss(name.registry, result)
             self.publish(name, kind, result)
-        run.result, run.ended_at = result, trio.current_time()
+        run.result = result
+        run.ended_at = trio.current_time()
         self._running.remove(run)
         run.done.set()
         self._record(run)
 
     def _advance(self, run: ProbeRun, so_far: ProbeResult) -> None:
-        registry, now = self.registry(run.name.registry), trio.current_time()
+        registry = self.registry(run.name.registry)
+        now = trio.current_time()
         steps = {host.endpoint: host.step for host in run.result.hosts}
         for host in so_far.hosts:
             if host.step > (before := steps.get(host.endpoint, ResolveStep.CONNECTION)):
-                run.had_slow_step |= now - run.moved_at >= CHECK_PATIENCE
+                if now - run.moved_at >= CHECK_PATIENCE:
+                    run.had_slow_step = True
                 run.moved_at = now
                 registry.evidence.responded(host, before, run.repository, now)
         run.result = so_far
         registry.notify()
 
     def _record(self, run: ProbeRun) -> None:
-        registry, result, now = self.registry(run.name.registry), run.result, trio.current_time()
+        registry = self.registry(run.name.registry)
+        result = run.result
+        now = trio.current_time()
         registry.notify()
         # A mere connection adds nothing to the check before it.
         if run.kind is ProbeKind.CONNECT and not result.outcome.is_failure:
@@ -311,7 +324,8 @@ class ProbeRunner:
             registry.evidence.failed(result, run.repository, run.started_at, now)
             return
         if registry.latest is None or registry.latest.started_at <= run.started_at:
-            registry.latest, registry.round_trip = run, result.round_trip or registry.round_trip
+            registry.latest = run
+            registry.round_trip = result.round_trip or registry.round_trip
             if result.outcome.is_failure or result.has_bad_certificate:
                 registry.check = None
         if result.outcome.is_failure:

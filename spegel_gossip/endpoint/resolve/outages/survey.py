@@ -46,7 +46,8 @@ class Surveyor:
 
     def resume(self) -> None:
         """Start the surveys that a pause has postponed. Without them, an outage might not be covered."""
-        postponed, self._postponed = self._postponed, BoundedTable(MAX_SURVEYED)
+        postponed = self._postponed
+        self._postponed = BoundedTable(MAX_SURVEYED)
         for queue in postponed.values():
             queue()
 
@@ -74,7 +75,9 @@ class Surveyor:
             )
 
     async def _survey_image(self, image: Reference) -> None:
-        probes, access, key = self._probes, self._probes.access, open_key(image)
+        probes = self._probes
+        access = self._probes.access
+        key = open_key(image)
         # In turn, so that one denial serves all images of a private repository.
         async with probes.registry(image.registry).survey_turn:
             if access.facts.known(key) or await access.facts.lookup(key):
