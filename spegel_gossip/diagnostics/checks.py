@@ -6,7 +6,6 @@ containerd is down stays ready while the content is readable on disk.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -32,12 +31,6 @@ PUBLISH_TIMEOUT = 60.0
 
 MAX_REMEDIES = 3
 """Maximum number of failed seeds for which a suggested fix is shown."""
-
-POOR_HEALTH = 3
-"""The SWIM local health score above which `doctor` warns that this node may be overloaded.
-
-The score rises when the node's pings get no timely reply.
-"""
 
 STALL_WARNING_INTERVAL = 900.0
 """Seconds for which `doctor` keeps warning after the process stalled or ran out of a resource."""
@@ -153,10 +146,9 @@ def ambiguity_findings(ambiguities: Sequence[str]) -> Iterator[Finding]:
 class NodeChecks:
     """Health checks of the node's process, files and content store."""
 
-    def __init__(self, config: NodeConfig, store: ContentStore, local_health: Callable[[], int]) -> None:
+    def __init__(self, config: NodeConfig, store: ContentStore) -> None:
         self._config = config
         self._store = store
-        self._local_health = local_health
         self._stalled_at = -STALL_WARNING_INTERVAL
         self._stall_seconds = 0.0
         self._files: list[Finding] = []
@@ -241,12 +233,6 @@ class NodeChecks:
                 "peers may consider this node dead",
                 f"check for a paused machine or container, or CPU starvation; {_WARNING_ENDS}",
                 cause="the process stalled recently",
-            )
-        if self._local_health() > POOR_HEALTH:
-            return Check.NODE.warn(
-                "this node often gets no timely reply to its gossip probes, so it may be overloaded",
-                f"give the mirror more CPU (the machine has {os.cpu_count()} cores), or check this node's "
-                "network",
             )
         return Check.NODE.ok("the node is running and responsive")
 

@@ -55,4 +55,5 @@ class NodeLabels:
             yield Check.WARM.warn(
                 f"{self._problem}; --warm-on {effect}",
                 "check that the mirror reaches the API server, and that its ServiceAccount may get Nodes",
+                cause="the mirror cannot read its Node's labels",
             )

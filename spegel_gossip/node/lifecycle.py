@@ -236,7 +236,7 @@ async def _stop_when_replaced(mounts: MountWatch, stopping: trio.Event) -> None:
 def _start_diagnostics(
     parts: Parts, tasks: Supervisor, reporter: Reporter, cluster: ClusterView, use: MirrorUse | None
 ) -> None:
-    checks = NodeChecks(parts.config, parts.store, lambda: parts.gossip.status().local_health)
+    checks = NodeChecks(parts.config, parts.store)
     parts.diagnosis.add(checks.findings, refresh=checks.refresh)
     add_registry_checks(parts)
     tasks.start_soon("file-checks", checks.run)

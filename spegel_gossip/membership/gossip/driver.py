@@ -280,7 +280,11 @@ class Gossip:
     def findings(self) -> list[Finding]:
         return [
             *membership_findings(
-                self.own.name, self._expected(), self._tcp_watch.failures(), self._engine.conflicts
+                self.own.name,
+                self._expected(),
+                self._tcp_watch.failures(),
+                self._engine.conflicts,
+                local_health=self._engine.local_health,
             ),
             *self._inbound.findings(self.own.record.addresses),
             *rejection_findings(self._credentials.rejected_peers),

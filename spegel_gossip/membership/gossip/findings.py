@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -11,8 +13,7 @@ from spegel_gossip.membership.gossip.tcp_watch import TcpFailure, TcpFault
 from spegel_gossip.net.wire.credentials import Mismatch, RejectedPeers
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import MemberState
-from spegel_gossip.swim.prober import UDP_BLOCKED_AFTER
-from spegel_gossip.util.findings import MAX_ABOUT, Check, Finding, format_names
+from spegel_gossip.util.findings import MAX_ABOUT, Check, Finding, Level, format_names
 
 CLOCK_TOLERANCE = 5.0
 """Seconds of clock skew below which there is no warning."""
@@ -25,6 +26,9 @@ The warning expires because nodes are often removed from a cluster without annou
 
 MAX_TCP_FINDINGS = 8
 
+POOR_HEALTH = 3
+"""The SWIM local health score above which `doctor` warns. It rises when pings get no timely reply."""
+
 REJECTION_INTERVAL = 600.0
 """Seconds for which `doctor` warns about a peer that was rejected for its cluster key or cluster name."""
 
@@ -34,14 +38,17 @@ def membership_findings(
     details: Sequence[MemberDetail],
     failures: Sequence[TcpFailure],
     conflicts: Sequence[NameConflict],
+    *,
+    local_health: int = 0,
 ) -> Iterator[Finding]:
     others = [detail for detail in details if detail.member.name != own_name]
     live = [detail for detail in others if detail.member.is_live]
-    if live:
-        yield from _tcp_findings(live, failures)
-        yield _udp_finding(live)
+    network = [*_tcp_findings(live, failures), *_udp_findings(live, failures)]
+    yield from network
+    if local_health > POOR_HEALTH and all(finding.level is Level.OK for finding in network):
+        yield from _explain_poor_health(live)
     yield _dead(died(details), live)
-    yield _name_conflicts(own_name, conflicts)
+    yield _name_conflicts(own_name, conflicts, live)
     yield _clocks(live)
 
 
@@ -63,29 +70,75 @@ def rejection_findings(rejected_peers: RejectedPeers) -> Iterator[Finding]:
 
 
 def _tcp_findings(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
-    if not failures:
+    if live and not failures and not any(map(_is_silent, live)):
         yield Check.PEER_TCP.ok(_ok_summary(live, "respond over TCP"))
-    udp_silent = {detail.member.name for detail in live if detail.missed_acks >= UDP_BLOCKED_AFTER}
+    udp_silent = {detail.member.name for detail in live if detail.missed_acks}
     by_symptom: dict[str, list[TcpFailure]] = {}
     for failure in sorted(
         failures, key=lambda failure: (list(TcpFault).index(failure.fault), failure.member)
     ):
         by_symptom.setdefault(failure.symptom, []).append(failure)
     for symptom, failing in islice(by_symptom.items(), MAX_TCP_FINDINGS):
-        first, names = failing[0], format_names([failure.member for failure in failing])
-        if len(failing) > 1:
-            summary = f"{names} respond over UDP but not TCP"
-        elif first.member in udp_silent:
-            summary = f"{names} is alive, but this node cannot reach {first.address} over UDP or TCP"
-        else:
-            summary = f"{names} is unreachable over TCP at {first.address}"
-        yield Check.PEER_TCP.fail(f"{summary}: {symptom}", first.remedy(names))
+        yield _tcp_failure(failing, symptom, [one.member for one in failing if one.member in udp_silent])
 
 
-def _udp_finding(live: Sequence[MemberDetail]) -> Finding:
-    blocked = [detail for detail in live if detail.is_udp_blocked]
-    if not blocked:
-        return Check.PEER_UDP.ok(_ok_summary(live, "respond over UDP"))
+def _tcp_failure(failing: Sequence[TcpFailure], symptom: str, udp_silent: Sequence[str]) -> Finding:
+    """The finding never says that UDP works, because a member's last ack may be older than the fault."""
+    first = failing[0]
+    names = format_names([failure.member for failure in failing])
+    protocols = "UDP or TCP" if len(udp_silent) == len(failing) else "TCP"
+    if len(failing) == 1:
+        summary = f"{names} is unreachable over {protocols} at {first.address}"
+    else:
+        summary = f"{names} are unreachable over {protocols}"
+    remedy = first.remedy(names)
+    if udp_silent and not first.is_misaddressed:
+        remedy += f"; also allow UDP port {first.address.port} in both directions, because pings get no reply"
+    return Check.PEER_TCP.fail(f"{summary}: {symptom}", remedy)
+
+
+def _is_silent(detail: MemberDetail) -> bool:
+    """Return whether a member has missed this node's latest ping, and is suspected."""
+    return detail.missed_acks > 0 and detail.member.state is MemberState.SUSPECT
+
+
+def _explain_poor_health(live: Sequence[MemberDetail]) -> Iterator[Finding]:
+    """The score falls slowly, so the latest probes say whether its cause remains, and what it is."""
+    unanswered = [detail for detail in live if detail.missed_acks]
+    if not unanswered:
+        return
+    ack_ages = [detail.last_ack_age for detail in live if detail.last_ack_age is not None]
+    probe_ages = [detail.last_probe_age for detail in unanswered if detail.last_probe_age is not None]
+    if min(ack_ages, default=math.inf) > max(probe_ages, default=0):
+        yield Check.MEMBERS.warn(
+            f"this node's latest probes got no reply, from {format_names(_names(unanswered))}",
+            f"check this node's network, and allow UDP and TCP port {unanswered[0].address.port} in both "
+            "directions between all nodes",
+            cause="probes of other members get no reply",
+        )
+    else:
+        yield Check.NODE.warn(
+            "this node often gets no timely reply to its gossip probes, so it may be overloaded",
+            f"give the mirror more CPU (the machine has {os.cpu_count()} cores), or check this node's "
+            "network",
+        )
+
+
+def _udp_findings(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
+    """Members that answer over neither protocol have another finding."""
+    tcp_blocked = {failure.member for failure in failures}
+    cut_off = {
+        one.member.name
+        for one in live
+        if _is_silent(one) or (one.missed_acks and one.member.name in tcp_blocked)
+    }
+    if blocked := [one for one in live if one.is_udp_blocked and one.member.name not in cut_off]:
+        yield _udp_failure(blocked)
+    elif live and not cut_off:
+        yield Check.PEER_UDP.ok(_ok_summary(live, "respond over UDP"))
+
+
+def _udp_failure(blocked: Sequence[MemberDetail]) -> Finding:
     names, address = format_names(_names(blocked)), blocked[0].address
     summary = (
         f"{names} responds over TCP but not UDP at {address}"
@@ -139,8 +192,16 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
     return replace(warning, about=tuple(recent[:MAX_ABOUT]))
 
 
-def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding:
-    addresses = [str(conflict.address) for conflict in conflicts]
+def _name_conflicts(
+    own_name: str, conflicts: Iterable[NameConflict], live: Sequence[MemberDetail]
+) -> Finding:
+    renamed = {
+        address
+        for one in live
+        if one.member.state is MemberState.ALIVE
+        for address in one.member.record.addresses
+    }
+    addresses = [str(conflict.address) for conflict in conflicts if conflict.address not in renamed]
     if not addresses:
         return Check.NODE_NAME.ok(f"no other node uses the name {own_name}")
     return Check.NODE_NAME.fail(

@@ -39,9 +39,12 @@ def failure(of: MemberDetail, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFa
 
 
 def problems(
-    *others: MemberDetail, failures: tuple[TcpFailure, ...] = (), conflicts: tuple[NameConflict, ...] = ()
+    *others: MemberDetail,
+    failures: tuple[TcpFailure, ...] = (),
+    conflicts: tuple[NameConflict, ...] = (),
+    local_health: int = 0,
 ) -> list[Finding]:
-    found = membership_findings("node-a", [SELF, *others], failures, conflicts)
+    found = membership_findings("node-a", [SELF, *others], failures, conflicts, local_health=local_health)
     return [finding for finding in found if finding.level is not Level.OK]
 
 
@@ -72,6 +75,32 @@ def test_members_with_the_same_fault_share_a_finding() -> None:
 def test_a_member_reachable_only_through_relays_fails_both_protocols() -> None:
     [finding] = problems(replace(B, missed_acks=3), C, failures=(failure(B),))
     assert "over UDP or TCP" in finding.summary
+
+
+def silent(name: str) -> MemberDetail:
+    return replace(member(name, MemberState.SUSPECT), missed_acks=1, last_probe_age=5.0, last_ack_age=20.0)
+
+
+@pytest.mark.parametrize("failures", [(), (failure(B),), (failure(B), failure(C))])
+@pytest.mark.parametrize("was_udp_blocked", [False, True])
+def test_a_fresh_block_of_both_protocols_names_both_and_not_the_cpu(failures, was_udp_blocked) -> None:
+    probed = [replace(silent(name), is_udp_blocked=was_udp_blocked) for name in ("node-b", "node-c")]
+    not_probed_since = replace(D, last_probe_age=30.0, last_ack_age=30.0)
+
+    found = list(
+        membership_findings("node-a", [SELF, *probed, not_probed_since], failures, (), local_health=8)
+    )
+
+    [remedy] = [one.remedy for one in found if one.remedy]
+    assert "UDP" in remedy
+    assert "TCP port 29501" in remedy
+    assert [one.summary for one in found if "respond over" in one.summary] == []
+
+
+def test_poor_health_points_to_the_cpu_only_while_some_probes_fail_and_others_succeed() -> None:
+    [finding] = problems(silent("node-b"), C, local_health=8)
+    assert "more CPU" in finding.remedy
+    assert problems(B, C, local_health=8) == []
 
 
 def test_blocked_udp_is_distinguished_from_blocked_tcp() -> None:
@@ -143,3 +172,7 @@ def test_a_name_conflict_reports_the_other_address() -> None:
 def test_clock_skew_is_attributed_to_the_outlier(offsets: tuple[float, ...], whose: str | None) -> None:
     others = [replace(one, clock_offset=offset) for one, offset in zip((B, C, D), offsets, strict=False)]
     assert [finding.summary for finding in problems(*others)] == ([] if whose is None else [whose])
+
+
+def test_a_name_conflict_ends_when_the_other_node_has_joined_under_a_new_name() -> None:
+    assert problems(B, conflicts=(NameConflict(B.address, 7),)) == []
