@@ -4,27 +4,39 @@
 image:
   # -- No image is published under this name yet. scripts/install builds one and sets this value.
   repository: ghcr.io/spegel-gossip/spegel-gossip
+  # -- When the kubelet pulls the mirror's own image.
   pullPolicy: IfNotPresent
-  # -- Defaults to the chart's appVersion.
+  # -- The image's tag.
+  # @default -- the chart's appVersion
   tag: ""
   # -- The image digest, as sha256:... It takes precedence over the tag.
   digest: ""
+# -- Secrets with which the kubelet pulls the mirror's own image.
 imagePullSecrets: []
+# -- Replaces the chart's name in labels and in the names of objects.
+# @default -- `spegel-gossip`
 nameOverride: ""
+# -- The name of the DaemonSet, and the prefix of the other objects' names.
+# @default -- made from the names of the release and the chart
 fullnameOverride: ""
+# -- The namespace of the chart's objects.
+# @default -- the release's namespace
 namespaceOverride: ""
 
 namespace:
   # -- Render the Namespace with the labels below, for `kubectl apply`. Helm's --create-namespace sets no labels.
   create: false
+  # -- Labels for that Namespace. Pod Security must allow hostNetwork and hostPath volumes.
   labels:
-    # Required for hostNetwork and hostPath volumes.
     pod-security.kubernetes.io/enforce: privileged
 
 serviceAccount:
   # -- If false, use the existing ServiceAccount `name`, or the namespace's default.
   create: true
+  # -- The name of the pods' ServiceAccount.
+  # @default -- the DaemonSet's name, if the chart creates the account
   name: ""
+  # -- Annotations for the ServiceAccount.
   annotations: {}
 
 # -- Use the host network. The mirror then listens on the node's loopback interface, depends on neither the CNI nor
@@ -42,12 +54,15 @@ service:
   router:
     # -- Traffic between nodes, UDP and TCP, on the node's address.
     port: 29501
+    # -- Annotations for the headless Service through which the nodes find each other.
     annotations: {}
   metrics:
     # -- Metrics, health probes and the status page, on the node's address and 127.0.0.1.
     port: 29502
+    # -- Annotations for the Service that exposes the metrics.
     annotations: {}
   cleanup:
+    # -- The port on which a cleanup pod reports that its node is clean.
     port: 29503
 
 cluster:
@@ -57,6 +72,7 @@ cluster:
     # -- An existing Secret with the cluster keys under `secretKey`. Required when rendering without cluster access
     # (Argo CD, helm template). If empty, the chart generates a key at installation and keeps it.
     existingSecret: ""
+    # -- The entry of the Secret that holds the cluster keys.
     secretKey: key
   # -- Disable authentication: anyone who can reach the peer port is trusted. If existingSecret is also set, nodes accept
   # both kinds of traffic, which allows a rolling migration (docs/tasks/keys.md).
@@ -70,34 +86,44 @@ discovery:
   # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. They may be gone.
   # scripts/install sets them unless you do. They are used only with hostNetwork and without cluster.plaintext.
   seedHints: []
+# -- The cluster's DNS domain, in which the headless Service is resolved.
 clusterDomain: cluster.local.
 
-# -- The topology zone. Defaults to the pod label topology.kubernetes.io/zone, which Kubernetes 1.35 and later set.
+# -- The topology zone. Kubernetes 1.35 and later copy it from the Node to a label of the pod.
+# @default -- the pod's label `topology.kubernetes.io/zone`
 zone: ""
 # -- Read the zone from the Node's label at startup, for Kubernetes before 1.35. Grants `get` on Nodes.
 # scripts/install turns this on if the nodes are in several zones.
 zoneFromNode: false
 
 spegelGossip:
+  # -- The least severe level that is logged.
   logLevel: null
+  # -- The format of log lines.
   logFormat: null
-  # -- URLs of the registries to mirror. Empty means all.
+  # -- URLs of the registries to mirror.
+  # @default -- all registries
   mirroredRegistries: []
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
   # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|login|registry|cluster. The first match
   # wins (docs/tasks/policies.md).
+  # @default -- `fallback` for every image
   resolvePolicies: []
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
+  # @default -- `never` for every image
   tagPolicies: []
   # -- Download manifests from the registry twice a day, so that it does not delete their images as unused. On by default.
   renewManifests: null
+  # -- The registry of a request that names none, as from a client other than containerd.
   defaultRegistry: null
+  # -- The path of containerd's socket on the node.
   containerdSock: /run/containerd/containerd.sock
+  # -- The containerd namespace whose images are shared.
   containerdNamespace: null
   # -- containerd's config_path, the directory of hosts.toml files. Separate several directories with colons.
   containerdRegistryConfigPath: /etc/containerd/certs.d
-  # -- containerd's root; only its content store is mounted, read-only.
+  # -- containerd's root. Its content store is mounted read-only, and so are its snapshots if you turn on warming.
   containerdRoot: /var/lib/containerd
   # -- Add the mirror to hosts.toml, and restore the entry if another program removes it. Turning this off
   # in an upgrade removes the entries.
@@ -114,10 +140,12 @@ spegelGossip:
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
   # -- Regular expressions that limit minCopies to matching images.
+  # @default -- all images
   minCopiesMatches: []
   # -- When a node pulls the next version of an image, unpack it on the nodes that use that image.
   warmUpdates: false
   # -- Regular expressions that limit warmUpdates to matching images.
+  # @default -- all images
   warmUpdatesMatches: []
   # -- Regular expressions for images whose newest version every node keeps unpacked. An entry with a
   # `pattern` and a `nodeSelector` applies only to those nodes.
@@ -129,6 +157,7 @@ spegelGossip:
   # -- How long to keep spare copies after every node that pulled the image has removed it, such as 7d.
   spareTtl: null
   persistence:
+    # -- The state directory on the node.
     hostPath: /var/lib/spegel-gossip
   # -- Additional arguments for `spegel-gossip run`.
   extraArgs: []
@@ -141,11 +170,13 @@ startupTaint:
   # -- Remove the taint once the mirror is ready. Grants `get`, `list`, `watch` and `patch` on Nodes. Without addToNewNodes,
   # your node pool must set the taint.
   enabled: false
+  # -- The taint's key.
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
   # -- Remove the taint this long after the Node's creation, even if the mirror's pod has not started.
   timeoutSeconds: 120
   # -- Also wait, within timeoutSeconds, until the images that spegelGossip.warm selects are unpacked.
   waitForWarm: false
+  # -- Requests and limits of the container that removes the taint.
   resources:
     requests:
       cpu: 10m
@@ -153,8 +184,8 @@ startupTaint:
     limits:
       memory: 192Mi
 
-# -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for it.
 cleanup:
+  # -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for it.
   enabled: true
   # -- Also empty the state directories.
   removeState: false
@@ -162,7 +193,8 @@ cleanup:
   removeKey: false
   # -- How long to wait for all nodes. Those that are down, or have not finished by then, are named in an Event.
   timeoutSeconds: 120
-  # -- The nodes to clean. Empty means every node that could have run the pod: Linux, not virtual, and without the systemd unit.
+  # -- The nodes to clean.
+  # @default -- every node that could have run the pod: Linux, not virtual, and without the systemd unit
   nodeSelector: {}
   # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, for a node that has left its
   # selection (docs/tasks/uninstall.md#cleaning-one-node).
@@ -170,29 +202,33 @@ cleanup:
 
 resources:
   requests:
-    # On a node whose CPUs are all busy, the mirror gets no more than this (docs/tasks/resources.md).
+    # -- On a node whose CPUs are all busy, the mirror gets no more than this (docs/tasks/resources.md).
     cpu: 100m
+    # -- The memory that the scheduler reserves for each mirror.
     memory: 96Mi
   limits:
-    # Transfers add up to about 100 MiB of buffers. The page cache counts towards this limit but is reclaimable.
+    # -- Transfers add up to about 100 MiB of buffers. The page cache counts towards this limit but is reclaimable.
     memory: 256Mi
+# -- How many earlier revisions of the DaemonSet are kept for a rollback.
 revisionHistoryLimit: 10
 # -- How long a new pod must be ready before the rollout continues.
 minReadySeconds: 0
-# -- maxSurge must stay 0, because the old and the new pod of a node need the same ports.
+# -- How the pods are replaced. maxSurge must stay 0, because the old and the new pod of a node need the same ports.
 updateStrategy:
   type: RollingUpdate
   rollingUpdate:
     maxUnavailable: 10%
 # -- Must exceed the 25 s for which the mirror drains active transfers.
 terminationGracePeriodSeconds: 40
+# -- The pods' priority. With the default, a mirror can preempt other pods on a full node.
 priorityClassName: system-node-critical
 # -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces that have one.
-# If null, the quota is created only when the API server's version indicates GKE.
+# @default -- on if the API server's version indicates GKE
 priorityClassQuota: null
 # -- The nodes that run the mirror. Add a label for a canary. EKS Fargate and virtual-kubelet nodes are always excluded.
 nodeSelector:
   kubernetes.io/os: linux
+# -- The taints that do not keep the mirror off a node.
 tolerations:
   - key: CriticalAddonsOnly
     operator: Exists
@@ -200,15 +236,21 @@ tolerations:
     operator: Exists
   - effect: NoSchedule
     operator: Exists
+# -- Further rules for the nodes that run the mirror.
 affinity: {}
 # -- Labels for every object. The selector labels app.kubernetes.io/name and instance cannot be overridden.
 commonLabels: {}
+# -- Annotations for the DaemonSet.
 daemonsetAnnotations: {}
+# -- Annotations for the mirror's pods.
 podAnnotations: {}
+# -- Labels for the mirror's pods.
 podLabels: {}
+# -- The security context of the pods.
 podSecurityContext: {}
 # -- SELinux options for the pods, such as {type: spc_t} where SELinux is enforcing.
 seLinuxOptions: {}
+# -- The security context of the containers.
 securityContext:
   # containerd's socket and content are owned by root, so root needs no capabilities to access them.
   runAsUser: 0
@@ -220,12 +262,15 @@ securityContext:
   seccompProfile:
     type: RuntimeDefault
 livenessProbe:
+  # -- Have the kubelet restart a mirror that stops responding.
   enabled: true
 # -- Additional environment variables for the mirror and its startupTaint sidecar. They must not repeat the chart's own.
 extraEnv: []
 # -- Additional init containers, which run before the mirror is added to hosts.toml.
 extraInitContainers: []
+# -- Additional volumes for the mirror's pods.
 extraVolumes: []
+# -- Additional mounts for the mirror's container.
 extraVolumeMounts: []
 
 networkPolicy:
@@ -235,6 +280,7 @@ networkPolicy:
   metricsFrom: []
   # -- Egress rules for the mirror's probes of your registries, their token services or your proxy. Empty allows all
   # outbound TCP, because a blocked probe can be mistaken for a registry outage.
+  # @default -- all outbound TCP
   registryEgress: []
   cilium:
     # -- Create an allow-only policy for Cilium's host firewall, which applies to hostNetwork pods. Cilium before 1.16
@@ -242,19 +288,29 @@ networkPolicy:
     enabled: false
 
 serviceMonitor:
+  # -- Create a ServiceMonitor for the Prometheus operator.
   enabled: false
+  # -- How often Prometheus scrapes each mirror.
   interval: 60s
-  # -- If empty, 30s. It is cut to the interval, because Prometheus refuses a longer one.
+  # -- The timeout of a scrape. It is cut to the interval, because Prometheus refuses a longer one.
+  # @default -- `30s`
   scrapeTimeout: ""
+  # -- Labels by which your Prometheus selects the ServiceMonitor.
   labels: {}
+  # -- Relabeling rules for the targets.
   relabelings: []
+  # -- Relabeling rules for the samples.
   metricRelabelings: []
 prometheusRule:
+  # -- Create a PrometheusRule with the alerts (docs/monitoring.md).
   enabled: false
+  # -- Labels by which your Prometheus selects the PrometheusRule.
   labels: {}
 grafanaDashboard:
+  # -- Create a ConfigMap with the Grafana dashboard.
   enabled: false
   # -- Labels by which Grafana's sidecar finds the ConfigMap.
   labels:
     grafana_dashboard: "1"
+  # -- Annotations for that ConfigMap, such as the dashboard's folder.
   annotations: {}

@@ -11,7 +11,6 @@ import functools
 import importlib
 import inspect
 import itertools
-import json
 import operator
 import pkgutil
 import re
@@ -24,6 +23,7 @@ from types import ModuleType
 import click
 import limits
 import yaml
+from chart_values import documented_values
 from prometheus_client import REGISTRY
 from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.registry import Collector
@@ -134,9 +134,12 @@ def flags() -> str:
 def settings() -> str:
     sections = []
     for name, setting in SETTINGS.items():
-        flag = f"--{'[no-]' * setting.has_negative}{setting.flag} {setting.metavar}".strip()
+        dashes = "--[no-]" if setting.has_negative else "--"
+        flag = f"{dashes}{setting.flag} {setting.metavar}".strip()
+        if setting.is_many:
+            flag += "…"
         default = setting.default_text or f"`{format_default(default_of(name))}`"
-        sections.append(f"### `{flag}{'…' * setting.is_many}`\n\n{setting.help}\n\nDefault: {default}.")
+        sections.append(f"### `{flag}`\n\n{setting.help}\n\nDefault: {default}.")
     return "\n\n".join(sections)
 
 
@@ -160,8 +163,11 @@ def all_metrics() -> Iterator[tuple[str, str, Sequence[str], str]]:
 def metrics() -> str:
     rows = []
     for name, kind, labels, text in sorted(all_metrics()):
-        shown = name.removeprefix(METRIC_PREFIX) + "_total" * (kind == "counter")
-        shown += f"{{{','.join(labels)}}}" if labels else ""
+        shown = name.removeprefix(METRIC_PREFIX)
+        if kind == "counter":
+            shown += "_total"
+        if labels:
+            shown += f"{{{','.join(labels)}}}"
         rows.append((f"`{shown}`", kind, text))
     return table(("metric", "type", "meaning"), rows)
 
@@ -196,7 +202,8 @@ def json_keys() -> str:
     def describe(shape: type, key: str, docstring: str) -> str:
         hint = shapes[shape][key]
         if inner := shapes_in(hint):
-            return f"`{key}`: *{label(inner[0])}*{'[]' * (typing.get_origin(hint) is list)}"
+            brackets = "[]" if typing.get_origin(hint) is list else ""
+            return f"`{key}`: *{label(inner[0])}*{brackets}"
         values = []
         if typing.get_origin(hint) is typing.Literal:
             values = list(typing.get_args(hint))
@@ -213,7 +220,12 @@ def json_keys() -> str:
         name, docstrings = label(shape), key_docstrings(shape)
         is_command = name.lower() in command_names and shape not in nested
         place = DOCUMENTS.get(name) or (f"`{name.lower()}`" if is_command else "")
-        title = f"*{name}*" if not place else f"{place}, *{name}*" if shape in nested else place
+        if not place:
+            title = f"*{name}*"
+        elif shape in nested:
+            title = f"{place}, *{name}*"
+        else:
+            title = place
         rows.append((title, ", ".join(describe(shape, key, docstrings.get(key, "")) for key in hints)))
     return table(("document or object", "keys"), sorted(rows, key=lambda row: (row[0][0] == "*", row[0])))
 
@@ -223,16 +235,7 @@ def values_file() -> dict:
 
 
 def chart_values() -> str:
-    def rows(values: dict, path: str = "") -> Iterator[tuple[str, str]]:
-        for key, value in values.items():
-            if isinstance(value, dict) and value:
-                yield from rows(value, f"{path}{key}.")
-            elif value in (None, "", [], {}):
-                yield f"`{path}{key}`", "not set"
-            else:
-                yield f"`{path}{key}`", f"`{value if isinstance(value, str) else json.dumps(value)}`"
-
-    return table(("value", "default"), rows(values_file()))
+    return table(("value", "default", "description"), documented_values((CHART / "values.yaml").read_text()))
 
 
 def ports() -> str:
