@@ -383,8 +383,15 @@ def membership(saved: Results) -> Rows:
         yield title, *(f"{saved.median('membership', part, name):.1f} s" for part in ("10", "100"))
 
 
+def gain(saved: Results) -> str:
+    none, _, ours = (saved.median("rollouts", f"slow-{one}", "cold, seconds") for one in CONTESTANTS)
+    return (
+        f"From a slow registry, four nodes pull a new image in **{ours:.0f} s instead of {none:.0f} s** "
+        "([results](#results))."
+    )
+
+
 def overhead(saved: Results) -> str:
-    """Compare the mirrors for an image that a peer holds, because Spegel relays no byte of a new one."""
     reader = "CPU seconds per GB of the median reader"
     ratios = [
         saved.median(benchmark, f"{case}ours", name) / saved.median(benchmark, f"{case}spegel", name)
@@ -394,6 +401,8 @@ def overhead(saved: Results) -> str:
             ("cost", "warm-", reader),
         )
     ]
+    new_ours = saved.median("gigabit", "ours", "cold, CPU seconds per GB")
+    new_spegel = saved.median("gigabit", "spegel", "cold, CPU seconds per GB")
     roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
     ours, spegel = (
         max(max(saved.values(benchmark, case + one, "peak MiB")) for benchmark, case in roll_outs)
@@ -401,12 +410,18 @@ def overhead(saved: Results) -> str:
     )
     return (
         f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
-        "depending on the links and on how many nodes read at once. In a roll-out, a mirror's "
+        "depending on the links and on how many nodes read at once. "
+        f"A new image takes {new_ours:.1f} CPU seconds per GB, which is {new_ours / new_spegel:.1f} times "
+        "Spegel's, because Spegel leaves those bytes to the registry. In a roll-out, a mirror's "
         f"resident memory peaks at {ours:.0f} MiB, against {spegel:.0f} MiB."
     )
 
 
-PARAGRAPHS: dict[str, Callable[[Results], str]] = {"overhead": overhead, "origin": Results.origin}
+PARAGRAPHS: dict[str, Callable[[Results], str]] = {
+    "gain": gain,
+    "overhead": overhead,
+    "origin": Results.origin,
+}
 """`origin` names the release and the machine of the figures above it, so it comes last on its page."""
 
 
