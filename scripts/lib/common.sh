@@ -101,6 +101,9 @@ default_python() {
     fi
 }
 
+# supported_pythons: prints the versions that pyproject.toml lists, from the oldest to the newest.
+supported_pythons() { sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml; }
+
 # need_python: sets $python to a supported Python that can create virtual environments. PYTHON chooses one.
 need_python() {
     python=${PYTHON:-$(default_python)}

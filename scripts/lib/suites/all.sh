@@ -1,37 +1,48 @@
-# The release test: CI, k3s, kubeadm, a booted guest, and every supported containerd.
+# The release test: CI, k3s, kubeadm, a booted guest, and every supported Python and containerd.
 #
 # Runs everything in CI, k3s, kubeadm, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case
-# on every supported containerd. Takes over two hours and needs root. A missing tool or a skipped test is a failure.
+# on every supported containerd. Takes hours and needs root. A missing tool or a skipped test fails its step.
+# The run continues after a failed step, and ends with a table.
+#   scripts/test all            every step
+#   scripts/test all STEP...    only these steps; each builds the programs that it needs
+#   scripts/test all --list     the steps and their commands
 export CI=true
+. scripts/lib/named_steps.sh
+suite="sh scripts/test"
+make="sh scripts/make"
+pytest=".venv/bin/pytest -q"
+
+define_step lint "$suite lint"
+define_step fast "$suite fast -m ''"
+define_step clusters "$suite clusters -m ''"
+define_step lowest "$suite lowest"
+for version in $(supported_pythons); do
+    define_step "python-$version" "$suite python $version"
+done
+define_step e2e \
+    "for version in 1.7.35 2.0.14 2.1.4 2.2.6 2.3.7; do $make containerd \$version; done" \
+    "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
+    "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e --containerd all"
+define_step twin "$make containerd 2.1.4" "$make containerd 2.4.3" "$make helm" "$pytest -n 4 --timeout 1200 tests/twin"
+define_step twin-grid "$suite twin tests/twin/grid.py 101-112"
+define_step twin-grid-debian "$suite twin tests/twin/grid.py 113-116 --containerd debian"
+define_step twin-2.3 "$make containerd 2.3.7" "$suite twin 117-120 --containerd 2.3.7"
+define_step chaos "$make containerd 2.4.3" "$pytest tests/chaos"
+define_step deploy "$suite deploy"
+define_step browser "$suite browser"
+define_step image "$make trivy" "$make helm" "$suite image -m ''"
+define_step k3s "$suite k3s tests/kube"
+define_step kubeadm-newest "$make flux" "$make argocd" "$suite kubeadm 1.37.2 -m ''"
+define_step kubeadm "$suite kubeadm"
+define_step kubeadm-ipv6 "$suite kubeadm --kubernetes kubeadm-ipv6"
+define_step guest "$suite guest"
+
+if [ "${1:-}" = --list ]; then
+    list_steps
+    exit
+fi
+select_steps "$@"
 need_micromamba
 need_lab mkfs.btrfs=btrfs-progs podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
 ensure_venv
-sh scripts/test lint
-say "unit, property, simulation and integration tests"
-"$venv/bin/pytest" -q -n 3 tests/unit tests/property tests/engines tests/simulation tests/integration
-sh scripts/test lowest
-sh scripts/test newest-python
-for version in 1.7.35 2.0.14 2.1.4 2.2.6 2.3.7; do
-    sh scripts/make containerd "$version"
-done
-sh scripts/make splitting-containerd
-sh scripts/make docker
-sh scripts/make skopeo
-sh scripts/make registries
-PATH="$root/.tools/docker:$PATH" sh scripts/test e2e --containerd all
-"$venv/bin/pytest" -q -n 4 --timeout 1200 tests/twin
-sh scripts/test twin tests/twin/grid.py 101-112
-sh scripts/test twin tests/twin/grid.py 113-116 --containerd debian
-sh scripts/test twin 117-120 --containerd 2.3.7
-"$venv/bin/pytest" -q tests/chaos
-sh scripts/test deploy
-sh scripts/test browser
-sh scripts/make trivy
-sh scripts/test k3s -m ""
-sh scripts/make flux
-sh scripts/make argocd
-sh scripts/test kubeadm 1.37.2 -m ""
-sh scripts/test kubeadm
-sh scripts/test kubeadm --kubernetes kubeadm-ipv6
-sh scripts/test guest
-say "all passed"
+run_steps

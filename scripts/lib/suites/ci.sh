@@ -2,7 +2,7 @@
 #
 # A missing tool or a skipped test is a failure. Steps run side by side where two processors can carry them:
 # - At most three labs run at once, because real containerds and mirrors have real timeouts.
-# - The tests that need the processors for themselves, the herds and the tutorial, have no other lab beside them.
+# - The fast tests, the herds and the tutorial need the processors for themselves, and have no other lab beside them.
 # - Work without real timeouts runs at low priority, in the time that the labs spend waiting.
 CI=true
 export CI
@@ -27,6 +27,7 @@ step "sh scripts/make containerd 2.4.3 && sh scripts/make helm"
 # Suites have no time limit, so that a slow machine still passes. pytest stops a hung test after four minutes, which a
 # test at low priority may need just for its share of the processors.
 start_lane clusters 19 "sh scripts/test clusters --timeout 1800"
+step "sh scripts/test newest-python"
 
 # The end-to-end tests run two labs at a time, and this lane is the third.
 start_lane third-lab 0 \
@@ -35,8 +36,7 @@ start_lane third-lab 0 \
     "sh scripts/test deploy" \
     "$pytest -m 'not matrix' tests/image" \
     "sh scripts/test kubeadm tests/kube/test_taint_remover.py -m 'not matrix'" \
-    "sh scripts/test browser" \
-    "sh scripts/test newest-python"
+    "sh scripts/test browser"
 step "sh scripts/test e2e others"
 step "$pytest tests/chaos"
 join_lane third-lab
