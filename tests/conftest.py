@@ -19,6 +19,9 @@ settings.register_profile(
 settings.register_profile("search", settings.get_profile("fixed"), derandomize=False, print_blob=True)
 settings.load_profile("fixed")
 
+PROXY_VARIABLES = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
+SUITES_THAT_DOWNLOAD = ("tests/guest/", "tests/image/", "tests/kube/")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -51,6 +54,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")
+    # Hypothesis looks for references to its own generator, and cannot see those that `gc.freeze` hides.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -77,6 +82,11 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     # trio runs ready tasks in a random order, and has no public way to seed it.
     trio._core._run._r.seed(f"{item.config.getoption('shuffle')} {item.nodeid}")
+    # The user's proxy cannot reach the servers that a test starts.
+    for name in PROXY_VARIABLES:
+        os.environ.pop(name, None)
+    if item.nodeid.startswith(SUITES_THAT_DOWNLOAD):
+        os.environ.update(PROXY_VARIABLES)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
+from lab.rights import needs_root
 from spegel_gossip.cli.main import COMMANDS, cli, run_cli
 from spegel_gossip.oci.media_type import OCI_MANIFEST
 from spegel_gossip.version import __version__
@@ -135,7 +136,7 @@ def test_an_image_may_be_pasted_with_its_transport(
     assert "not an image" not in capsys.readouterr().err
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
+@needs_root
 def test_an_inaccessible_layout_prints_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     # Import the command first, because the unprivileged user may not be able to read the source.
     assert run_cli(["gc", "--help"]) == 0

@@ -1,6 +1,7 @@
 """Runs the first node of a cluster, whose only seed is itself."""
 
 import json
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -24,6 +25,9 @@ def test_the_first_node_is_its_own_seed_and_reports_no_problems(tmp_path: Path) 
         try:
             ask("readyz")  # 503 until every listener is open
             findings = json.loads(ask("api/findings.json"))["findings"]
+        except urllib.error.HTTPError as refusal:
+            refusal.close()
+            return None
         except OSError:
             return None  # not up yet
         return next((one["level"] for one in findings if one["check"] == "seeds"), None)

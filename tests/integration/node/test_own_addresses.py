@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.rights import IPV6_LOOPBACK
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.advertising import connected_networks, own_addresses
 from spegel_gossip.swim.address import Address
@@ -31,7 +32,7 @@ def test_only_loopback_while_the_seeds_are_elsewhere_is_refused() -> None:
         )
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+@pytest.mark.parametrize("host", ["127.0.0.1", IPV6_LOOPBACK])
 def test_a_listener_on_loopback_is_refused_while_the_seeds_are_elsewhere(host: str) -> None:
     with pytest.raises(ConfigError, match=r"^--peer-listen: .*loopback.*set an address"):
         own_addresses(bound_host=host, port=PORT, seeds=[Address("10.0.0.1", PORT)])

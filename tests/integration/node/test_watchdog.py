@@ -1,6 +1,5 @@
 import http.client
 import json
-import os
 import signal
 import socket
 import subprocess
@@ -12,7 +11,10 @@ import pytest
 
 from lab.ports import free_port
 from lab.process import WAIT_TIMEOUT, wait_until
+from lab.rights import UNSHARE, needs_namespaces
 from spegel_gossip.node.watchdog import EXIT_SIGNAL
+
+AS_PID_1 = ("--pid", "--kill-child", "--mount-proc")
 
 
 @contextmanager
@@ -60,13 +62,10 @@ def test_a_blocked_loop_releases_its_clients_and_serves_again_afterwards():
             process.stdin.write(b".")
 
 
+@needs_namespaces(*AS_PID_1)
 @pytest.mark.parametrize("how", ["/compute-with-gil", pytest.param("/read", marks=pytest.mark.matrix)])
 def test_a_loop_that_stays_stuck_ends_the_process_even_as_pid_1(how):
-    as_root = ["--map-root-user"] if os.geteuid() else []
-    with stuck_server("unshare", *as_root, "--pid", "--kill-child", "--mount-proc", exit_timeout=0.3) as (
-        process,
-        port,
-    ):
+    with stuck_server(*UNSHARE, *AS_PID_1, exit_timeout=0.3) as (process, port):
         assert_released(port, how)
         assert "get_stuck" in next_stack(process)
         assert process.wait(WAIT_TIMEOUT) == EXIT_SIGNAL

@@ -20,6 +20,7 @@ import trio
 from fakes.virtual_time import settle
 from integration.stores.layout_bench import blob_path, open_new, put, ref_of
 from lab.process import WAIT_TIMEOUT
+from lab.rights import UNSHARE, needs_namespaces
 from spegel_gossip.interfaces.content import (
     ContentMismatchError,
     ContentNotFoundError,
@@ -512,10 +513,7 @@ trio.run(main)
 """
 
 
-@pytest.mark.skipif(
-    subprocess.run(["unshare", "-rm", "true"], capture_output=True, check=False).returncode != 0,
-    reason="nothing may be mounted here",
-)
+@needs_namespaces("--mount")
 @pytest.mark.parametrize("mounted", ["blobs", "blobs/sha256", "ingest"])
 def test_a_part_of_a_layout_may_be_a_mount_of_the_same_disk(tmp_path: Path, mounted: str) -> None:
     root, volume = tmp_path / "layout", tmp_path / "volume"
@@ -530,7 +528,7 @@ def test_a_part_of_a_layout_may_be_a_mount_of_the_same_disk(tmp_path: Path, moun
 
     mount = 'mount --bind "$0" "$1" && exec "$2" -c "$3" "$4"'
     subprocess.run(
-        ["unshare", "-rm", "sh", "-c", mount, volume, root / mounted, sys.executable, PUT_ONE, root],
+        [*UNSHARE, "--mount", "sh", "-c", mount, volume, root / mounted, sys.executable, PUT_ONE, root],
         check=True,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     )

@@ -8,6 +8,7 @@ from typing import NoReturn
 
 import pytest
 
+from lab.rights import needs_root
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdLink, diagnose_socket
@@ -59,7 +60,7 @@ def test_socket_errors_include_a_remedy(tmp_path: Path) -> None:
         assert remedy in reason
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
+@needs_root
 def test_missing_permission_is_reported(tmp_path: Path) -> None:
     # pytest's directories are not accessible to other users.
     for parent in (tmp_path, *tmp_path.parents[:2]):
@@ -74,7 +75,7 @@ def test_missing_permission_is_reported(tmp_path: Path) -> None:
     assert "permission denied" in reason
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
+@needs_root
 def test_an_inaccessible_root_is_not_waited_for(tmp_path: Path) -> None:
     # containerd's root is not accessible to ordinary users.
     tmp_path.chmod(0o700)

@@ -68,7 +68,9 @@ def execute(cluster, flags, pod, argv):
         )
     # Like a container, the command gets neither the laptop's signals nor its environment.
     environment = cluster["environment"] | {"POD": pod}
-    pid = os.posix_spawn(sys.executable, [sys.executable, *argv[1:]], environment, setsid=True)
+    if (pid := os.fork()) == 0:
+        os.setsid()
+        os.execve(sys.executable, [sys.executable, *argv[1:]], environment)  # noqa: S606
     with open(cluster["pid_file"], "w") as file:
         file.write(str(pid))
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

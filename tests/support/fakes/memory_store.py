@@ -5,6 +5,7 @@ It passes the same conformance tests as the real stores.
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Mapping
 
@@ -32,6 +33,9 @@ from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.wholeness import wholeness
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_MFD_CLOEXEC = 1
 
 
 class MemoryStore:
@@ -209,6 +213,14 @@ class MemoryStore:
             self._woken.set()
 
 
+def _open_unnamed_file() -> int:
+    """Return the descriptor of an empty file in memory. Some builds of Python lack `os.memfd_create`."""
+    descriptor = _LIBC.memfd_create(b"blob", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "memfd_create failed")
+    return descriptor
+
+
 class MemoryIngest:
     """A blob download that the test advances step by step."""
 
@@ -218,7 +230,7 @@ class MemoryIngest:
         self._store = store
         self._data = bytearray()
         self._is_committed = False
-        self.descriptor = os.memfd_create(f"ingest {digest}", os.MFD_CLOEXEC)
+        self.descriptor = _open_unnamed_file()
 
     @property
     def status(self) -> PartialStatus:
@@ -278,7 +290,7 @@ class MemoryReader:
         self._data = data
         self._descriptor = -1
         if has_descriptor:
-            self._descriptor = os.memfd_create("blob", os.MFD_CLOEXEC)
+            self._descriptor = _open_unnamed_file()
             os.write(self._descriptor, data)
 
     @property

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from lab.rights import needs_root
 from spegel_gossip.client.trust import checked_tls_context, folders_of
 from spegel_gossip.errors import ConfigError
 
@@ -84,7 +85,7 @@ def test_a_certificate_without_its_key_is_reported(tmp_path: Path) -> None:
         checked_tls_context([tmp_path])
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
+@needs_root
 def test_an_inaccessible_docker_certs_directory_is_skipped(tmp_path: Path) -> None:
     (tmp_path / "certs.d" / "ghcr.io").mkdir(parents=True)
     tmp_path.chmod(0o700)

@@ -9,6 +9,7 @@ import trio
 
 from integration.membership.gossip.nodes import GossipNode, Nodes
 from integration.routing.lookup.nodes import until_true
+from lab.rights import needs_ipv6
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import joining
 from spegel_gossip.swim.address import Address
@@ -32,7 +33,15 @@ async def reach_each_other(*nodes: GossipNode) -> None:
                 assert (await asker.client.call(to, "GET", "/gossip/ping")).status == 200
 
 
-@pytest.mark.parametrize("hosts", [["127.0.0.1"], ["::1"], ["127.0.0.1", "::1"], ["::1", "127.0.0.1"]])
+@pytest.mark.parametrize(
+    "hosts",
+    [
+        ["127.0.0.1"],
+        pytest.param(["::1"], marks=needs_ipv6),
+        pytest.param(["127.0.0.1", "::1"], marks=needs_ipv6),
+        pytest.param(["::1", "127.0.0.1"], marks=needs_ipv6),
+    ],
+)
 async def test_ipv4_ipv6_and_dual_stack_members_find_each_other(nodes: Nodes, hosts: Sequence[str]) -> None:
     a = await nodes.start("a", hosts=hosts)
     b = await nodes.start("b", [a.address], hosts=hosts)
@@ -45,6 +54,7 @@ async def test_ipv4_ipv6_and_dual_stack_members_find_each_other(nodes: Nodes, ho
     assert a.told(MemberDied) == b.told(MemberDied) == c.told(MemberDied) == []
 
 
+@needs_ipv6
 async def test_the_working_address_of_two_is_found_and_kept(nodes: Nodes) -> None:
     # Simulate a dual-stack node whose IPv4 address is unreachable.
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
@@ -62,6 +72,7 @@ async def test_the_working_address_of_two_is_found_and_kept(nodes: Nodes) -> Non
     await reach_each_other(a, b)
 
 
+@needs_ipv6
 async def test_the_working_address_is_cached(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "SAVE_DELAY", 0.0)
     monkeypatch.setattr(joining, "SAVE_INTERVAL", 0.0)

@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from integration.membership.gossip.nodes import FAST, KEYRING, GossipNode, Nodes
 from integration.routing.lookup.nodes import until_true
 from lab.process import WAIT_TIMEOUT
+from lab.rights import IPV6_LOOPBACK
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import driver, joining, streams
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH
@@ -117,7 +118,7 @@ async def test_nodes_without_a_key_find_each_other_too(nodes: Nodes) -> None:
     await b.until_live("a", "b")
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", IPV6_LOOPBACK])
 async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> None:
     # A headless service lists the node itself, perhaps at an address it does not advertise.
     a = await nodes.start("a", seed_hosts=[host])

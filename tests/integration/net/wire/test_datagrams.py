@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from integration.net.wire.endpoints import Endpoint, Endpoints, make_keyring
 from integration.routing.lookup.nodes import until_true
 from lab.process import WAIT_TIMEOUT
+from lab.rights import IPV6_LOOPBACK
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.net.wire.datagrams import BURST, MAX_DATAGRAM, DatagramKind, Sender
 from spegel_gossip.net.wire.keyring import Keyring
@@ -74,7 +75,7 @@ async def test_kinds_go_to_their_own_handlers(endpoints: Endpoints, keyring: Key
         b.datagrams.handle(DatagramKind.GOSSIP, lambda body, sender: None)
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+@pytest.mark.parametrize("host", ["127.0.0.1", IPV6_LOOPBACK])
 async def test_a_dual_stack_socket_reports_plain_ipv4_addresses(endpoints: Endpoints, host: str) -> None:
     keyring = make_keyring()
     dual = await endpoints.make("dual", keyring, host="::")

@@ -5,11 +5,15 @@ import socket
 
 import pytest
 
+from lab.rights import IPV6_LOOPBACK, needs_ipv6
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::1", "::", "0.0.0.0"])  # noqa: S104 # what an operator may write
+@pytest.mark.parametrize(
+    "host",
+    ["127.0.0.1", IPV6_LOOPBACK, pytest.param("::", marks=needs_ipv6), "0.0.0.0"],  # noqa: S104
+)
 def test_both_sockets_get_one_port(host: str) -> None:
     opened = open_peer_sockets(host, 0)
 
