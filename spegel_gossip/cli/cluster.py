@@ -81,7 +81,12 @@ def _print_group(group: str, checks: Sequence[CheckShape]) -> None:
         return f"{check['check']} ({check['ok']}/{check['ok'] + bad} ok)" if bad else check["check"]
 
     ordered = sorted(checks, key=lambda check: (-check["fail"], -check["warn"]))
-    level = "fail" if ordered[0]["fail"] else "warn" if ordered[0]["warn"] else "ok"
+    if ordered[0]["fail"]:
+        level = "fail"
+    elif ordered[0]["warn"]:
+        level = "warn"
+    else:
+        level = "ok"
     print_level(level, f"{group:<12}{', '.join(map(label, ordered))}")
 
 
@@ -163,8 +168,13 @@ def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
         ",".join(image["platforms"]) or "-",
         image["copies"],
         ",".join(image["zones"]) or "-",
-        Cell(
-            "; ".join(filter(None, notes)),
-            "red" if image["copies"] < image["wanted"] else "yellow" if image["risk"] else "green",
-        ),
+        Cell("; ".join(filter(None, notes)), _risk_style(image)),
     )
+
+
+def _risk_style(image: ClusterImageShape) -> str:
+    if image["copies"] < image["wanted"]:
+        return "red"
+    if image["risk"]:
+        return "yellow"
+    return "green"

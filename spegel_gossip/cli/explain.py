@@ -146,8 +146,10 @@ def _print_tag(tag: ExplainedTagShape) -> None:
     )
     if tag["purged_at"]:
         print_line("  the tag was purged: digests recorded before the purge are ignored")
-    for naming in tag["namings"] if len(tag["namings"]) > 1 else ():
-        newest = max(other["observed_at"] for other in tag["namings"])
+    if len(tag["namings"]) <= 1:
+        return
+    newest = max(naming["observed_at"] for naming in tag["namings"])
+    for naming in tag["namings"]:
         behind = human_seconds(newest - naming["observed_at"]) if naming["observed_at"] else "an unknown time"
         when = "the newest digest" if naming["observed_at"] == newest else f"older by {behind}"
         print_line(

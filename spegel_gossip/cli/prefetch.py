@@ -85,7 +85,11 @@ def prefetch(
         arguments["selected"] = selected_nodes
     if force:
         arguments["force"] = "true"
-    source = f"the Secret {stdin_secret}" if stdin_secret else f"--auth-file {auth_file}" if auth_file else ""
+    source = ""
+    if stdin_secret:
+        source = f"the Secret {stdin_secret}"
+    elif auth_file:
+        source = f"--auth-file {auth_file}"
     if source:
         logins = _read_logins(auth_file, name) if auth_file else sys.stdin.read(MAX_LOGINS_BYTES + 1)
         if len(logins) > MAX_LOGINS_BYTES:

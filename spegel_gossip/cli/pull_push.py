@@ -103,7 +103,8 @@ def credential_source(
     """
     from spegel_gossip.client.credentials import CredentialChain, DockerConfig, GivenCredentials, Login
 
-    environment = os.environ if environment is None else environment
+    if environment is None:
+        environment = os.environ
     auth_file: Path | None = flags["auth_file"]
     # Do not require a regular file, because `<(kubectl get secret …)` is a pipe.
     if auth_file is not None and (is_dir(auth_file) or not exists(auth_file)):

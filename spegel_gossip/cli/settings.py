@@ -116,7 +116,8 @@ def load_settings(
     Raises:
         ConfigError: a value is invalid. The message names its flag and source.
     """
-    environment = os.environ if environment is None else environment
+    if environment is None:
+        environment = os.environ
     file = file or read_settings_file(flags, environment)
     values: dict[str, Any] = {}
     for name, setting in SETTINGS.items():

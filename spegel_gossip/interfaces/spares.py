@@ -51,7 +51,8 @@ class Image:
     @property
     def key(self) -> str:
         """A cluster-wide identifier, made of the image's name and manifest digests."""
-        return f"{self.name} {self.root.digest} {self.manifest.digest}" + " warm" * self.is_warm
+        key = f"{self.name} {self.root.digest} {self.manifest.digest}"
+        return f"{key} warm" if self.is_warm else key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,8 @@ class Proxies:
 
         `named` has the format that `urllib.request.getproxies` returns.
         """
-        named = getproxies() if named is None else named
+        if named is None:
+            named = getproxies()
         self._by_scheme = {
             scheme: proxy if "://" in proxy else f"http://{proxy}"
             for scheme in ("http", "https")

@@ -63,7 +63,9 @@ class TagPolicy:
     @property
     def kind(self) -> str:
         """The policy's name without its duration: `never`, `cluster` or `fresh`."""
-        return "cluster" if self.max_age is None else "fresh" if self.max_age else "never"
+        if self.max_age is None:
+            return "cluster"
+        return "fresh" if self.max_age else "never"
 
     def __str__(self) -> str:
         return f"fresh:{self.max_age:.15g}s" if self.max_age else self.kind

@@ -116,7 +116,10 @@ def _check_limits(text: str, name: str) -> None:
     depth, line = 0, 1
     for found in _WORD.finditer(bare):
         word, mark = found[1].strip(), found[2]
-        depth += (mark in {"[", "{"}) - (mark in {"]", "}"})
+        if mark in {"[", "{"}:
+            depth += 1
+        elif mark in {"]", "}"}:
+            depth -= 1
         if depth > MAX_TOML_DEPTH or word.count(".") >= MAX_TOML_DEPTH:
             raise TextFileError(
                 f"{name} is nested more than {MAX_TOML_DEPTH} levels deep in line {line}: reduce the nesting"
@@ -126,4 +129,5 @@ def _check_limits(text: str, name: str) -> None:
                 f"{name} has an unquoted key or value of {len(word)} characters in line {line}: "
                 "shorten or quote it"
             )
-        line += mark == "\n"
+        if mark == "\n":
+            line += 1

@@ -11,8 +11,10 @@ import trio
 def next_beat(interval: float) -> float:
     """Return the next multiple of `interval` on trio's clock, which is up to `interval` seconds away."""
     now = trio.current_time()
-    nearest = round(now / interval)
-    return (nearest + (nearest * interval <= now)) * interval
+    beat = round(now / interval)
+    if beat * interval <= now:
+        beat += 1
+    return beat * interval
 
 
 async def sleep_until_beat(interval: float) -> None:

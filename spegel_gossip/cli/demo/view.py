@@ -33,6 +33,7 @@ VIEW_WIDTH = 98
 _EIGHTHS = " ▏▎▍▌▋▊▉█"
 _SPINNER = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 
+_TITLE_STYLES = {StepState.RUNNING: "bold", StepState.PENDING: "dim"}
 _MARKS = {
     StepState.PENDING: ("·", "dim"),
     StepState.PASSED: ("✔", "bold green"),
@@ -80,10 +81,15 @@ def draw_steps(steps: Sequence[DemoStep], now: float, *, with_all_checks: bool =
         seconds = now - step.started_at if is_running else step.seconds
         table.add_row(
             Text(mark, style),
-            Text(step.title, "bold" if is_running else "dim" if step.state is StepState.PENDING else ""),
+            Text(step.title, _TITLE_STYLES.get(step.state, "")),
             Text("" if step.state is StepState.PENDING else f"{seconds:.1f} s", "dim"),
         )
-        shown = step.checks if with_all_checks else step.checks[-MAX_CHECKS:] if is_running else []
+        if with_all_checks:
+            shown = step.checks
+        elif is_running:
+            shown = step.checks[-MAX_CHECKS:]
+        else:
+            continue
         for check in shown:
             table.add_row("", Text.assemble(("  ✓ ", "green"), (check, "dim")), "")
     return table

@@ -274,14 +274,19 @@ class EndpointSlices:
 
     def _addresses_of(self, item: dict[str, Any]) -> tuple[Address, ...]:
         found: list[Address] = []
-        endpoints = item.get("endpoints")
         # Include unready endpoints: a node must find its peers before it is ready.
-        for endpoint in endpoints if isinstance(endpoints, list) else ():
-            texts = endpoint.get("addresses") if isinstance(endpoint, dict) else None
-            for text in texts if isinstance(texts, list) else ():
+        for endpoint in _list_field(item, "endpoints"):
+            for text in _list_field(endpoint, "addresses"):
                 with suppress(ConfigError):  # a slice of the address type FQDN, or a malformed address
                     found.append(Address.make(str(text), self._port))
         return tuple(found[:MAX_ADDRESSES])
+
+
+def _list_field(parent: object, key: str) -> list[object]:
+    """Return a list in a JSON object, or an empty one if the document has another shape."""
+    if isinstance(parent, dict) and isinstance(value := parent.get(key), list):
+        return value
+    return []
 
 
 def _object(body: bytes) -> dict[str, Any]:

@@ -334,15 +334,10 @@ class PeerClient:
         """Send the request on a pooled connection, falling back to a new one."""
         last_good = self._last_good_address.get(request.peer)
         addresses = sorted(request.to.addresses, key=lambda address: address != last_good)
-        for address in () if request.bypass_pool else addresses:
-            kept = self._pool.take(
-                address, lambda sock: self._buffers.fits(self._tcp_socket(sock), request.streamed_bytes)
-            )
-            if kept is not None:
-                try:
-                    return await self._round_trip(request, address, kept)
-                except OSError:
-                    break  # the pooled connection was stale
+        if not request.bypass_pool:
+            response = await self._attempt_pooled(request, addresses)
+            if response is not None:
+                return response
         address, sock = await self._connect(request, addresses)
         try:
             return await self._round_trip(request, address, sock)
@@ -350,6 +345,21 @@ class PeerClient:
             raise PeerUnreachableError(
                 request.peer, "the peer closed the connection without a response"
             ) from exc
+
+    async def _attempt_pooled(
+        self, request: OutgoingRequest, addresses: list[Address]
+    ) -> PeerResponse | None:
+        """Return None if the pool has no connection to the peer, or if its first one is stale."""
+        for address in addresses:
+            kept = self._pool.take(
+                address, lambda sock: self._buffers.fits(self._tcp_socket(sock), request.streamed_bytes)
+            )
+            if kept is not None:
+                try:
+                    return await self._round_trip(request, address, kept)
+                except OSError:
+                    return None
+        return None
 
     async def _round_trip(
         self, request: OutgoingRequest, address: Address, sock: trio.socket.SocketType

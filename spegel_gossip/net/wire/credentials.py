@@ -206,7 +206,9 @@ class Credentials:
         self, sealed: bytes, associated: bytes, *, sender: str, boot: int, counter: int, use: bytes = b""
     ) -> bytes | None:
         """Decrypt a message from one run of `sender`, or return None if no cluster key authenticates it."""
-        for key in () if self.keyring is None else self.keyring.keys:
+        if self.keyring is None:
+            return None
+        for key in self.keyring.keys:
             cipher = self._cipher(key, sender, boot, use)
             try:
                 plain = cipher.decrypt(counter.to_bytes(_NONCE_BYTES, "big"), sealed, associated)

@@ -267,7 +267,10 @@ class Advertisement:
         self._sequence = record.sequence
         old = self.held_record(record.key)
         self._own[record.key] = record
-        self.held += (not record.is_withdrawn) - (old is not None)
+        if old is not None:
+            self.held -= 1
+        if not record.is_withdrawn:
+            self.held += 1
         for owner in self._ring.preference_list(token_of(record.key)):
             delivery = self._deliveries[owner]
             delivery.summary = delivery.summary.with_change(old=old, new=record, boot=self._boot)
@@ -284,7 +287,8 @@ class Advertisement:
         for name in gained:
             if not record.is_withdrawn:
                 self._deliveries[name].add_record(record, self._boot)
-                self.moved += name != self._name
+                if name != self._name:
+                    self.moved += 1
 
     def _queue_all(self, owners: Collection[str]) -> None:
         for key in self._own:

@@ -234,7 +234,8 @@ class Shard:
             return
         if known := next(self._records_of(record.key), None):
             # This node's own records are in memory anyway.
-            record = record if holder.name == self._name else _sharing_fields(record, known[1])
+            if holder.name != self._name:
+                record = _sharing_fields(record, known[1])
         elif not self._owns(record.key):
             # The sender may have a newer ring than we do.
             self._foreign[record.key] = now + FORMER_OWNER_INTERVAL

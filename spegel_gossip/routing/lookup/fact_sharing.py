@@ -156,7 +156,9 @@ class FactSharing:
 
     def _repeat_missed_reviews(self) -> None:
         since, self._repeat_since = self._repeat_since, math.inf
-        for topic, followed in self._followed.items() if since < math.inf else ():
+        if since == math.inf:
+            return
+        for topic, followed in self._followed.items():
             if followed.reviewed_at >= since:
                 followed.retries = 0
                 self._schedule(topic, self._rng.uniform(*REVIEW_DELAY))

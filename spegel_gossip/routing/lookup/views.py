@@ -58,9 +58,10 @@ async def survey(key: Key, directory: Directory, directory_client: DirectoryClie
     answers = {owner: results[owner] for owner in owners if owner in results}
     holders = {directory.name_of(hashed) for answer in answers.values() for hashed in answer.holders}
     others = sorted(filter(None, holders - {directory.name}))
-    own = [directory.name] * directory.has_advertised(packed)  # owners omit the requester
+    own = [directory.name] if directory.has_advertised(packed) else []  # owners omit the requester
     total = _count_holders(answers.values(), listed=len(others))
-    total = None if total is None else total + len(own)
+    if total is not None:
+        total += len(own)
     return Survey(owners, answers, sorted(others + own), total, directory.name_of)
 
 
