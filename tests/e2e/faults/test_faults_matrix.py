@@ -37,7 +37,9 @@ def cases(faults: Mapping[str, object], first_seed: int):
     return found
 
 
-@pytest.mark.parametrize(("fault", "seed", "local"), cases({fault.name: fault for fault in FAULTS}, 800))
+@pytest.mark.parametrize(
+    ("fault", "seed", "local"), cases({fault.name: fault for fault in FAULTS}, first_seed=800)
+)
 def test_a_pull_survives_the_fault(fault: Fault, seed: int, local: bool, lab: Lab) -> None:
     outcome = play(lab, fault, seed=seed, local=local)
 
@@ -49,7 +51,7 @@ def test_a_pull_survives_the_fault(fault: Fault, seed: int, local: bool, lab: La
         assert outcome.peer_bytes == 0 or outcome.peer_bytes >= LAYER_SIZE
 
 
-@pytest.mark.parametrize(("recover", "seed", "local"), cases(RECOVERIES, 850))
+@pytest.mark.parametrize(("recover", "seed", "local"), cases(RECOVERIES, first_seed=850))
 def test_the_pull_after_one_that_failed_comes_from_a_peer(
     recover: Callable[..., Recovery], seed: int, local: bool, lab: Lab
 ) -> None:

@@ -24,7 +24,7 @@ def serves(node, image):
 def test_the_last_holder_serves_its_warm_image_after_a_restart_in_an_outage(lab, tokens):
     a, b, c = lab.nodes
     lab.start_nodes(POLICY, *WARM, nodes=[a, b])
-    name, image = hold(lab, a, 10_800, make=images.index)
+    name, image = hold(lab, a, seed=10_800, make=images.index)
     wait_warm(b, image)
     wait_grants(b, 2)
     a.stop()
@@ -98,7 +98,7 @@ def test_a_second_secret_earns_its_grant_on_a_node_that_has_prefetched(lab, toke
 def test_the_kubelet_removes_them_with_the_placeholder_while_the_mirror_is_dead(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes(*WARM, nodes=[a, b])
-    _, image = hold(lab, a, 10_803, make=images.index)
+    _, image = hold(lab, a, seed=10_803, make=images.index)
     wait_warm(b, image)
     wait_idle(b)
     a.stop()
@@ -122,7 +122,7 @@ def test_a_warm_image_of_the_other_release_still_saves_its_pull_the_work(lab, to
     a.start(seeds=[b.address], environment=before)
     b.start(*WARM, seeds=[a.address], environment=before)
     b.wait_members("a", "b")
-    name, image = hold(lab, a, 10_804, make=images.index)
+    name, image = hold(lab, a, seed=10_804, make=images.index)
     wait_warm(b, image)
     wait_idle(b)
     unpacked = snapshots(b)

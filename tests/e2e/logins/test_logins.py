@@ -29,7 +29,7 @@ def test_only_a_secret_that_has_had_an_image_gets_it_in_an_outage(lab, tokens):
     with ThreadPoolExecutor() as pods:
         outcomes = [*pods.map(lambda login: pull(a, name, login).image_id, (WRONG, LOGIN, None))]
     assert outcomes == [None, image_id(image), None]
-    public, open_image = hold(lab, a, 9802, "public/app", login=None)
+    public, open_image = hold(lab, a, seed=9802, repository="public/app", login=None)
     risks = {row["name"]: row["risk"] for row in b.cli_json("images")["images"]}
     assert (risks[before], risks[name]) == ("no known login", "single copy")
     assert "knows no pull secret" in b.cli("explain", before)
@@ -60,7 +60,7 @@ def test_grants_outlast_the_first_puller_a_restart_and_the_cluster_key(lab, toke
     a, b, c = lab.nodes
     flags = (POLICY, "--min-copies=2", "--spare-delay=1s", ROOMY)
     lab.start_nodes(*flags, nodes=[a, b])
-    name, image = hold(lab, a, 9810, make=images.index)
+    name, image = hold(lab, a, seed=9810, make=images.index)
     wait_until(lambda: b.containerd.images(), what="the spare", logs=[a.log, b.log])
     wait_grants(b, 2)
     a.stop()
@@ -80,9 +80,9 @@ def test_grants_outlast_the_first_puller_a_restart_and_the_cluster_key(lab, toke
 def test_a_warm_image_pulls_with_the_first_pullers_secret(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes(POLICY, "--warm-updates", ROOMY, nodes=[a, b])
-    hold(lab, b, 9820)
+    hold(lab, b, seed=9820)
     wait_idle(b)
-    name, image = hold(lab, a, 9821, tag="v2")
+    name, image = hold(lab, a, seed=9821, tag="v2")
     wait_warm(b, image)
     wait_grants(b, 2)
     a.stop()
@@ -95,9 +95,9 @@ def test_a_warm_image_pulls_with_the_first_pullers_secret(lab, tokens):
 def test_a_second_secret_earns_its_grant_on_a_warm_node(lab, tokens, make):
     a, b, c = lab.nodes
     lab.start_nodes(POLICY, "--warm-updates", ROOMY)
-    hold(lab, b, 9870)
+    hold(lab, b, seed=9870)
     wait_idle(b)
-    name, image = hold(lab, a, 9871, tag="v2", make=make)
+    name, image = hold(lab, a, seed=9871, tag="v2", make=make)
     wait_warm(b, image)
     tokens.login = second = ("lab", "second-password")
 
@@ -113,9 +113,9 @@ def test_a_second_secret_earns_its_grant_on_a_warm_node(lab, tokens, make):
 def test_a_replaced_secret_gets_only_the_images_that_it_has_had_also_in_a_declared_outage(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes(POLICY, nodes=[a, b])
-    old_name, old = hold(lab, a, 9830)
+    old_name, old = hold(lab, a, seed=9830)
     tokens.login = new_login = ("lab", "new-password")
-    new_name, new = hold(lab, a, 9831, tag="v2", login=new_login)
+    new_name, new = hold(lab, a, seed=9831, tag="v2", login=new_login)
     b.cli("outage", "start", HOST, "--for=10m")
 
     assert pull(b, new_name, LOGIN).image_id is None
@@ -127,7 +127,7 @@ def test_a_replaced_secret_gets_only_the_images_that_it_has_had_also_in_a_declar
 def test_a_pod_without_its_secret_affects_nobody_while_only_guests_fail(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes(POLICY, nodes=[a, b])
-    name, _ = hold(lab, a, 9840)
+    name, _ = hold(lab, a, seed=9840)
     lab.registry.push(new := images.image(9841), "team/app", "v1")
     tokens.anonymous_failure = 503
 
@@ -142,7 +142,7 @@ def test_a_pod_without_its_secret_affects_nobody_while_only_guests_fail(lab, tok
 def test_a_rule_for_a_tag_sees_the_login_of_its_download(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes("--resolve-policy=:v1$=login", nodes=[a, b])
-    name, image = hold(lab, a, 9850)
+    name, image = hold(lab, a, seed=9850)
     b.wait_holders(name, "a")
     lab.registry.stop()
 
@@ -153,7 +153,7 @@ def test_a_rule_for_a_tag_sees_the_login_of_its_download(lab, tokens):
 def test_a_flood_of_logins_takes_neither_the_memory_nor_a_valid_secrets_cover(lab, tokens):
     a, b, _ = lab.nodes
     lab.start_nodes(POLICY, nodes=[a, b])
-    name, image = hold(lab, a, 9860)
+    name, image = hold(lab, a, seed=9860)
     lab.registry.stop()
 
     def flood(thread):

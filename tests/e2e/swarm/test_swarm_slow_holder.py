@@ -25,7 +25,7 @@ def copies_from_registry(lab, seed, *, upload):
 
 def test_the_pull_continues_at_the_registry(lab):
     herds.start(lab, "--bypass-slow-peers")
-    assert 0 < copies_from_registry(lab, 980, upload=4) < 1  # late even on a busy machine
+    assert 0 < copies_from_registry(lab, seed=980, upload=4) < 1  # late even on a busy machine
     assert sum(one["counts"]["bypassed"] for one in lab.leases()) == 1
     reader = lab.nodes[1]
     assert reader.metrics()["spegel_gossip_transfer_pull_transitions_total"] >= 4
@@ -36,4 +36,4 @@ def test_the_pull_continues_at_the_registry(lab):
 @pytest.mark.matrix
 def test_the_setting_keeps_the_pull_with_the_holder(lab):
     lab.start_nodes("--no-bypass-slow-peers")
-    assert copies_from_registry(lab, 981, upload=10) == 0
+    assert copies_from_registry(lab, seed=981, upload=10) == 0

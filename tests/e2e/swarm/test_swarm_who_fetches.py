@@ -47,7 +47,7 @@ def assert_all_have_it(result: HerdResult, *, most: float) -> None:
 def test_a_node_with_an_unreadable_root_reads_from_others_and_fetches_where_it_is_alone(lab: Lab) -> None:
     blind, *others = lab.nodes
     with with_unreadable_root(lab, blind):
-        image, reference = push(lab, 870)
+        image, reference = push(lab, seed=870)
         with Herd(lab, image, reference) as herd:
             herd.begin(others[0])
             herd.wait_for(2 * images.MIB)
@@ -56,7 +56,7 @@ def test_a_node_with_an_unreadable_root_reads_from_others_and_fetches_where_it_i
         assert herd.result().failed == []
         assert_sent_once(image, herd.result().blob_bytes, lab.leases())
 
-        image, reference = push(lab, 871)
+        image, reference = push(lab, seed=871)
         with Herd(lab, image, reference) as herd:
             herd.begin(blind)
             herd.wait_ended()
@@ -67,7 +67,7 @@ def test_a_node_with_an_unreadable_root_reads_from_others_and_fetches_where_it_i
 def test_nobody_waits_for_a_copy_that_cannot_be_read(lab: Lab) -> None:
     blind, *others = lab.nodes
     with with_unreadable_root(lab, blind):
-        image, reference = push(lab, 872)
+        image, reference = push(lab, seed=872)
         with Herd(lab, image, reference) as herd:
             herd.begin(blind)
             herd.wait_for(2 * images.MIB)
