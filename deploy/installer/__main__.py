@@ -108,7 +108,9 @@ def install(
         architectures = sorted({*arch, *present} & ARCHITECTURES)
         step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
         chart += name_options(cluster, mirror, all_nodes, kept_values or {}, is_first=is_first)
-        chart += floor_options(cluster, nodes if selected else [], mirror=mirror, with_raised=with_raised)
+        chart += floor_options(
+            cluster, nodes if selected else [], mirror=mirror, with_raised=with_raised, platform=detected
+        )
         if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:

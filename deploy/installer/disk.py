@@ -1,21 +1,25 @@
-"""Keeps what the mirror stores clear of the kubelets' eviction thresholds."""
+"""Keeps what the mirror stores clear of the kubelets' thresholds."""
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from installer import Node, Pod, step
 from installer.cluster import Cluster
 from kubectl_spegel_gossip.eviction import VALUE, floor_of, survey
+from kubectl_spegel_gossip.image_collection import collection_warnings
 from kubectl_spegel_gossip.kubectl import Kubectl
 from kubectl_spegel_gossip.pod_checks import exclusion
 from spegel_gossip.cli.output import print_line
-from spegel_gossip.util.findings import format_names
 
 RAISED_FLOOR = "spegel-gossip/raised-min-free-space"
 """An annotation with the floor that the installer set. Any other floor is the user's."""
+
+KEEPING_PLATFORMS = frozenset({"k3s", "rke2", "k0s", "microk8s"})
+"""Their containerd keeps layers by default, so the mirror stores none. `doctor` knows each node's setting."""
 
 
 def without_raised_floor(values: dict[str, Any]) -> dict[str, Any]:
@@ -26,8 +30,10 @@ def without_raised_floor(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def floor_options(cluster: Cluster, nodes: Sequence[Node], *, mirror: Pod, with_raised: Pod) -> list[str]:
-    """Return the Helm options that raise the floor, or warn if the user's own floor is too low.
+def floor_options(
+    cluster: Cluster, nodes: Sequence[Node], *, mirror: Pod, with_raised: Pod, platform: str
+) -> list[str]:
+    """Return the Helm options that raise the floor, and warn of what is the user's to decide.
 
     `mirror` has only the user's values, and `with_raised` also the floor of an earlier run. That floor is
     never lowered, because the node pool that needs it may have no nodes just now.
@@ -40,15 +46,20 @@ def floor_options(cluster: Cluster, nodes: Sequence[Node], *, mirror: Pod, with_
     found = survey(kubectl, dict.fromkeys(by_name, spec), by_name)
     for assumption in found.assumptions():
         print_line(f"warning: {assumption}", err=True)
-    if found.endangered and is_users:
-        print_line(
-            f"warning: with your {VALUE} of {floor}, the mirror can cause evictions on "
-            f"{format_names(found.endangered)}, because {found.cause}: set it to {found.safe_floor}%",
-            err=True,
-        )
-    elif found.endangered:
+    if found.endangered and not is_users:
         floor = f"{found.safe_floor}%"
         step(f"raising {VALUE} to {floor}, because {found.cause}")
+        found.collectors = [replace(one, kept_free=found.safe_floor) for one in found.collectors]
+    if platform in KEEPING_PLATFORMS:
+        found = found.without_idle(by_name)
+    if found.endangered and is_users:
+        print_line(
+            f"warning: with your {VALUE} of {floor}, {found.danger}, because {found.cause}: "
+            f"set it to {found.safe_floor}%",
+            err=True,
+        )
+    for warning in collection_warnings(found, with_imports=by_name):
+        print_line(f"warning: {warning.title}, because {warning.summary}: {warning.remedy}", err=True)
     if is_users or not floor:
         return []
     return [f"--set-string={VALUE}={floor},daemonsetAnnotations.{RAISED_FLOOR}={floor}"]

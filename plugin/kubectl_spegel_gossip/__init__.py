@@ -9,6 +9,7 @@ target      what those flags select
 doctor      `doctor`, with the state of the mirror's pods added
 pod_checks  why a node has no working mirror pod
 eviction    compares the mirror's disk floor with the kubelets' thresholds; the installer uses it too
+image_collection  the warnings about those thresholds that remove images
 why         `why POD`
 kubelet     reads the kubelet's account of a pod's pulls from its status and events
 diagnosis   combines that account with the mirror's

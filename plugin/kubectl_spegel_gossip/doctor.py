@@ -15,6 +15,7 @@ from typing import Final
 import click
 
 from kubectl_spegel_gossip import eviction, session
+from kubectl_spegel_gossip.image_collection import collection_warnings
 from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
 from kubectl_spegel_gossip.kubectl import ClusterError, ForbiddenError, Json, Kubectl, field_selector
 from kubectl_spegel_gossip.output import (
@@ -36,7 +37,12 @@ from kubectl_spegel_gossip.target import Target
 CHECK: Final = "pods"
 TAINT_CHECK: Final = "startup-taint"
 EVICTION_CHECK: Final = "eviction"
-_SUBJECTS: Final = {TAINT_CHECK: "the startup taint", EVICTION_CHECK: "minFreeSpace"}
+COLLECTION_CHECK: Final = "image-collection"
+_SUBJECTS: Final = {
+    TAINT_CHECK: "the startup taint",
+    EVICTION_CHECK: "minFreeSpace",
+    COLLECTION_CHECK: "the kubelet's image collection",
+}
 LINK: Final = (
     "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
 )
@@ -168,7 +174,7 @@ def _taint_findings(problems: Sequence[TaintProblem]) -> list[Json]:
     return [{"check": TAINT_CHECK, **asdict(problem), "about": [], "link": LINK} for problem in problems]
 
 
-def _check_eviction(target: Target, nodes: Sequence[Json], only: str | None = None) -> list[Json]:
+def _check_kubelets(target: Target, nodes: Sequence[Json], only: str | None = None) -> list[Json]:
     """Check the node `only`, or all nodes."""
     specs = {
         one.node: one.pod["spec"] for one in reversed(target.release.mirrors) if only in {None, one.node}
@@ -176,17 +182,44 @@ def _check_eviction(target: Target, nodes: Sequence[Json], only: str | None = No
     found = eviction.survey(target.kubectl, specs, {node["metadata"]["name"]: node for node in nodes})
     for assumption in found.assumptions():
         print_line(f"note: {assumption}", err=True)
-    value = f"the chart value {eviction.VALUE}"
-    if found.endangered:
-        title = f"what the mirror stores can cause evictions on {format_names(found.endangered)}"
-        finding = {"check": EVICTION_CHECK, "level": "fail", "title": title, "nodes": found.endangered}
-        remedy = f"set {value} to {found.safe_floor}%"
-        return [finding | {"about": [], "summary": found.cause, "remedy": remedy, "link": LINK}]
-    is_default = all(eviction.floor_of(spec) == "" for spec in specs.values())
-    if only is None and is_default and found.thresholds and found.safe_floor < eviction.DEFAULT_FLOOR:
-        advice = f"if running images lose their layers, these kubelets let you lower {value}"
-        print_line(f"note: {advice} to {found.safe_floor}%", err=True)
-    return []
+    if only is None and all(eviction.floor_of(spec) == "" for spec in specs.values()):
+        _suggest_lower_floor(found)
+    health = Json()
+    if found.endangered or any(one.endangers_imports for one in found.collectors):
+        # Only the mirrors know what they store. One that does not say is taken to keep layers.
+        with suppress(click.ClickException):
+            health, _ = session.query(target.kubectl, _askable(target), "doctor", "--cluster")
+    found = found.without_idle(set(health.get("without_kept_layers", [])))
+    findings = [_eviction_finding(found)] if found.endangered else []
+    return findings + [
+        {"check": COLLECTION_CHECK, "level": "warn", **asdict(warning), "about": [], "link": LINK}
+        for warning in collection_warnings(found, set(health.get("with_unpinned_imports", [])))
+    ]
+
+
+def _suggest_lower_floor(found: eviction.Survey) -> None:
+    """Spares and warm images must stay clear of the image collection too."""
+    floor = max([found.safe_floor, *(one.begins_at for one in found.collectors if one.has_copies)])
+    if found.thresholds and floor < eviction.DEFAULT_FLOOR:
+        advice = "if running images lose their layers, these kubelets let you lower the chart value"
+        print_line(f"note: {advice} {eviction.VALUE} to {floor}%", err=True)
+
+
+def _eviction_finding(found: eviction.Survey) -> Json:
+    return {
+        "check": EVICTION_CHECK,
+        "level": "fail" if found.can_cause_evictions else "warn",
+        "title": found.danger,
+        "nodes": found.endangered,
+        "about": [],
+        "summary": found.cause,
+        "remedy": f"set the chart value {eviction.VALUE} to {found.safe_floor}%",
+        "link": LINK,
+    }
+
+
+def _has_failure(findings: Iterable[Json]) -> bool:
+    return any(finding["level"] == "fail" for finding in findings)
 
 
 def _require_release(target: Target, *, as_json: bool) -> None:
@@ -207,7 +240,7 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
     nodes = target.kubectl.items_if_allowed("nodes")
     pods = _check_pods(target, nodes)
     added = _taint_findings(_check_taints(target.kubectl, nodes or [], target.releases))
-    added += _check_eviction(target, nodes or [])
+    added += _check_kubelets(target, nodes or [])
     if as_json:
         health = _cluster_json(target, flags, pods, added)
         print_json(health)
@@ -215,7 +248,7 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
     arguments = ["doctor", "--cluster", *flags]
     if not (pods.problems or added):
         return session.run(target.kubectl, target.mirrors, arguments).code
-    has_failed = _worst([pods.level, *(one["level"] for one in added)]) == "fail"
+    has_failed = pods.level == "fail" or _has_failure(added)
     try:
         terminals = [STDOUT] if sys.stdout.isatty() else []
         outcome = session.run(
@@ -277,18 +310,19 @@ def _check_node(target: Target, arguments: Sequence[str], *, as_json: bool) -> i
     kubectl, mirrors = target.kubectl, target.one_mirror()
     added = _added_findings(target, mirrors[0].node)
     if added and as_json:
-        _print_json_with(session.query(kubectl, mirrors, "doctor", *arguments)[0], added)
-        return 1
+        report, _ = session.query(kubectl, mirrors, "doctor", *arguments)
+        _print_json_with(report, added)
+        return 1 if _has_failure([*report["findings"], *added]) else 0
     code = session.run(kubectl, mirrors, ["doctor", *["--json"] * as_json, *arguments]).code
     _print_findings(added)
-    return 1 if added else code
+    return 1 if _has_failure(added) else code
 
 
 def _added_findings(target: Target, node: str) -> list[Json]:
-    """Return the failures of one node that its mirror cannot see."""
+    """Return the problems of one node that its mirror cannot see."""
     nodes = target.kubectl.items_if_allowed("nodes", field_selector("metadata.name", node)) or []
     taints = [problem for problem in _check_taints(target.kubectl, nodes, target.releases) if problem.nodes]
-    return [*_taint_findings(taints), *_check_eviction(target, nodes, node)]
+    return [*_taint_findings(taints), *_check_kubelets(target, nodes, node)]
 
 
 def _print_json_with(report: Json, added: Sequence[Json]) -> None:
@@ -353,7 +387,7 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str], *, as_jso
         _print_bundle_report(outcome.stderr, added, as_json=as_json)
     written = "the bundle" if is_piped else name
     print_line(f"wrote {written} for node {outcome.node}; review its contents before you share it", err=True)
-    return 1 if added else outcome.code
+    return 1 if _has_failure(added) else outcome.code
 
 
 def _print_bundle_report(stderr: bytes, added: Sequence[Json], *, as_json: bool) -> None:

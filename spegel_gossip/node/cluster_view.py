@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 import trio
+from msgspec.structs import replace
 
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
@@ -71,6 +72,13 @@ class Reporter:
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
             early_bytes=0 if self.early_pulls is None else self.early_pulls.recent_bytes(),
         )
+        if parts.pull_space is not None:
+            keeper = parts.pull_space.keeper
+            report = replace(
+                report,
+                may_keep_layers=keeper.labels.is_active or bool(keeper.labels.kept),
+                has_unpinned_import=bool(keeper.use.known(may_be_old=True).unpinned_imports),
+            )
         return encode(report)
 
     async def checkup(self) -> bytes:
@@ -78,6 +86,8 @@ class Reporter:
             async with trio.open_nursery() as nursery:
                 for refresh in self._parts.diagnosis.refreshers:
                     nursery.start_soon(refresh)
+                if self._parts.pull_space is not None:
+                    nursery.start_soon(self._parts.pull_space.keeper.use.renew)
         return await self.status()
 
     async def images(self) -> bytes | None:

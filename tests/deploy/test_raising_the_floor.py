@@ -42,11 +42,14 @@ def upgrade(helm, tmp_path, monkeypatch):
     monkeypatch.setattr(main, "push_image", lambda *_, **__: "tag")
     monkeypatch.setattr(main, "roll_out", roll_out)
 
-    def run(threshold, installed, *options, **facts):
+    def run(threshold, installed, *options, collects_from=85, **facts):
         monkeypatch.setattr(main, "installed_values", lambda _: installed)
         facts |= {
             "nodes": [member(1), member(2)],
-            "kubelets": {"n1": kubelet({}), "n2": kubelet({"nodefs.available": threshold})},
+            "kubelets": {
+                "n1": kubelet({}),
+                "n2": kubelet({"nodefs.available": threshold}, imageGCHighThresholdPercent=collects_from),
+            },
         }
         (tmp_path / "cluster.json").write_text(json.dumps(facts))
         environment = {"PATH": str(tmp_path), "FAKE_CLUSTER": str(tmp_path / "cluster.json"), "KUBERC": "off"}
@@ -87,6 +90,21 @@ def test_the_installer_raises_only_its_own_floor_and_lowers_none(
     assert [line[: len(says)] for line in output.splitlines() if "minFreeSpace" in line] == [says] * bool(
         says
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "warnings"),
+    [
+        (["--platform=talos"], 1),
+        (["--platform=k3s"], 0),
+        (["--platform=k3s", "--set=spegelGossip.minCopies=2"], 2),
+    ],
+)
+def test_the_installer_only_warns_of_an_early_image_collection(upgrade, options, warnings):
+    floor, _, output = upgrade("10%", NAMED, *options, collects_from=55)
+
+    assert floor is None
+    assert output.count("minFreeSpace to 47%") == warnings
 
 
 def test_without_the_right_the_installer_says_what_it_assumed(upgrade):

@@ -52,6 +52,16 @@ class HealthSummary:
         self._deaths: dict[str, ReportedFinding] = {}
         """The finding about dead members of each node that sees some."""
 
+        self._without_kept_layers: list[str] = []
+        self._with_unpinned_imports: list[str] = []
+
+    def add_report(self, node: str, report: StatusReport) -> None:
+        self.add(node, report.findings)
+        if not report.may_keep_layers:
+            self._without_kept_layers.append(node)
+        if report.has_unpinned_import:
+            self._with_unpinned_imports.append(node)
+
     def add(self, node: str, findings: Iterable[ReportedFinding]) -> None:
         for finding in findings:
             self._levels[finding.check].setdefault(node, "ok")
@@ -126,6 +136,8 @@ class HealthSummary:
             "checks": [_count(check, levels.values()) for check, levels in sorted(self._levels.items())],
             "findings": problems,
             "speed": speed,
+            "without_kept_layers": sorted(self._without_kept_layers),
+            "with_unpinned_imports": sorted(self._with_unpinned_imports),
         }
 
     def _add_absences(self, findings: Iterable[tuple[str, ReportedFinding]], removed: frozenset[str]) -> None:

@@ -129,6 +129,11 @@ class StatusReport(WireStruct, frozen=True):
     early_bytes: Unsigned = 0
     """The part of `registry_bytes` that a recently added node pulled before its mirror ran."""
 
+    may_keep_layers: bool = True
+    """False if the mirror keeps no layers and will keep none, as where containerd does not discard them."""
+
+    has_unpinned_import: bool = False
+
 
 class ReportedImage(WireStruct, frozen=True):
     repository: str

@@ -82,6 +82,12 @@ class HealthShape(TypedDict):
     findings: list[ProblemShape]
     speed: SpeedShape
 
+    without_kept_layers: list[str]
+    """The members that keep no layers and will keep none. The kubectl plugin needs this and the next."""
+
+    with_unpinned_imports: list[str]
+    """The members with an image that the kubelet may remove, and that no pull can restore."""
+
 
 class ClusterImageShape(TypedDict):
     name: str

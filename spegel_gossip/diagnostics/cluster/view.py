@@ -150,7 +150,7 @@ class ClusterView:
 
         def accept(peer: Peer, data: bytes) -> None:
             report = decode_status_untrusted(data)
-            summary.add(peer.name, report.findings)
+            summary.add_report(peer.name, report)
             timed.add(report.timed_pulls)
             traffic.add(report.traffic)
             if report.early_bytes:

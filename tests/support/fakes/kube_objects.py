@@ -72,9 +72,9 @@ def event(seconds, reason, message, *, uid="api", count=1):
     }
 
 
-def kubelet(hard, *, soft=None, reclaim=None, size=100 << 30, image_size=None, inodes=1_000_000):
+def kubelet(hard, *, soft=None, reclaim=None, size=100 << 30, image_size=None, inodes=1_000_000, **settings):
     """A kubelet's responses by path, for the `kubelets` of the fake kubectl."""
-    config = {"evictionHard": hard, "evictionSoft": soft, "evictionMinimumReclaim": reclaim}
+    config = {"evictionHard": hard, "evictionSoft": soft, "evictionMinimumReclaim": reclaim, **settings}
     disk, images = ({"capacityBytes": one, "inodes": inodes} for one in (size, image_size or size))
     return {
         "configz": {"kubeletconfig": {key: value for key, value in config.items() if value}},

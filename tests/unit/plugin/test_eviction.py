@@ -1,5 +1,6 @@
 """The mirror's floor against its kubelets' thresholds."""
 
+import re
 from dataclasses import dataclass, field
 
 import click
@@ -7,6 +8,7 @@ import pytest
 
 from fakes.kube_objects import kubelet, node
 from kubectl_spegel_gossip import eviction
+from kubectl_spegel_gossip.image_collection import collection_warnings
 from kubectl_spegel_gossip.kubectl import ForbiddenError
 
 GIB = 1 << 30
@@ -131,3 +133,42 @@ def test_a_refusal_is_not_repeated_for_every_node():
 
     assert [len(nodes) for nodes in found.unread.values()] == [100]
     assert kubelets.requests <= eviction.PARALLEL_READS
+
+
+@pytest.mark.parametrize(
+    ("high", "flags", "warnings"),
+    [
+        (85, ["--min-copies=2"], []),
+        (84, ["--min-copies=2"], ["spares", "imported"]),
+        (85, ["--warm-updates", "--min-free-space=11%"], ["spares"]),
+        (85, ["--min-free-space=11%"], []),
+        (100, ["--min-copies=2", "--min-free-space=0"], []),
+        (55, [], ["imported"]),
+        (55, ["--no-keep-layers"], []),
+        (70, ["--warm=app", "--min-free-space=20GiB"], ["spares", "imported"]),
+        (70, ["--warm=app", "--min-free-space=40GiB"], []),
+    ],
+)
+def test_a_floor_below_the_image_collection_is_a_warning_that_its_remedy_ends(high, flags, warnings):
+    kubelets = {"n1": kubelet(USUAL, imageGCHighThresholdPercent=high, imageMaximumGCAge="0s")}
+
+    found = collection_warnings(survey(kubelets, spec(*flags)), with_imports={"n1"})
+
+    for word, warning in zip(warnings, found, strict=True):
+        assert word in warning.title
+        (floor,) = re.findall(r"\d+%", warning.remedy)
+        after = survey(kubelets, spec(*flags, f"--min-free-space={floor}"))
+        assert list(collection_warnings(after, with_imports={"n1"})) == []
+
+
+@pytest.mark.parametrize(
+    ("flag", "count"), [("--keep-layers", 0), ("--warm-on=pool=gpu:app", 1), ("--warm-on=pool=db:app", 0)]
+)
+def test_collection_by_age_matters_only_where_the_mirror_stores_copies(flag, count):
+    found = survey({"n1": kubelet(USUAL, imageMaximumGCAge="168h0m0s")}, spec(flag), pool="gpu")
+
+    assert len(list(collection_warnings(found, with_imports={"n1"}))) == count
+
+
+def test_spares_endanger_a_node_whose_containerd_keeps_its_layers():
+    assert survey({"n1": STRICT}, spec("--min-copies=2")).without_idle({"n1"}).endangered == ["n1"]

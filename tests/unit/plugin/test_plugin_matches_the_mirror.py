@@ -15,6 +15,7 @@ from spegel_gossip.config import SETTINGS, STARTUP_TAINT_TIMEOUT, default_of
 from spegel_gossip.config.values import parse_interval
 from spegel_gossip.diagnostics.doctor import image
 from spegel_gossip.kube import taint_lease, taints
+from spegel_gossip.stores.containerd.disk.rule import IMPORT_FLOOR
 
 NOT_FOR_A_LAPTOP = {"run", "demo", "pull", "push", "serve", "gc", "cleanup", "untaint"}
 SET_BY_THE_CHART = {"config", *SETTINGS}
@@ -50,6 +51,7 @@ def test_the_help_lists_every_command():
 
 def test_shared_constants_agree():
     assert default_of("min_free_space").percent == eviction.DEFAULT_FLOOR
+    assert IMPORT_FLOOR.percent == eviction.IMPORT_FLOOR
     assert session.PYTHON == imagebuild.PYTHON
     assert diagnosis.SLOW_SECONDS == image.SLOW_SECONDS
     assert pull_secrets.MAX_LOGINS_BYTES == prefetch.MAX_LOGINS_BYTES

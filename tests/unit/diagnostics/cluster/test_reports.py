@@ -39,6 +39,8 @@ STATUS = reports.StatusReport(
     witnessed_pulls=(("c", PULL),),
     probe_age_ms=16,
     early_bytes=17,
+    may_keep_layers=False,
+    has_unpinned_import=True,
 )
 IMAGES = [
     reports.ReportedImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))
@@ -58,6 +60,8 @@ def wire_forms(*extra):
         [["c", pull]],
         16,
         17,
+        False,
+        True,
         *extra,
     ]
     return msgpack.packb(status), msgpack.packb(
