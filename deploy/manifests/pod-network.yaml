@@ -238,6 +238,10 @@ spec:
               value: "/run/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
               value: 127.0.0.1:29500
+            - name: SPEGEL_GOSSIP_HOST_ADDRESS
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.hostIP
             # For `kubectl port-forward`.
             - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
               value: "true"
@@ -261,7 +265,7 @@ spec:
               containerPort: 29500
               protocol: TCP
               hostPort: 29500
-              # Reachable only by this node's containerd.
+              # Some network plugins ignore this, so the mirror also refuses clients outside its node.
               hostIP: 127.0.0.1
             - name: peers-udp
               containerPort: 29501

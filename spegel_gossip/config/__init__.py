@@ -8,6 +8,7 @@ before anything starts.
 from __future__ import annotations
 
 import dataclasses
+import ipaddress
 import itertools
 import re
 import socket
@@ -77,6 +78,23 @@ class NodeConfig:
         "ADDRESS:PORT",
         "Address on which the mirror serves containerd's pulls. Keep it on loopback.",
         default=Address("127.0.0.1", 29500),
+    )
+    host_address: str | None = setting.define(
+        "host-address",
+        values.parse_host_address,
+        "IP",
+        "For a mirror in the pod network, the address of its node. The mirror then serves pulls only to "
+        "that node. The chart sets this.",
+        default=None,
+    )
+    registry_clients: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...] = setting.define(
+        "registry-client",
+        values.each(values.parse_network),
+        "CIDR",
+        "A network that a mirror in the pod network serves besides its own node. Its clients can read "
+        "every unfiltered image without a login.",
+        default=(),
+        is_many=True,
     )
     peer_listen: Address = setting.define(
         "peer-listen",
@@ -548,6 +566,11 @@ class NodeConfig:
                 "--cluster-key-file is missing: generate a key with `spegel-gossip keyring new` and use the "
                 "same file on every node, or set --plaintext to trust anyone who can reach the peer port"
             )
+        if self.registry_clients and not self.is_behind_host_port:
+            raise ConfigError(
+                "--registry-client applies only in the pod network: remove it, and limit the clients of "
+                "--registry-listen with a firewall"
+            )
         _check_discovery(self.seed_source, self.seed_dns, self.kubernetes_service)
         _check_ports(
             {
@@ -595,6 +618,16 @@ class NodeConfig:
     def mirror(self) -> Address:
         """The address at which containerd reaches this mirror."""
         return self.mirror_address or self.registry_listen
+
+    @property
+    def is_behind_host_port(self) -> bool:
+        """Whether the mirror runs in a pod's network, to which the node forwards a loopback port."""
+        if self.host_address is not None:
+            return True
+        # Manifests without `--host-address` show it by a listener that the loopback cannot reach directly.
+        listener = ipaddress.ip_address(self.registry_listen.host)
+        is_direct = listener.is_loopback or listener.is_unspecified
+        return ipaddress.ip_address(self.mirror.host).is_loopback and not is_direct
 
     @property
     def layout_root_path(self) -> Path:

@@ -167,6 +167,22 @@ def parse_advertise_address(text: str) -> str:
     return str(address)
 
 
+def parse_host_address(text: str) -> str:
+    try:
+        return str(_ip(text))
+    except ValueError as exc:
+        raise ConfigError(f"{text!r} is not an IP address: specify the pod's status.hostIP") from exc
+
+
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    try:
+        return ipaddress.ip_network(text)
+    except ValueError as exc:
+        raise ConfigError(
+            f"{text!r} is not an IP address or a network: write for example 10.0.0.7 or 10.42.0.0/16"
+        ) from exc
+
+
 def _matching(pattern: re.Pattern[str], rule: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if pattern.fullmatch(text) is None:

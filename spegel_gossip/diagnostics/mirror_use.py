@@ -21,6 +21,7 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.doctor import docker
+from spegel_gossip.diagnostics.host_port import host_port_remedy
 from spegel_gossip.ledger.pulls import Bypass, Ledger
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, UNREADABLE, ConfigurationWatcher
 from spegel_gossip.pullpath.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
@@ -102,7 +103,7 @@ class MirrorUse:
         if can_test and (is_asked := await self._test_cri()) is not None:
             return is_asked
         # A hostPort can break after a request, and the mirror cannot connect to it as containerd does.
-        return self._pulls.has_current_requests and self._config.mirror_address is None
+        return self._pulls.has_current_requests and self._config.mirror == self._config.registry_listen
 
     async def _find_problems(self) -> None:
         bypasses = self._pulls.bypasses(trio.current_time())
@@ -176,11 +177,10 @@ class MirrorUse:
             remedy = f"check the files in {docker.HOSTS_DIR}, and search dockerd's log for hosts.toml errors"
         else:
             remedy = self._configuration.bypass_remedy()
-            if self._config.mirror_address is not None:
-                remedy += (
-                    f"; check that this node can connect to the mirror at {self._config.mirror} "
-                    "(a hostPort works only if the CNI plugin supports it)"
-                )
+            if self._config.is_behind_host_port:
+                remedy = f"{host_port_remedy(self._config.mirror)}; if it is served, {remedy}"
+            elif self._config.mirror != self._config.registry_listen:
+                remedy += f"; check that this node can connect to the mirror at {self._config.mirror}"
             remedy += "; `ctr` uses the mirror only with --hosts-dir"
         return Check.HOSTS_READ.fail(
             f"{self._runtime} is bypassing the mirror: it pulled "

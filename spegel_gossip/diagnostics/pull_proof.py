@@ -22,6 +22,7 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
+from spegel_gossip.diagnostics.host_port import host_port_remedy
 from spegel_gossip.diagnostics.mirror_use import check_port
 from spegel_gossip.diagnostics.pull_errors import is_unresolved
 from spegel_gossip.endpoint.decline import decline_test
@@ -219,7 +220,10 @@ class PullProof:
             evidence.doubts[DEFAULT_FOLDER] = BYPASSED
         elif was_reached:
             summary = f"{BYPASSED}: a test pull went straight to its registry"
-            evidence.failures.append(Check.HOSTS_READ.fail(summary, "check containerd's config_path"))
+            remedy = "check containerd's config_path"
+            if self._config.is_behind_host_port:
+                remedy = f"{host_port_remedy(self._config.mirror)}; if it is served, {remedy}"
+            evidence.failures.append(Check.HOSTS_READ.fail(summary, remedy))
         elif error and (error.problem in _NO_VERDICT or not was_requested):
             evidence.doubts[DEFAULT_FOLDER] = error.detail
         elif doubt:

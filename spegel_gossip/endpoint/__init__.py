@@ -6,6 +6,7 @@ registry port. To *decline* a request is to leave it to the registry.
 In the order in which a request passes through:
 
 server      parses requests, and sends the responses
+host_port   in a pod, refuses clients outside the node
 hooks       the other parts of the node that the server consults first
 clients     tells which clients can fall back to the registry
 mirror      chooses the response: the filters, then the local store, then peers

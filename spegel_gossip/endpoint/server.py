@@ -46,7 +46,7 @@ from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.probes import PROBE_PATHS, respond_to_probe
-from spegel_gossip.net.http.server import HttpServer
+from spegel_gossip.net.http.server import Admits, HttpServer
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
@@ -89,6 +89,7 @@ class RegistryServer:
         renewals: Renewals | None = None,
         preparation: PullPreparation | None = None,
         interceptors: Sequence[Interceptor] = (),
+        admits: Admits | None = None,
         tags_of: TagsOf | None = None,
         ledger: Ledger | None = None,
         store_client: Client = Client.RUNTIME,
@@ -130,7 +131,7 @@ class RegistryServer:
         self._decliner = decliner
         self._default_registry = config.default_registry
         self._tags_of = tags_of
-        self.http = HttpServer(listener, self._serve, sheds_load=self._is_mirror)
+        self.http = HttpServer(listener, self._serve, admits=admits, sheds_load=self._is_mirror)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await self.http.run(task_status=task_status)

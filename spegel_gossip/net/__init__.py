@@ -8,5 +8,6 @@ api_server credentials for the Kubernetes API server, and requests to it
 handshakes closing the connection of a cancelled handshake
 buffers    budgets for the kernel's socket buffers
 ports      what holds a local port, and which ports outgoing connections may take
+routes     the kernel's routing tables
 round_trip a connection's round-trip time, as the kernel has measured it
 """

@@ -19,6 +19,7 @@ from spegel_gossip.config.values import parse_zone
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, Seeds
 from spegel_gossip.membership.gossip.joining import SeedFailure
+from spegel_gossip.net.routes import parse_routes, read_route_tables
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.paths import exists
@@ -157,17 +158,11 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
 
     `routes` and `routes_v6` are the contents of `/proc/net/route` and `/proc/net/ipv6_route`.
     """
-    networks: list[tuple[str, ipaddress.IPv4Network | ipaddress.IPv6Network]] = []
-    for line in routes.splitlines()[1:]:
-        interface, destination, gateway, _, _, _, _, mask, *_ = line.split()
-        if not int(gateway, 16):
-            address, bits = int(destination, 16).to_bytes(4, "little"), int(mask, 16).bit_count()
-            networks.append((interface, ipaddress.IPv4Network((address, bits))))
-    for line in routes_v6.splitlines():
-        destination, bits_hex, _, _, gateway, *_, interface = line.split()
-        if not int(gateway, 16):
-            address = bytes.fromhex(destination)
-            networks.append((interface, ipaddress.IPv6Network((address, int(bits_hex, 16)))))
+    networks = [
+        (route.interface, route.network)
+        for route in parse_routes(routes, routes_v6)
+        if route.gateway.is_unspecified
+    ]
     found = [
         (_rank(interfaces / name), net)
         for name, net in networks
@@ -180,13 +175,6 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
 def _rank(interface: Path) -> int:
     """Return a sort key that puts physical interfaces first, and bridges (to local containers) last."""
     return 0 if exists(interface / "device") else 2 if exists(interface / "bridge") else 1
-
-
-def _read(path: str) -> str:
-    try:
-        return Path(path).read_text()
-    except OSError:
-        return ""  # the kernel lacks this address family
 
 
 def own_addresses(
@@ -231,7 +219,7 @@ def own_addresses(
     usable = (
         [*confirmed, *towards_seeds, *still_local]
         or sources_towards(_ANYWHERE)
-        or sources_towards(connected_networks(_read("/proc/net/route"), _read("/proc/net/ipv6_route")))
+        or sources_towards(connected_networks(*read_route_tables()))
     )
     routable = [host for host in usable if not _is_loopback(host)]
     if routable:

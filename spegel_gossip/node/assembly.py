@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from ipaddress import ip_address
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
@@ -19,6 +20,7 @@ from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
+from spegel_gossip.endpoint.host_port import HostPortGuard
 from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
@@ -34,6 +36,7 @@ from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSour
 from spegel_gossip.membership.discovery.srv import SrvSeeds
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.membership.gossip.joining import MemberCache
+from spegel_gossip.net.routes import default_gateways
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -92,6 +95,7 @@ class Parts(InspectedParts):
     pull_space: PullSpace | None
     copier: ImageCopier | None
     pull_proof: PullProof | None
+    host_port_guard: HostPortGuard | None
     pull_path: PullPath
     renewals: Renewals
     renewal_schedule: RenewalSchedule
@@ -222,6 +226,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     renewals = make_renewals(schedule, resolver, pull_path.prober.endpoints_of)
 
     readiness = _make_readiness(config, store, membership)
+    guard = _make_host_port_guard(config, containerd, is_paused)
     registry = RegistryServer(
         registry_listener,
         store=store,
@@ -240,6 +245,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ),
         renewals=renewals if config.renew_manifests and containerd is not None else None,
         preparation=preparation,
+        admits=None if guard is None else guard.admits,
         interceptors=[one for one in (proof, None if opinion is None else opinion.tester) if one is not None],
         pump=pump,
         reach=reach if needs_reach else None,
@@ -256,6 +262,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         pull_space=pull_space,
         copier=copier,
         pull_proof=proof,
+        host_port_guard=guard,
         pull_path=pull_path,
         renewals=renewals,
         renewal_schedule=schedule,
@@ -284,6 +291,23 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ledger_listeners=ledger_listeners,
         pause_changed=pause_changed,
         diagnosis=_make_diagnosis(failures, membership, readiness.findings, fetcher.findings),
+    )
+
+
+def _make_host_port_guard(
+    config: NodeConfig, containerd: ContainerdStore | None, is_paused: Callable[[], bool]
+) -> HostPortGuard | None:
+    if not config.is_behind_host_port:
+        return None
+    addresses = default_gateways()
+    if config.host_address is not None:
+        addresses.append(ip_address(config.host_address))
+    return HostPortGuard(
+        config.mirror,
+        node_addresses=addresses,
+        other_clients=config.registry_clients,
+        puller=None if containerd is None else containerd.puller,
+        is_paused=is_paused,
     )
 
 

@@ -20,6 +20,7 @@ from spegel_gossip.diagnostics.checks import NodeChecks, ambiguity_findings
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
+from spegel_gossip.diagnostics.host_port import HostPortCheck
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.missing_layers import MissingLayers
 from spegel_gossip.diagnostics.snapshots import Snapshots
@@ -238,6 +239,9 @@ def _start_diagnostics(
 ) -> None:
     checks = NodeChecks(parts.config, parts.store)
     parts.diagnosis.add(checks.findings, refresh=checks.refresh)
+    if (guard := parts.host_port_guard) is not None:
+        host_port = HostPortCheck(parts.config, guard, on_recovered=parts.ledger.mirror_listed)
+        parts.diagnosis.add(host_port.findings, refresh=host_port.refresh)
     add_registry_checks(parts)
     tasks.start_soon("file-checks", checks.run)
     tasks.start_soon("loop-lag", monitor_loop_lag, checks.record_stall)

@@ -148,7 +148,7 @@ class Finding:
     """The suggested fix as a unified diff, or "" if the fix is not an edit to a file."""
 
     hides: tuple[Check, ...] = ()
-    """The checks whose results mislead while this problem lasts."""
+    """The checks whose other results mislead while this problem lasts."""
 
     def __post_init__(self) -> None:
         if self.level is not Level.OK and not self.remedy:
@@ -198,7 +198,7 @@ class Diagnosis:
             with self._guard():
                 found += source()
         hidden = {check for finding in found for check in finding.hides}
-        return in_order(finding for finding in found if finding.check not in hidden)
+        return in_order(one for one in found if one.check not in hidden or one.check in one.hides)
 
 
 def in_order(findings: Iterable[Finding]) -> list[Finding]:

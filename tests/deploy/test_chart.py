@@ -67,6 +67,7 @@ def test_the_program_accepts_the_rendered_arguments_on_every_node(
     assert config.node_name == node["NODE_NAME"]
     assert config.peer_listen.host == config.status_listen.host == config.advertise_address == node["ADDRESS"]
     assert config.mirror.host == "127.0.0.1"
+    assert config.is_behind_host_port == (config.registry_listen.host == node["ADDRESS"])
 
 
 def test_the_registry_port_is_bound_only_to_loopback(objects: Objects) -> None:
@@ -81,6 +82,11 @@ def test_the_registry_port_is_bound_only_to_loopback(objects: Objects) -> None:
         assert spec["dnsPolicy"] == "ClusterFirstWithHostNet"
     else:
         assert ports["registry"]["hostIP"] == "127.0.0.1"
+        node = {
+            "name": "SPEGEL_GOSSIP_HOST_ADDRESS",
+            "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}},
+        }
+        assert node in spec["containers"][0]["env"]
         assert ports["registry"]["hostPort"] == default_of("registry_listen").port  # type: ignore[attr-defined] # an Address
 
 

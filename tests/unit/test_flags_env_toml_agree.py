@@ -11,6 +11,8 @@ EXAMPLES = {
     "node_name": "node-a",
     "advertise_address": "10.0.0.1",
     "registry_listen": "127.0.0.1:1",
+    "host_address": "10.0.0.2",
+    "registry_clients": "10.42.0.0/16",
     "peer_listen": "127.0.0.1:2",
     "status_listen": "127.0.0.1:3",
     "admin_socket": "/run/a.sock",

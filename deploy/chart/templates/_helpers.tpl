@@ -136,6 +136,12 @@ UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
   value: {{ $settings.containerdSock | quote }}
 - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
   value: 127.0.0.1:{{ .Values.service.registry.port }}
+{{- if not .Values.hostNetwork }}
+- name: SPEGEL_GOSSIP_HOST_ADDRESS
+  valueFrom:
+    fieldRef:
+      fieldPath: status.hostIP
+{{- end }}
 {{- with $settings.mirroredRegistries }}
 - name: SPEGEL_GOSSIP_MIRROR_REGISTRY
   value: {{ join "," . | quote }}

@@ -211,7 +211,7 @@ spec:
               containerPort: {{ .Values.service.registry.port }}
               protocol: TCP
               hostPort: {{ .Values.service.registry.port }}
-              # Reachable only by this node's containerd.
+              # Some network plugins ignore this, so the mirror also refuses clients outside its node.
               hostIP: 127.0.0.1
             {{- end }}
             {{- range include "spegel-gossip.peerProtocols" . | splitList " " }}

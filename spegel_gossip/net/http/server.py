@@ -58,6 +58,9 @@ _FULL = render_refusal(503, "connection limit reached: retry, or use another nod
 SendError = Callable[[Exchange, int, str], Awaitable[None]]
 """Sends an error response, given its status and message."""
 
+Admits = Callable[[Exchange], Awaitable[bool]]
+"""Returns whether to handle a request. If not, its connection is closed without a response."""
+
 Secure = Callable[[trio.socket.SocketType], Awaitable[trio.socket.SocketType]]
 """Wraps an accepted socket in TLS and returns the plaintext side."""
 
@@ -90,6 +93,7 @@ class HttpServer:
         observer: Observer | None = None,
         secure: Secure | None = None,
         send_error: SendError | None = None,
+        admits: Admits | None = None,
         sheds_load: bool = False,
     ) -> None:
         """Create a server, which closes `listener` when it stops.
@@ -108,6 +112,7 @@ class HttpServer:
         self._disconnects = DisconnectWatcher()
         self._observer = observer or Observer()
         self._secure = secure
+        self._admits = admits
         self._send_error = send_error or _send_error
         self._accepting = trio.CancelScope()
         self._ended = trio.Event()
@@ -267,6 +272,8 @@ class HttpServer:
             return
         failure = 500, "internal error: see the node's log"
         try:
+            if self._admits is not None and not await self._admits(exchange):
+                return
             await self._handler(exchange)
         except BadRequestError as exc:
             self._observer.refused("garbage", str(exc))

@@ -1,3 +1,4 @@
+from ipaddress import ip_network
 from pathlib import Path
 
 import pytest
@@ -295,3 +296,30 @@ def test_a_dns_seed_may_be_the_name_of_srv_records() -> None:
     for text in ("_udp.mirror.svc", "_peers._sctp.mirror.svc", "_peers", "a..b", f"{'a' * 64}.example"):
         with pytest.raises(ConfigError, match="is not a DNS name"):
             parse_seed_dns(text)
+
+
+@pytest.mark.parametrize(
+    ("listener", "mirror", "host_address", "expected"),
+    [
+        ("127.0.0.1", "127.0.0.1", None, False),
+        ("::", "127.0.0.1", None, False),
+        ("10.0.0.1", "10.0.0.1", None, False),
+        ("10.42.0.2", "127.0.0.1", None, True),
+        ("fd42::2", "::1", None, True),
+        ("::", "127.0.0.1", "10.0.0.1", True),
+    ],
+)
+def test_only_a_mirror_in_a_pod_is_behind_a_host_port(listener, mirror, host_address, expected) -> None:
+    config = NodeConfig(
+        plaintext=True,
+        registry_listen=Address(listener, 29500),
+        mirror_address=Address(mirror, 29500),
+        host_address=host_address,
+    )
+
+    assert config.is_behind_host_port == expected
+
+
+def test_a_list_of_clients_that_would_limit_nothing_is_refused() -> None:
+    with pytest.raises(ConfigError, match="only in the pod network"):
+        NodeConfig(plaintext=True, registry_clients=(ip_network("10.0.0.0/8"),))
