@@ -30,9 +30,13 @@ from spegel_gossip.cli.demo.view import (
     save_busiest_frame,
 )
 from spegel_gossip.errors import one_failure
-from spegel_gossip.util.paths import is_dir
+from spegel_gossip.util.paths import is_dir, is_file
 
 PREFIX: Final = "spegel-gossip-demo-"
+
+MARKER: Final = ".made-by-the-demo"
+"""Tells a demo's directory from a user's with a similar name."""
+
 MB: Final = 1_000_000
 MAX_SOURCES: Final = 5
 _WIDE: Final = 10_000
@@ -147,6 +151,7 @@ def _temporary_directory(*, needed: int) -> Iterator[Path]:
     lock = _locked(folder)
     keeps_logs = False
     try:
+        (folder / MARKER).touch()
         _remove_stale_folders(folder.parent)
         free = shutil.disk_usage(folder).free
         if free < needed:
@@ -182,12 +187,12 @@ def _locked(folder: Path) -> int:
 def _remove_stale_folders(parent: Path) -> None:
     """Remove the temporary directories left behind by demos that were killed.
 
-    A directory that contains only logs is not removed, because a failed demo kept it on purpose.
+    A failed demo keeps its logs on purpose, so it removes its marker.
     """
     for folder in parent.glob(f"{PREFIX}*"):
         # Skip directories of other users and of running demos.
         with suppress(OSError):
             lock = _locked(folder)
-            if any(path.suffix != ".log" for path in folder.iterdir()):
+            if is_file(folder / MARKER):
                 shutil.rmtree(folder, ignore_errors=True)
             os.close(lock)

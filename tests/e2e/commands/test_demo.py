@@ -112,10 +112,14 @@ def test_a_killed_demo_leaves_no_process_and_the_next_run_removes_its_folder(fol
 
     wait_until(lambda: not processes_of(folder), what="its processes to end")
     (left,) = left_behind(folder)
+    own = folder / "tmp/spegel-gossip-demo-talk/notes.txt"
+    own.parent.mkdir()
+    own.touch()
     demo = start(folder)
     wait_until(lambda: not left.exists(), what="its folder to go", still_possible=demo.is_running)
     demo.signal(signal.SIGINT)
     demo.wait()
+    assert own.exists()
 
 
 def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
