@@ -100,6 +100,21 @@ expired_secret = Scenario(
 )
 """The mirror tests containerd's own login, because it cannot see that the pod has a secret."""
 
+wrong_own_login = Scenario(
+    (
+        Story(
+            (
+                Pull("none", is_retried=True),
+                *_failing(Fault(503, "authorized"), login="none", is_retried=True),
+            ),
+            access="private",
+            twins_login="wrong",
+        ),
+    ),
+    Setup("k3s"),
+)
+"""The token service refuses containerd's login, before and during an outage that only probes get to see."""
+
 own_user_agent = Scenario((Story(_REFUSALS, access="private"),), Setup(header="User-Agent"))
 
 outages = Scenario(

@@ -30,11 +30,19 @@ def _outage_cover(attempt, difference):
         fault.response in NETWORK_FAULTS for fault in attempt.lasting_faults
     )
     expected = situation.current if attempt.pull.by_digest else situation.confirmed
-    is_covered = is_down and has_met_fault and not plain.is_resolved and attempt.mirrored.image == expected
+    is_seen = has_met_fault or _is_refused_before_the_fault(attempt)
+    is_covered = is_down and is_seen and not plain.is_resolved and attempt.mirrored.image == expected
     # With no mirror, containerd has stored a web page under the name, and that fails its next pull too.
     is_poisoned = plain.cause == "web page" and "failed to update image store" in plain.error
     is_spared = is_poisoned and attempt.mirrored.is_resolved and attempt.mirrored.image == situation.current
     return difference.kind == "not refused" and (is_covered or is_spared)
+
+
+def _is_refused_before_the_fault(attempt):
+    """Nobody checks the secret in an outage, although a token service that still works would refuse it."""
+    fails_for_all = any(one.step == "authorized" and not one.is_for_guests for one in attempt.lasting_faults)
+    is_refused = any(one.step == "token" and one.status == 401 for one in attempt.plain.requests)
+    return fails_for_all and is_refused and any(one.met_fault for one in attempt.mirrored.requests)
 
 
 def _recovery_window(attempt):

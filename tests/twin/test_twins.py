@@ -67,6 +67,7 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
         (NEWEST, "authorization_header"),
         (NEWEST, "own_user_agent"),
         (NEWEST, "expired_secret"),
+        (NEWEST, "wrong_own_login"),
         (OLDEST, "mistakes"),
         *(matrix(NEWEST, name) for name in SLOT_EXAMPLES),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
