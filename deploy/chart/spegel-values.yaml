@@ -15,7 +15,7 @@ service.registry.nodePort: *loopback
 service.registry.topologyAwareHintsEnabled: *loopback
 service.registry.usePreferSameNodeTrafficDistribution: *loopback
 spegel: rename this section to spegelGossip.
-spegelGossip.additionalMirrorTargets: &mirrors remove it, and list those mirrors in the nodes' own hosts.toml (on k3s, registries.yaml). They stay in use behind this mirror.
+spegelGossip.additionalMirrorTargets: &mirrors remove it, and list those mirrors in the nodes' own hosts.toml (on k3s, registries.yaml). Spegel deletes such edits, so follow "Keep your cache" in the guide. They stay in use behind this mirror.
 spegelGossip.additionalMirrorRegistries: *mirrors
 spegelGossip.appendMirrors: &kept remove it. Existing hosts are always kept, behind the mirror.
 spegelGossip.blobCopyBuffer: remove it. The mirror sizes its buffers itself.

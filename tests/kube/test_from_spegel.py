@@ -101,7 +101,7 @@ def test_no_pull_fails_on_the_way_from_spegel_and_back(cluster, spegels):
         for node in others:
             spegels[node].uninstall()
         spegels[first].stop()  # On this node, Spegel is removed without its hook.
-        first.machine.run("sh", "-ec", code_block("docs/install/from-spegel.md", "mv _backup"))
+        first.machine.run("sh", "-c", code_block("docs/install/from-spegel.md", "_backup"))
         wait_until(lambda: all(mirrors(node) == [OURS] for node in spegels), what="only our mirror to remain")
         assert not any(node.machine.path(node.runtime.hosts / BACKUP).exists() for node in spegels)
         assert is_shared(cluster)

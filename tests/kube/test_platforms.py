@@ -88,7 +88,7 @@ def test_an_imported_image_installs_and_uninstalls_under_gkes_quota_rule(new_clu
         node.pull(PAUSE_IMAGE)
         cluster.registry.stop()
         node.machine.copy(image_archive(), Path("/opt", image_archive().name))
-        node.machine.run("sh", "-ec", f"cd /opt\n{code_block('docs/platforms.md', 'cp spegel-gossip-')}")
+        node.machine.run("sh", "-ec", f"cd /opt\n{code_block('docs/platforms.md', 'cp -i spegel-gossip-')}")
         wait_until(lambda: NAME in node.ctr("images", "ls", "-q"), what="k3s to import the archive")
         cluster.shell(code_block("docs/platforms.md", "pullPolicy=Never"))
         wait_until(

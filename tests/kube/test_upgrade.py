@@ -99,9 +99,7 @@ def assert_shares(cluster, release, *, holder, puller):
 
 def test_old_and_new_nodes_share_images_during_the_manuals_upgrade(cluster, release):
     (old, new, *_), key = cluster.nodes, release.key()
-    helm_upgrade = from_manual(cluster, UPGRADE, "current.yaml", tag="dev").replace(
-        "current.yaml", "$HOME/current.yaml"
-    )
+    helm_upgrade = from_manual(cluster, UPGRADE, "image.digest=", tag="dev")
 
     with continuous_pulls(cluster):
         cluster.shell(f"{helm_upgrade} --set updateStrategy.type=OnDelete")

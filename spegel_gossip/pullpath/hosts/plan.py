@@ -291,6 +291,6 @@ def _foreign_note(name: str, reason: str) -> str:
     if name == SPEGEL_BACKUP:
         return (
             "this folder is Spegel's backup of the original hosts.toml files; uninstall Spegel to restore "
-            "them, or if Spegel is already gone, replace the other folders with the backup's contents"
+            "them, or if Spegel is already gone, follow docs/install/from-spegel.md"
         )
     return f"the folder was left unchanged because {reason}"

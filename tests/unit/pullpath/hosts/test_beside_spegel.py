@@ -101,16 +101,17 @@ def test_spegel_installed_later_backs_up_and_restores_the_mirror_entry(config: H
     assert tree(config.hosts_dir.first) == BEFORE
 
 
-def test_spegel_removed_without_cleanup_can_be_undone_by_hand(config: HostsConfig) -> None:
-    Spegel(config.hosts_dir.first).configure()
+def test_a_cache_that_is_added_to_the_backup_outlasts_spegel(config: HostsConfig) -> None:
+    spegel = Spegel(config.hosts_dir.first)
+    spegel.configure()
     write_hosts(config)
     assert any("Spegel's backup" in entry.note for entry in show_hosts(config))
 
-    # The three commands from the documentation.
-    remove_hosts(config)
-    Spegel(config.hosts_dir.first).clean_up()
+    folder = config.hosts_dir.first / "_backup/_default"
+    folder.mkdir()
+    (folder / "hosts.toml").write_text('[host."https://cache.test"]\n')
+    spegel.configure()  # one of its pods restarts
+    spegel.clean_up()
     write_hosts(config)
 
-    assert not any("Spegel" in entry.note for entry in show_hosts(config))
-    remove_hosts(config)
-    assert tree(config.hosts_dir.first) == BEFORE
+    assert hosts_in(config, "_default") == ["127.0.0.1:29500", "cache.test"]
