@@ -28,6 +28,7 @@ from spegel_gossip.net.api_server import (
     api_client,
     client_configuration,
     configure_in_cluster,
+    describe_failure,
 )
 from spegel_gossip.util.backoff import backoff
 
@@ -59,7 +60,7 @@ def has_daemonset(
             return False
         raise ApiRequestError(f"the API server returned {exc.status} {exc.reason}") from exc
     except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
-        raise ApiRequestError(f"cannot reach the API server: {exc}") from exc
+        raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
         raise ApiRequestError("the API server's response is not a DaemonSet") from exc
 

@@ -102,6 +102,23 @@ def api_client(configuration: Configuration) -> ApiClient:
     return client
 
 
+def describe_failure(error: BaseException) -> str:
+    """Return the cause of a failed request, in words that are the same on every node.
+
+    urllib3's own messages contain the memory address of a connection object.
+    """
+    if isinstance(error, urllib3.exceptions.HTTPError):
+        wrapped = [one for one in error.args if isinstance(one, Exception)]
+        if cause := (wrapped[0] if wrapped else error.__cause__ or error.__context__):
+            where = " at the proxy" if isinstance(error, urllib3.exceptions.ProxyError) else ""
+            return describe_failure(cause) + where
+    if isinstance(error, TimeoutError | urllib3.exceptions.TimeoutError):
+        return "the connection timed out"
+    if isinstance(error, OSError) and error.strerror and error.filename is None:
+        return error.strerror
+    return str(error) or type(error).__name__
+
+
 def watch_lines(response: urllib3.HTTPResponse) -> Iterator[bytes]:
     """Yield each event of a watch as it arrives.
 
@@ -189,7 +206,7 @@ class RestClient:
                     raise self._error(response)
                 yield response
         except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
-            raise ApiRequestError(f"cannot reach the API server: {exc}") from exc
+            raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
         except (ValueError, RecursionError, LookupError, TypeError, AttributeError) as exc:
             raise ApiRequestError(f"the API server's response is not a {self._kind}") from exc
 
@@ -197,7 +214,7 @@ class RestClient:
         try:
             pool: urllib3.PoolManager = api_client(self._configuration).rest_client.pool_manager
         except (urllib3.exceptions.HTTPError, OSError) as exc:
-            raise ApiRequestError(f"cannot reach the API server: {exc}") from exc
+            raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
         return pool
 
     def _error(self, refusal: urllib3.HTTPResponse) -> ApiRequestError:

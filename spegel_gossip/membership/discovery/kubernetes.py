@@ -38,6 +38,7 @@ from spegel_gossip.net.api_server import (
     api_client,
     client_configuration,
     configure_in_cluster,
+    describe_failure,
     watch_lines,
 )
 from spegel_gossip.swim.address import Address
@@ -221,7 +222,7 @@ def _describe(error: Exception) -> str:
             else ""
         )
         return f"the request failed with HTTP {error.status} {error.reason}{remedy}"
-    return str(error) or type(error).__name__
+    return describe_failure(error)
 
 
 class EndpointSlices:
@@ -346,9 +347,7 @@ def read_node_labels(
         document = json.loads(_get_node(node, client_configuration(configure)))
         labels = document["metadata"].get("labels", {}).items()
     except _FAILURES as exc:
-        raise DiscoveryError(
-            f"cannot read the labels of Node {node}: {str(exc) or type(exc).__name__}"
-        ) from exc
+        raise DiscoveryError(f"cannot read the labels of Node {node}: {describe_failure(exc)}") from exc
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
         raise DiscoveryError(
             f"cannot read the labels of Node {node}: the API server's response is not a Node"
