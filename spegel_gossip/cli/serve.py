@@ -14,14 +14,12 @@ from spegel_gossip.cli.layouts import HUB_PREFIX, opened_layout, short_tag_of
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.run import configure_logs, termination_signals
 from spegel_gossip.config.values import LogFormat, LogLevel, named, parse_listen_address
-from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
-from spegel_gossip.endpoint.standalone import NoPeers
+from spegel_gossip.endpoint.standalone import StandaloneRegistry
 from spegel_gossip.errors import one_failure
 from spegel_gossip.interfaces.content import ContentEvent, ContentNotFoundError, TagChanged
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen as listen_at
-from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DEFAULT_TAG, TagName
 from spegel_gossip.stores.layout.directory import LayoutDirectory, in_thread
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
@@ -70,18 +68,9 @@ def serve(layout: Path, listen: str) -> None:
 
 
 async def _run(store: ServedLayout, listener: socket.socket) -> None:
-    no_peers, pump = NoPeers(), Pump()
-    registry = RegistryServer(
-        listener,
-        store=store,
-        router=no_peers,
-        fetcher=no_peers,
-        health=lambda: _health(store),
-        filters=ContentFilter(),
-        config=RegistryConfig(default_registry=ANY_REGISTRY),
-        pump=pump,
-        tags_of=store.tags_of,
-    )
+    pump = Pump()
+    service = StandaloneRegistry(store, store.tags_of, default_registry=ANY_REGISTRY)
+    registry = RegistryServer(listener, service, health=lambda: _health(store), pump=pump)
     try:
         with trio.open_signal_receiver(*termination_signals()) as signals:
             async with trio.open_nursery() as nursery:

@@ -5,11 +5,12 @@ registry port. To *decline* a request is to leave it to the registry.
 
 In the order in which a request passes through:
 
-server      parses requests, and sends the responses
+server      receives requests, and sends the responses
+mirror      takes a request through test pulls, logins and the pause, and declines a miss
 host_port   in a pod, refuses clients outside the node
-hooks       the other parts of the node that the server consults first
+hooks       the other parts of the node that the mirror consults first
 clients     tells which clients can fall back to the registry
-mirror      chooses the response: the filters, then the local store, then peers
+content     finds the content: the filters, then the local store, then peers
 resolve     resolves image names for container runtimes
 sticky      resolves them for podman, CRI-O and skopeo
 tags        resolves tags for other programs
@@ -24,7 +25,7 @@ Beside that path:
 
 rules       the endpoint's settings and image filters
 pause       which requests a paused mirror still serves
-standalone  a router and a fetcher for `serve`, which has no cluster
+standalone  takes the mirror's place for `serve`, which has no cluster
 tag_lists   lists tags for `serve`
 metrics     Prometheus metrics
 """

@@ -1,213 +1,157 @@
-"""Chooses the response to a request: applies the filters, then tries the local store, then peers.
+"""Takes a request through the mirror: test pulls, logins, the pause, and then the search for its content.
 
 `server.py` sends the response. After any miss, containerd falls back to the registry.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 
-from spegel_gossip.endpoint.blobs import Blobs
-from spegel_gossip.endpoint.clients import Client
-from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
-from spegel_gossip.endpoint.renewals import Renewals
-from spegel_gossip.endpoint.resolve.resolver import Resolver
+import trio
+
+from spegel_gossip.endpoint.clients import (
+    Client,
+    ContainerdRelease,
+    is_lazy_probe,
+    split_location,
+    user_agent_of,
+)
+from spegel_gossip.endpoint.content import ContentFinder
+from spegel_gossip.endpoint.decline import Decliner, ask_again
+from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
+from spegel_gossip.endpoint.logins import TOKEN_PATH, Logins, is_download
+from spegel_gossip.endpoint.pause import PauseGate
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import (
-    LOCAL,
-    PEER,
     DeferredToRegistryError,
     Kind,
     RegistryResponse,
-    ResponseOutcome,
-    content_headers,
+    error_response,
 )
-from spegel_gossip.endpoint.rules import FilteredError, RegistryConfig, check_name
-from spegel_gossip.endpoint.sticky import StickyPulls
-from spegel_gossip.endpoint.tags import Tags
-from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
-from spegel_gossip.interfaces.routing import RoutingError, TagRouter
-from spegel_gossip.interfaces.transfer import BlobFetcher
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.endpoint.server import check_method, failure_response
+from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.range import parse_range_header
-from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.oci.reference import DOCKER_HUB, Reference
+from spegel_gossip.oci.request import (
+    ApiRequest,
+    BlobRequest,
+    DistributionRequest,
+    ManifestRequest,
+    parse_request_untrusted,
+)
 from spegel_gossip.probes.login import LoginIdentity
-
-_BY_DIGEST = {
-    **dict.fromkeys(ResponseOutcome, "digest"),
-    ResponseOutcome.LOCAL: "the requested digest is on this node",
-    ResponseOutcome.PEER: "the requested digest is on a peer",
-}
-_API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
 
 
 class Mirror:
+    """The `RegistryService` of a node."""
+
+    sheds_load = True
+
     def __init__(
         self,
+        content: ContentFinder,
         *,
-        store: ContentStore,
-        router: TagRouter,
-        fetcher: BlobFetcher,
-        filters: ContentFilter,
-        config: RegistryConfig,
-        reach: Reach | None,
-        resolver: Resolver | None,
-        renewals: Renewals | None,
-        store_client: Client,
-        wall_clock: Callable[[], float],
+        default_registry: str,
+        decliner: Decliner,
+        preparation: PullPreparation,
+        interceptors: Sequence[Interceptor],
+        ledgers: Mapping[Client, Ledger],
+        checks_login: Callable[[Reference], bool],
+        is_paused: Callable[[], bool],
     ) -> None:
-        self._store = store
-        self._filters = filters
-        self._config = config
-        self._reach = reach
-        self._resolver = resolver
-        self._renewals = renewals
-        self._store_client = store_client
-        self._wall_clock = wall_clock
-        self._blobs = Blobs(store=store, fetcher=fetcher)
-        self._manifests = Manifests(store=store, fetcher=fetcher)
-        self._sticky = StickyPulls(self._manifests, self._blobs, config)
-        self._tags = Tags(store=store, router=router)
+        """`ledgers` has an entry for the kind of client that writes to this node's store."""
+        self._content = content
+        self._default_registry = default_registry
+        self._decliner = decliner
+        self._preparation = preparation
+        self._interceptors = interceptors
+        self._gate = PauseGate(is_paused)
+        self._logins = Logins(lambda name: checks_login(name) and not is_paused())
+        self.ledgers = ledgers
+        self.routes = {TOKEN_PATH: self._logins.issue_token}
 
-    async def respond(
+    async def respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
+        exchange.request, token = self._logins.take_token(exchange.request)
+        request = exchange.request
+        containerd = ContainerdRelease.of(user_agent_of(request))
+        parsed: DistributionRequest | None = None
+        try:
+            check_method(request)
+            parsed, client = self._parse(request, client)
+            if not isinstance(parsed, ApiRequest):
+                for interceptor in self._interceptors:
+                    if response := await interceptor.intercept(parsed, request):
+                        return response
+                if isinstance(parsed, BlobRequest) and _is_lazy_probe(request):
+                    return error_response(DeferredToRegistryError(DeclineReason.LAZY_LOADING), Kind.BLOB)
+                if containerd and (response := self._decliner.follow_up(parsed, exchange)):
+                    return response
+                if containerd and token is None and (response := self._logins.challenge(parsed, request)):
+                    return response
+            login = self._logins.login_of(token) if request.method == "HEAD" or is_download(request) else None
+            return await self._look_up(parsed, request, client, containerd, until_sent, login=login)
+        except Exception as exc:  # noqa: BLE001 - `failure_response` logs an unexpected one
+            response = failure_response(exc, request, parsed)
+        is_miss = response.status in {404, 503}
+        if containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
+            return await self._decliner.decline(response, parsed, exchange, containerd)
+        return response
+
+    async def _look_up(
         self,
-        request: DistributionRequest,
-        *,
-        is_head: bool,
-        range_header: str | None,
+        parsed: DistributionRequest,
+        request: Request,
         client: Client,
-        may_hang: bool,
-        login: LoginIdentity | None = None,
-        ns: str | None = None,
-    ) -> RegistryResponse:
-        """Return the response to a request. The caller sends it and closes its body.
-
-        The If-Range header is ignored, because a blob's content never changes. `may_hang` is whether the
-        client would wait forever for a silent registry. `login` is from `Logins`.
-
-        Raises:
-            SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
-        """
-        if isinstance(request, ApiRequest):
-            return RegistryResponse(Kind.OTHER, 200, _API_HEADERS, b"{}", ResponseOutcome.LOCAL)
-        reference = request.reference if isinstance(request, ManifestRequest) else request.digest
-        scope = self._reach if self._config.repository_scope else None
-        try:
-            check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
-        except FilteredError:
-            if self._reach is not None and isinstance(reference, Digest):
-                # Before its first byte is stored. The image gets its name only when the pull ends.
-                self._reach.exclude(request.registry, request.repository, (reference,))
-            raise
-        if isinstance(reference, Digest):
-            if await self._is_excluded(reference):
-                raise FilteredError(f"the filters keep {reference} private on this node")
-            # Record the digest even on a miss: this node can share it once containerd has fetched it from the
-            # registry.
-            self._record_references(request, (reference,))
-        resolver = None if client is Client.OTHER else self._resolver
-        if isinstance(request, BlobRequest):
-            response = await self._blob(request, client, is_head=is_head, range_header=range_header)
-            return response.with_decision(_BY_DIGEST[response.outcome])
-        if resolver is None:
-            manifest, why = await self._manifest(request, client, is_head=is_head)
-        elif client.is_sticky:
-            manifest, why = await self._sticky.resolve(
-                request.name, client, resolver, partial(self._manifest, request, client, is_head=True)
-            )
-        else:
-            manifest, why = await self._manifest_for_runtime(
-                request, resolver, is_head=is_head, may_hang=may_hang, login=login, ns=ns
-            )
-        self._record_references(request, (manifest.digest, *manifest.children))
-        return _manifest_response(manifest).with_decision(why)
-
-    async def _manifest_for_runtime(
-        self,
-        request: ManifestRequest,
-        resolver: Resolver,
+        containerd: ContainerdRelease | None,
+        until_sent: ExitStack,
         *,
-        is_head: bool,
-        may_hang: bool,
         login: LoginIdentity | None,
-        ns: str | None,
-    ) -> tuple[VerifiedManifest, str]:
-        """Return the manifest that a container runtime requested, and a short reason for serving it.
-
-        A runtime resolves an image name with a `HEAD` request or a request by tag. `resolver` may refuse
-        these requests, which makes the runtime ask the upstream registry instead.
-        """
-        name = request.name
-        if name.digest is not None and not is_head:
-            fetch = partial(resolver.fetch_manifest, name, name.digest, self._manifests, login=login)
-            renewals = self._renewals
-            manifest = await (
-                renewals.serve_or_renew(name, name.digest, fetch, ns=ns) if renewals else fetch()
-            )
-            return manifest, _BY_DIGEST[manifest.outcome]
-        try:
-            return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
-        except DeferredToRegistryError as deferred:
-            # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
-            self._record_references(request, () if deferred.known is None else (deferred.known,))
-            raise
-
-    async def _blob(
-        self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
     ) -> RegistryResponse:
-        name, digest = request.name, request.digest
-        resolver, requested, guard = self._resolver, parse_range_header(range_header), None
-        if resolver is not None and client is Client.RUNTIME:
-            resolver.blobs.admit(name, digest, is_head=is_head)
-            if resolver.handles(name):
-                guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
-        if is_head:
-            return await self._blobs.head(digest)
-        try:
-            return await self._blobs.get(digest, requested, guard_manifest=guard)
-        except RoutingError:
-            if client.is_sticky:
-                self._sticky.record_failure(digest)
-            raise
+        """Prepare for the request, and return the content. A miss raises an exception."""
+        is_head = request.method == "HEAD"
+        if containerd and is_head and isinstance(parsed, ManifestRequest):
+            await self._preparation.settle_downloads(parsed.name)
+        if client in self.ledgers and not isinstance(parsed, ApiRequest):
+            _record(self.ledgers[client], parsed, request)
+        self._gate.admit(parsed, client, is_head=is_head)
+        until_sent.enter_context(self._gate.serving(parsed))
+        if is_head and isinstance(parsed, ManifestRequest):
+            await self._preparation.find_peers()
+        if client is Client.RUNTIME and isinstance(parsed, BlobRequest):
+            await self._preparation.protect_blob(parsed.digest)
+        response = await self._content.respond(
+            parsed,
+            is_head=is_head,
+            may_hang=containerd is not None and not containerd.has_response_timeout,
+            range_header=request.headers.get("range"),
+            client=client,
+            login=login,
+            ns=request.query().get("ns"),
+        )
+        self._gate.served(parsed, client, is_head=is_head)
+        manifest = parsed.name.digest if isinstance(parsed, ManifestRequest) and not is_head else None
+        if containerd and manifest and not await self._preparation.take_over_copy(manifest):
+            return ask_again(request)
+        return response
 
-    async def _is_excluded(self, digest: Digest) -> bool:
-        """Return whether this node stores a blob that the filters keep private."""
-        if self._reach is None or not self._filters.is_set or self._reach.is_reached(digest):
-            return False
-        try:
-            await self._store.size(digest)  # Unlike `blobs`, this finds a blob that has only just arrived.
-        except ContentStoreError:
-            return False
-        return True
-
-    def _record_references(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
-        if self._reach is not None:
-            self._reach.add(request.registry, request.repository, digests)
-
-    async def _manifest(
-        self, request: ManifestRequest, client: Client, *, is_head: bool
-    ) -> tuple[VerifiedManifest, str]:
-        """Load a manifest for a client that is not a runtime. Return it with the reason why it is served."""
-        if isinstance(request.reference, Digest):
-            manifest = await self._manifests.get(request.reference, may_lease=not is_head)
-            return manifest, _BY_DIGEST[manifest.outcome]
-        recorder = self._resolver if client is self._store_client else None
-        policy, now = self._config.tag_policies.policy_of(request.reference), self._wall_clock()
-        try:
-            manifest, served = await self._tags.load(request.reference, policy, now, self._manifests)
-        except SpegelGossipError:
-            if recorder is not None:
-                await recorder.record_other_pull(request.name, None)
-            raise
-        if recorder is not None:
-            await recorder.record_other_pull(request.name, served)
-        return manifest, policy.reason(served.confirmed_at, now)
+    def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:
+        path, registry = request.path, request.query().get("ns")
+        # Outside Docker Hub a repository may begin with a dotted name, which scripts can still request.
+        is_ambiguous = client is Client.OTHER and self._default_registry != DOCKER_HUB
+        if not registry and not is_ambiguous:
+            path, registry = split_location(path)
+            client = client.without_ns(has_location=registry is not None)
+        return parse_request_untrusted(path, registry, default_registry=self._default_registry), client
 
 
-def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:
-    source = LOCAL if manifest.outcome is ResponseOutcome.LOCAL else PEER
-    headers = content_headers(manifest.digest, manifest.media_type, len(manifest.content), source=source)
-    return RegistryResponse(Kind.MANIFEST, 200, headers, manifest.content, manifest.outcome)
+def _record(ledger: Ledger, parsed: ManifestRequest | BlobRequest, request: Request) -> None:
+    wanted = parse_range_header(request.headers.get("range"))
+    start = 0 if wanted is None else wanted.start or 0
+    ledger.requested(parsed, trio.current_time(), is_head=request.method == "HEAD", start=start)
+
+
+def _is_lazy_probe(request: Request) -> bool:
+    return is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", ""))

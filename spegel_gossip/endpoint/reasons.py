@@ -1,4 +1,4 @@
-"""Every reason for which the mirror leaves a request to the registry, in the order in which they are checked.
+"""Every reason for which the mirror leaves a request to the registry, grouped by where it is checked.
 
 Responses, the log and `explain` take their words from here. `decline.py` words the response for containerd.
 """
@@ -9,7 +9,7 @@ from enum import Enum
 
 
 class DeclineReason(Enum):
-    # -- any request: `server.py`, `pause.py` and `rules.py`
+    # -- any request: `mirror.py`, `pause.py` and `rules.py`
     TEST_PULL = "this is a test pull"
     """The mirror has started the pull itself, to see how containerd fares at the registry."""
 

@@ -1,11 +1,11 @@
-"""The HTTP server that containerd uses as its registry mirror."""
+"""The HTTP server of a mirror or a standalone registry. It sends their responses, and counts them."""
 
 from __future__ import annotations
 
 import socket
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
+from typing import Protocol
 
 import structlog
 import trio
@@ -13,34 +13,17 @@ import trio
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.clients import (
     Client,
-    ContainerdRelease,
     identify,
-    is_lazy_probe,
-    split_location,
     user_agent_of,
 )
-from spegel_gossip.endpoint.decline import Decliner, ask_again
-from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
-from spegel_gossip.endpoint.logins import TOKEN_PATH, Logins, is_download
-from spegel_gossip.endpoint.mirror import Mirror
-from spegel_gossip.endpoint.pause import PauseGate
-from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.renewals import Renewals
-from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
     BlobBody,
-    DeferredToRegistryError,
     Kind,
     MethodNotAllowedError,
     RegistryResponse,
     ResponseOutcome,
     error_response,
 )
-from spegel_gossip.endpoint.rules import RegistryConfig
-from spegel_gossip.endpoint.tag_lists import TagsOf, tag_list_response
-from spegel_gossip.interfaces.content import ContentStore
-from spegel_gossip.interfaces.routing import TagRouter
-from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.ledger.downloads import Relay
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
@@ -50,18 +33,13 @@ from spegel_gossip.net.http.server import Admits, HttpServer
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.range import ByteRange, parse_range_header
-from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import DOCKER_HUB
+from spegel_gossip.oci.range import ByteRange
 from spegel_gossip.oci.request import (
     ApiRequest,
     BlobRequest,
     DistributionRequest,
     ManifestRequest,
-    parse_request_untrusted,
 )
-from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.util.health import HealthCheck
 
 log = structlog.get_logger(__name__)
@@ -71,67 +49,40 @@ METHODS = frozenset({"GET", "HEAD"})
 _KINDS = {ApiRequest: Kind.OTHER, BlobRequest: Kind.BLOB, ManifestRequest: Kind.MANIFEST}
 
 
+class RegistryService(Protocol):
+    """Chooses the responses: a `Mirror` or a `StandaloneRegistry`."""
+
+    @property
+    def sheds_load(self) -> bool:
+        """Whether clients have a registry to fall back to, so that an overloaded server may refuse them."""
+
+    @property
+    def routes(self) -> Mapping[str, Callable[[Exchange], Awaitable[None]]]:
+        """The handlers of paths outside the distribution API."""
+
+    @property
+    def ledgers(self) -> Mapping[Client, Ledger]:
+        """Where to record the bytes that each kind of client is sent."""
+
+    async def respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
+        """Return the response to any request, even one that fails. The server closes `until_sent`."""
+
+
 class RegistryServer:
     def __init__(
         self,
         listener: socket.socket,
+        service: RegistryService,
         *,
-        store: ContentStore,
-        router: TagRouter,
-        fetcher: BlobFetcher,
         health: HealthCheck,
-        filters: ContentFilter,
-        config: RegistryConfig,
         pump: Pump,
-        reach: Reach | None = None,
-        resolver: Resolver | None = None,
-        decliner: Decliner | None = None,
-        renewals: Renewals | None = None,
-        preparation: PullPreparation | None = None,
-        interceptors: Sequence[Interceptor] = (),
         admits: Admits | None = None,
-        tags_of: TagsOf | None = None,
-        ledger: Ledger | None = None,
-        store_client: Client = Client.RUNTIME,
-        is_paused: Callable[[], bool] = lambda: False,
-        wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        """Create a server on the socket `listener`, which is closed when the server stops.
-
-        `reach` records which digests belong to each repository. It is needed to apply image filters and
-        `--repository-scope` to requests by digest.
-
-        Pass `resolver` and `decliner` to run as a mirror. To run as a standalone registry, pass `tags_of`,
-        which lists a repository's tags. `wall_clock` returns the cluster's Unix time.
-
-        `ledger` records the requests of `store_client`, the kind of client that writes to `store`.
-        """
-        self._mirror = Mirror(
-            store=store,
-            router=router,
-            fetcher=fetcher,
-            filters=filters,
-            config=config,
-            reach=reach,
-            resolver=resolver,
-            renewals=renewals,
-            store_client=store_client,
-            wall_clock=wall_clock,
-        )
-        self._ledgers = {} if ledger is None else {store_client: ledger}
-        self._preparation = preparation or PullPreparation()
-        self._interceptors = interceptors
+        """Create a server on the socket `listener`, which is closed when the server stops."""
+        self._service = service
         self._health = health
         self._pump = pump
-        self._gate = PauseGate(is_paused)
-        self._is_mirror = resolver is not None
-        self._logins = Logins(
-            lambda name: resolver is not None and resolver.checks_login(name) and not is_paused()
-        )
-        self._decliner = decliner
-        self._default_registry = config.default_registry
-        self._tags_of = tags_of
-        self.http = HttpServer(listener, self._serve, admits=admits, sheds_load=self._is_mirror)
+        self.http = HttpServer(listener, self._serve, admits=admits, sheds_load=service.sheds_load)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await self.http.run(task_status=task_status)
@@ -152,12 +103,12 @@ class RegistryServer:
         if method != "other" and request.path in PROBE_PATHS:
             await respond_to_probe(exchange, self._health)
             return
-        if self._is_mirror and request.path == TOKEN_PATH:
-            await self._logins.issue_token(exchange)
+        if handler := self._service.routes.get(request.path):
+            await handler(exchange)
             return
         response = None
         with exchange.cancel_on_disconnect():
-            response = await self._respond(exchange, client, until_sent)
+            response = await self._service.respond(exchange, client, until_sent)
         if response is None:
             raise trio.BrokenResourceError("the client disconnected before the response was ready")
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
@@ -169,7 +120,7 @@ class RegistryServer:
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
         exchange.is_chunked = (client is Client.RUNTIME and response.status == 206) or not response.has_length
         # From here on, the pump detects a disconnect and reports the bytes sent.
-        ledger = self._ledgers.get(client) if method == "GET" else None
+        ledger = self._service.ledgers.get(client) if method == "GET" else None
         relay = None if ledger is None else _open_relay(ledger, response)
         sent = 0
         try:
@@ -207,95 +158,20 @@ class RegistryServer:
             )
         return delivery.moved
 
-    async def _respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
-        """Return the response to any request. An unexpected exception is logged and becomes a 500."""
-        exchange.request, token = self._logins.take_token(exchange.request)
-        request, kind, decliner = exchange.request, Kind.OTHER, self._decliner
-        containerd = ContainerdRelease.of(user_agent_of(request))
-        parsed: DistributionRequest | None = None
-        try:
-            if request.method not in METHODS:
-                raise MethodNotAllowedError(f"method {request.method[:32]} is not allowed")  # noqa: TRY301
-            if self._tags_of is not None:
-                tag_list = await tag_list_response(
-                    request, self._tags_of, default_registry=self._default_registry
-                )
-                if tag_list is not None:
-                    return tag_list
-            parsed, client = self._parse(request, client)
-            kind = _KINDS[type(parsed)]
-            if not isinstance(parsed, ApiRequest):
-                for interceptor in self._interceptors:
-                    if response := await interceptor.intercept(parsed, request):
-                        return response
-                if self._is_mirror and kind is Kind.BLOB and _is_lazy_probe(request):
-                    return error_response(DeferredToRegistryError(DeclineReason.LAZY_LOADING), kind)
-                if decliner and containerd and (response := decliner.follow_up(parsed, exchange)):
-                    return response
-                if containerd and token is None and (response := self._logins.challenge(parsed, request)):
-                    return response
-            login = self._logins.login_of(token) if request.method == "HEAD" or is_download(request) else None
-            return await self._look_up(parsed, request, client, containerd, until_sent, login=login)
-        except Exception as exc:
-            response = error_response(exc, kind)
-            if response.status == 500:
-                log.exception("unhandled exception in request handler", path=request.path)
-        is_miss = response.status in {404, 503}
-        if decliner and containerd and is_miss and isinstance(parsed, ManifestRequest | BlobRequest):
-            return await decliner.decline(response, parsed, exchange, containerd)
-        return response
 
-    async def _look_up(
-        self,
-        parsed: DistributionRequest,
-        request: Request,
-        client: Client,
-        containerd: ContainerdRelease | None,
-        until_sent: ExitStack,
-        *,
-        login: LoginIdentity | None,
-    ) -> RegistryResponse:
-        """Prepare for the request, and return the content. A miss raises an exception."""
-        is_head = request.method == "HEAD"
-        if containerd and is_head and isinstance(parsed, ManifestRequest):
-            await self._preparation.settle_downloads(parsed.name)
-        if client in self._ledgers and not isinstance(parsed, ApiRequest):
-            _record(self._ledgers[client], parsed, request)
-        self._gate.admit(parsed, client, is_head=is_head)
-        until_sent.enter_context(self._gate.serving(parsed))
-        if is_head and isinstance(parsed, ManifestRequest):
-            await self._preparation.find_peers()
-        if client is Client.RUNTIME and isinstance(parsed, BlobRequest):
-            await self._preparation.protect_blob(parsed.digest)
-        response = await self._mirror.respond(
-            parsed,
-            is_head=is_head,
-            may_hang=containerd is not None and not containerd.has_response_timeout,
-            range_header=request.headers.get("range"),
-            client=client,
-            login=login,
-            ns=request.query().get("ns"),
-        )
-        self._gate.served(parsed, client, is_head=is_head)
-        manifest = parsed.name.digest if isinstance(parsed, ManifestRequest) and not is_head else None
-        if containerd and manifest and not await self._preparation.take_over_copy(manifest):
-            return ask_again(request)
-        return response
-
-    def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:
-        path, registry = request.path, request.query().get("ns")
-        # Outside Docker Hub a repository may begin with a dotted name, which scripts can still request.
-        is_ambiguous = client is Client.OTHER and self._default_registry != DOCKER_HUB
-        if not registry and self._is_mirror and not is_ambiguous:
-            path, registry = split_location(path)
-            client = client.without_ns(has_location=registry is not None)
-        return parse_request_untrusted(path, registry, default_registry=self._default_registry), client
+def check_method(request: Request) -> None:
+    if request.method not in METHODS:
+        raise MethodNotAllowedError(f"method {request.method[:32]} is not allowed")
 
 
-def _record(ledger: Ledger, parsed: ManifestRequest | BlobRequest, request: Request) -> None:
-    wanted = parse_range_header(request.headers.get("range"))
-    start = 0 if wanted is None else wanted.start or 0
-    ledger.requested(parsed, trio.current_time(), is_head=request.method == "HEAD", start=start)
+def failure_response(
+    failure: Exception, request: Request, parsed: DistributionRequest | None
+) -> RegistryResponse:
+    """Return the response for an exception. An unexpected one is logged, and becomes a 500."""
+    response = error_response(failure, Kind.OTHER if parsed is None else _KINDS[type(parsed)])
+    if response.status == 500:
+        log.error("unhandled exception in request handler", path=request.path, exc_info=failure)
+    return response
 
 
 def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:
@@ -304,7 +180,3 @@ def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:
         return None
     part = body.part if isinstance(body, BlobBody) else ByteRange(0, len(body))
     return ledger.open_relay(Digest.parse(digest), part.start, part.stop)
-
-
-def _is_lazy_probe(request: Request) -> bool:
-    return is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", ""))

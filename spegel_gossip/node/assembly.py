@@ -18,9 +18,11 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.host_port import HostPortGuard
+from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.rules import RegistryConfig
@@ -227,15 +229,22 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
 
     readiness = _make_readiness(config, store, membership)
     guard = _make_host_port_guard(config, containerd, is_paused)
-    registry = RegistryServer(
-        registry_listener,
+    store_client = Client.RUNTIME if config.store is Store.CONTAINERD else Client.OTHER
+    content = ContentFinder(
         store=store,
         router=lookup,
         fetcher=fetcher,
-        health=readiness.check,
         filters=config.content_filter,
         config=registry_config,
+        reach=reach if needs_reach else None,
         resolver=resolver,
+        renewals=renewals if config.renew_manifests and containerd is not None else None,
+        store_client=store_client,
+        wall_clock=clock.now,
+    )
+    mirror = Mirror(
+        content,
+        default_registry=registry_config.default_registry,
         decliner=Decliner(
             pull_path.next_host,
             resolver.upstreams.is_slow_to_fail,
@@ -243,17 +252,14 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
             download_slots=pull_path.download_slots,
             on_download=swarm.engine.slots.declined,
         ),
-        renewals=renewals if config.renew_manifests and containerd is not None else None,
         preparation=preparation,
-        admits=None if guard is None else guard.admits,
         interceptors=[one for one in (proof, None if opinion is None else opinion.tester) if one is not None],
-        pump=pump,
-        reach=reach if needs_reach else None,
-        ledger=ledger,
-        store_client=Client.RUNTIME if config.store is Store.CONTAINERD else Client.OTHER,
+        ledgers={store_client: ledger},
+        checks_login=resolver.checks_login,
         is_paused=declarations.is_paused,
-        wall_clock=clock.now,
     )
+    admits = None if guard is None else guard.admits
+    registry = RegistryServer(registry_listener, mirror, health=readiness.check, pump=pump, admits=admits)
     return Parts(
         config=config,
         machine=machine,

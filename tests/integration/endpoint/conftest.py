@@ -8,9 +8,13 @@ import trio
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
+from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.content import ContentFinder
+from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.hooks import PullPreparation
+from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.rules import RegistryConfig
-from spegel_gossip.endpoint.server import RegistryServer
-from spegel_gossip.endpoint.tag_lists import TagsOf
+from spegel_gossip.endpoint.server import RegistryServer, RegistryService
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.filters import ContentFilter
@@ -57,37 +61,48 @@ async def fetcher(nursery: trio.Nursery) -> MemoryFetcher:
 
 
 @pytest.fixture
-def tags_of() -> TagsOf | None:
-    return None
+def service(
+    store: MemoryStore,
+    router: MemoryRouter,
+    fetcher: MemoryFetcher,
+    filters: ContentFilter,
+    config: RegistryConfig,
+    reach: Reach,
+) -> RegistryService:
+    async def no_next_host(_registry: str, *, by_tag: bool) -> None:
+        return None
+
+    content = ContentFinder(
+        store=store,
+        router=router,
+        fetcher=fetcher,
+        filters=filters,
+        config=config,
+        reach=reach,
+        resolver=None,
+        renewals=None,
+        store_client=Client.RUNTIME,
+        wall_clock=lambda: NOW,
+    )
+    return Mirror(
+        content,
+        default_registry=config.default_registry,
+        decliner=Decliner(no_next_host, lambda _: False, store),
+        preparation=PullPreparation(),
+        interceptors=(),
+        ledgers={},
+        checks_login=lambda _: False,
+        is_paused=lambda: False,
+    )
 
 
 @pytest.fixture
 async def connect(
-    nursery: trio.Nursery,
-    store: MemoryStore,
-    router: MemoryRouter,
-    fetcher: MemoryFetcher,
-    health: Health,
-    filters: ContentFilter,
-    config: RegistryConfig,
-    reach: Reach,
-    tags_of: TagsOf | None,
+    nursery: trio.Nursery, service: RegistryService, health: Health
 ) -> AsyncIterator[Callable[[], Awaitable[HttpClient]]]:
     listener = listen("--registry-listen", Address("127.0.0.1", 0))
     port = listener.getsockname()[1]
-    registry = RegistryServer(
-        listener,
-        store=store,
-        router=router,
-        fetcher=fetcher,
-        health=lambda: health,
-        filters=filters,
-        config=config,
-        pump=Pump(),
-        reach=reach,
-        tags_of=tags_of,
-        wall_clock=lambda: NOW,
-    )
+    registry = RegistryServer(listener, service, health=lambda: health, pump=Pump())
     await nursery.start(registry.run)
     clients: list[HttpClient] = []
 

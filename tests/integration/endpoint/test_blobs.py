@@ -87,7 +87,7 @@ async def test_a_range_past_the_end_is_answered_416_with_the_size(
     assert reply.status == 416
     assert reply.headers["content-range"] == f"bytes */{len(BLOB)}"
     assert reply.json()["errors"][0]["code"] == "RANGE_INVALID"
-    assert (await client.ask(PATH, headers=[("Range", "bytes=0-1")])).status == 206, "the connection goes on"
+    assert (await client.ask(PATH, headers=[("Range", "bytes=0-9")])).status == 206, "the connection goes on"
 
 
 @pytest.mark.parametrize("header", ["bytes=0-1,5-6", "lines=0-1", "bytes=x", "bytes=5-2", ""])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fakes.http_client import HttpClient
-from spegel_gossip.endpoint.standalone import NoPeers
-from spegel_gossip.endpoint.tag_lists import TagsOf
+from fakes.memory_store import MemoryStore
+from spegel_gossip.endpoint.standalone import StandaloneRegistry
 from spegel_gossip.oci.digest import Digest
 
 DIGEST = Digest.of(b"not here")
@@ -18,21 +18,11 @@ TAGS = {
 
 
 @pytest.fixture
-def router() -> NoPeers:
-    return NoPeers()
-
-
-@pytest.fixture
-def fetcher() -> NoPeers:
-    return NoPeers()
-
-
-@pytest.fixture
-def tags_of() -> TagsOf:
+def service(store: MemoryStore) -> StandaloneRegistry:
     async def tags_of(registry: str, repository: str) -> list[str]:
         return TAGS.get((registry, repository), [])
 
-    return tags_of
+    return StandaloneRegistry(store, tags_of, default_registry="docker.io")
 
 
 @pytest.mark.parametrize("path", ["manifests/v1", f"manifests/{DIGEST}", f"blobs/{DIGEST}"])

@@ -17,7 +17,11 @@ from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import Nodes, until_true
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.hooks import PullPreparation
+from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.resolve import grants, upstreams
 from spegel_gossip.endpoint.resolve.catalog import Catalog
 from spegel_gossip.endpoint.resolve.outages import shared_probes
@@ -74,7 +78,7 @@ async def let_pass(seconds):
     await settle()
 
 
-class Mirror:
+class MirrorUnderTest:
     def __init__(self, node, fetcher, clock, config):
         self.node, self.store, self._fetcher, self.clock = node, MemoryStore(), fetcher, clock
         self.outcome, self.server_outcome, self.probes = ProbeOutcome.DENIED, None, 0
@@ -82,7 +86,6 @@ class Mirror:
         self.is_banned, self.login, self.connection = False, NO_LOGIN, None
         self.sources, self.correction, self.may_redirect = {}, 0, True
         self.reaches_token_service = True
-        shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         catalog = Catalog(
             store=self.store,
             router=node.lookup,
@@ -105,16 +108,29 @@ class Mirror:
         )
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
         self.port = listener.getsockname()[1]
-        self.server = RegistryServer(
-            listener,
+        content = ContentFinder(
+            store=self.store,
+            router=node.lookup,
             fetcher=fetcher,
-            health=None,
-            pump=Pump(),
+            filters=ContentFilter(),
+            config=config,
             reach=Reach(),
             resolver=self.resolver,
-            decliner=Decliner(self._next_host, self.resolver.upstreams.is_slow_to_fail, self.store),
-            **shared,
+            renewals=None,
+            store_client=Client.RUNTIME,
+            wall_clock=time.time,
         )
+        mirror = Mirror(
+            content,
+            default_registry=config.default_registry,
+            decliner=Decliner(self._next_host, registries.is_slow_to_fail, self.store),
+            preparation=PullPreparation(),
+            interceptors=(),
+            ledgers={},
+            checks_login=self.resolver.checks_login,
+            is_paused=lambda: False,
+        )
+        self.server = RegistryServer(listener, mirror, health=None, pump=Pump())
 
     async def _probe(self, name, kind=ProbeKind.RESOLVE, *, skips_caches=False, repeats=None, **_):
         self.probes += 1
@@ -217,7 +233,7 @@ async def start(fetcher, virtual_time):
             async def start(name="a", *, state_dir=None, **config):
                 node = await nodes.make(name, state_dir=state_dir)
                 node.meets(*(one.node for one in mirrors if not one.node.scope.cancel_called))
-                mirror = Mirror(node, fetcher, wall_clock, RegistryConfig(**config))
+                mirror = MirrorUnderTest(node, fetcher, wall_clock, RegistryConfig(**config))
                 nursery.start_soon(mirror.resolver.run)
                 await nursery.start(mirror.server.run)
                 mirrors.append(mirror)

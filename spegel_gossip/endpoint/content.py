@@ -1,0 +1,218 @@
+"""Finds the content for a request: applies the filters, then tries the local store, then peers.
+
+A mirror and a standalone registry share it. The latter has no resolver and no peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from spegel_gossip.endpoint.blobs import Blobs
+from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
+from spegel_gossip.endpoint.renewals import Renewals
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.responses import (
+    LOCAL,
+    PEER,
+    DeferredToRegistryError,
+    Kind,
+    RegistryResponse,
+    ResponseOutcome,
+    content_headers,
+)
+from spegel_gossip.endpoint.rules import FilteredError, RegistryConfig, check_name
+from spegel_gossip.endpoint.sticky import StickyPulls
+from spegel_gossip.endpoint.tags import Tags
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
+from spegel_gossip.interfaces.routing import RoutingError, TagRouter
+from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.range import parse_range_header
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.probes.login import LoginIdentity
+
+_BY_DIGEST = {
+    **dict.fromkeys(ResponseOutcome, "digest"),
+    ResponseOutcome.LOCAL: "the requested digest is on this node",
+    ResponseOutcome.PEER: "the requested digest is on a peer",
+}
+_API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
+
+
+class ContentFinder:
+    def __init__(
+        self,
+        *,
+        store: ContentStore,
+        router: TagRouter,
+        fetcher: BlobFetcher,
+        filters: ContentFilter,
+        config: RegistryConfig,
+        reach: Reach | None,
+        resolver: Resolver | None,
+        renewals: Renewals | None,
+        store_client: Client,
+        wall_clock: Callable[[], float],
+    ) -> None:
+        """`reach` records which digests belong to each repository, for the filters and `--repository-scope`.
+
+        `store_client` is the kind of client that writes to `store`, and `wall_clock` the cluster's Unix time.
+        """
+        self._store = store
+        self._filters = filters
+        self._config = config
+        self._reach = reach
+        self._resolver = resolver
+        self._renewals = renewals
+        self._store_client = store_client
+        self._wall_clock = wall_clock
+        self._blobs = Blobs(store=store, fetcher=fetcher)
+        self._manifests = Manifests(store=store, fetcher=fetcher)
+        self._sticky = StickyPulls(self._manifests, self._blobs, config)
+        self._tags = Tags(store=store, router=router)
+
+    async def respond(
+        self,
+        request: DistributionRequest,
+        *,
+        is_head: bool,
+        range_header: str | None,
+        client: Client,
+        may_hang: bool,
+        login: LoginIdentity | None = None,
+        ns: str | None = None,
+    ) -> RegistryResponse:
+        """Return the response to a request. The caller sends it and closes its body.
+
+        The If-Range header is ignored, because a blob's content never changes. `may_hang` is whether the
+        client would wait forever for a silent registry. `login` is from `Logins`.
+
+        Raises:
+            SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
+        """
+        if isinstance(request, ApiRequest):
+            return RegistryResponse(Kind.OTHER, 200, _API_HEADERS, b"{}", ResponseOutcome.LOCAL)
+        reference = request.reference if isinstance(request, ManifestRequest) else request.digest
+        scope = self._reach if self._config.repository_scope else None
+        try:
+            check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
+        except FilteredError:
+            if self._reach is not None and isinstance(reference, Digest):
+                # Before its first byte is stored. The image gets its name only when the pull ends.
+                self._reach.exclude(request.registry, request.repository, (reference,))
+            raise
+        if isinstance(reference, Digest):
+            if await self._is_excluded(reference):
+                raise FilteredError(f"the filters keep {reference} private on this node")
+            # Record the digest even on a miss: this node can share it once containerd has fetched it from the
+            # registry.
+            self._record_references(request, (reference,))
+        resolver = None if client is Client.OTHER else self._resolver
+        if isinstance(request, BlobRequest):
+            response = await self._blob(request, client, is_head=is_head, range_header=range_header)
+            return response.with_decision(_BY_DIGEST[response.outcome])
+        if resolver is None:
+            manifest, why = await self._manifest(request, client, is_head=is_head)
+        elif client.is_sticky:
+            manifest, why = await self._sticky.resolve(
+                request.name, client, resolver, partial(self._manifest, request, client, is_head=True)
+            )
+        else:
+            manifest, why = await self._manifest_for_runtime(
+                request, resolver, is_head=is_head, may_hang=may_hang, login=login, ns=ns
+            )
+        self._record_references(request, (manifest.digest, *manifest.children))
+        return _manifest_response(manifest).with_decision(why)
+
+    async def _manifest_for_runtime(
+        self,
+        request: ManifestRequest,
+        resolver: Resolver,
+        *,
+        is_head: bool,
+        may_hang: bool,
+        login: LoginIdentity | None,
+        ns: str | None,
+    ) -> tuple[VerifiedManifest, str]:
+        """Return the manifest that a container runtime requested, and a short reason for serving it.
+
+        A runtime resolves an image name with a `HEAD` request or a request by tag. `resolver` may refuse
+        these requests, which makes the runtime ask the upstream registry instead.
+        """
+        name = request.name
+        if name.digest is not None and not is_head:
+            fetch = partial(resolver.fetch_manifest, name, name.digest, self._manifests, login=login)
+            if self._renewals is None:
+                manifest = await fetch()
+            else:
+                manifest = await self._renewals.serve_or_renew(name, name.digest, fetch, ns=ns)
+            return manifest, _BY_DIGEST[manifest.outcome]
+        try:
+            return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
+        except DeferredToRegistryError as deferred:
+            # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
+            if deferred.known is not None:
+                self._record_references(request, (deferred.known,))
+            raise
+
+    async def _blob(
+        self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
+    ) -> RegistryResponse:
+        name, digest = request.name, request.digest
+        resolver, requested, guard = self._resolver, parse_range_header(range_header), None
+        if resolver is not None and client is Client.RUNTIME:
+            resolver.blobs.admit(name, digest, is_head=is_head)
+            if resolver.handles(name):
+                guard = partial(resolver.scope.guard_blob, name, digest, self._manifests)
+        if is_head:
+            return await self._blobs.head(digest)
+        try:
+            return await self._blobs.get(digest, requested, guard_manifest=guard)
+        except RoutingError:
+            if client.is_sticky:
+                self._sticky.record_failure(digest)
+            raise
+
+    async def _is_excluded(self, digest: Digest) -> bool:
+        """Return whether this node stores a blob that the filters keep private."""
+        if self._reach is None or not self._filters.is_set or self._reach.is_reached(digest):
+            return False
+        try:
+            await self._store.size(digest)  # Unlike `blobs`, this finds a blob that has only just arrived.
+        except ContentStoreError:
+            return False
+        return True
+
+    def _record_references(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
+        if self._reach is not None:
+            self._reach.add(request.registry, request.repository, digests)
+
+    async def _manifest(
+        self, request: ManifestRequest, client: Client, *, is_head: bool
+    ) -> tuple[VerifiedManifest, str]:
+        """Load a manifest for a client that is not a runtime. Return it with the reason why it is served."""
+        if isinstance(request.reference, Digest):
+            manifest = await self._manifests.get(request.reference, may_lease=not is_head)
+            return manifest, _BY_DIGEST[manifest.outcome]
+        recorder = self._resolver if client is self._store_client else None
+        policy, now = self._config.tag_policies.policy_of(request.reference), self._wall_clock()
+        try:
+            manifest, served = await self._tags.load(request.reference, policy, now, self._manifests)
+        except SpegelGossipError:
+            if recorder is not None:
+                await recorder.record_other_pull(request.name, None)
+            raise
+        if recorder is not None:
+            await recorder.record_other_pull(request.name, served)
+        return manifest, policy.reason(served.confirmed_at, now)
+
+
+def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:
+    source = LOCAL if manifest.outcome is ResponseOutcome.LOCAL else PEER
+    headers = content_headers(manifest.digest, manifest.media_type, len(manifest.content), source=source)
+    return RegistryResponse(Kind.MANIFEST, 200, headers, manifest.content, manifest.outcome)
