@@ -163,8 +163,11 @@ class ContentFinder:
     async def _blob(
         self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
     ) -> RegistryResponse:
-        name, digest = request.name, request.digest
-        resolver, requested, guard = self._resolver, parse_range_header(range_header), None
+        name = request.name
+        digest = request.digest
+        resolver = self._resolver
+        requested = parse_range_header(range_header)
+        guard = None
         if resolver is not None and client is Client.RUNTIME:
             resolver.blobs.admit(name, digest, is_head=is_head)
             if resolver.handles(name):
@@ -200,7 +203,8 @@ class ContentFinder:
             manifest = await self._manifests.get(request.reference, may_lease=not is_head)
             return manifest, _BY_DIGEST[manifest.outcome]
         recorder = self._resolver if client is self._store_client else None
-        policy, now = self._config.tag_policies.policy_of(request.reference), self._wall_clock()
+        policy = self._config.tag_policies.policy_of(request.reference)
+        now = self._wall_clock()
         try:
             manifest, served = await self._tags.load(request.reference, policy, now, self._manifests)
         except SpegelGossipError:

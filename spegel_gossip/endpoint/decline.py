@@ -161,7 +161,8 @@ class Decliner:
         After a challenge, containerd repeats its `HEAD` at the mirror. If the registry's response lacks a
         header, it sends a `GET`, for which it tries no other host.
         """
-        is_head, wanted = exchange.request.method == "HEAD", exchange.request.headers.get("range")
+        is_head = exchange.request.method == "HEAD"
+        wanted = exchange.request.headers.get("range")
         earlier = self._names.get(exchange.connection)
         if earlier is None or earlier.name != request.name:
             if is_head:

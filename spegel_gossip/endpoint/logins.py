@@ -52,7 +52,8 @@ class Logins:
 
     def challenge(self, parsed: ManifestRequest | BlobRequest, request: Request) -> RegistryResponse | None:
         """Return the response to a request without a token, or None if its login does not matter."""
-        name, host = parsed.name, request.headers.get("host", "")
+        name = parsed.name
+        host = request.headers.get("host", "")
         if not isinstance(parsed, ManifestRequest) or not _HOST.fullmatch(host):
             return None
         if self._is_checked(name):
@@ -67,7 +68,8 @@ class Logins:
 
     async def issue_token(self, exchange: Exchange) -> None:
         """Respond to a token request. containerd posts a login as a form, and without one sends a `GET`."""
-        query, token = exchange.request.query(), NO_LOGIN.key
+        query = exchange.request.query()
+        token = NO_LOGIN.key
         if exchange.request.method == "POST":
             token = self._token_for(query.get("registry", ""), await exchange.read_body(MAX_FORM_BYTES))
         body = json.dumps({"access_token": f"spegel-gossip.{token}.{int(query.get('replaces') == '1')}"})
@@ -99,7 +101,8 @@ class Logins:
     def _token_for(self, registry: str, body: bytes) -> str:
         form = dict(parse_qsl(body.decode("latin-1"), encoding="latin-1"))
         fields = [form.get(name, "").encode("latin-1") for name in ("username", "password", "refresh_token")]
-        key, nonce = login_key(registry, *fields), secrets.token_bytes(_NONCE_BYTES)
+        key = login_key(registry, *fields)
+        nonce = secrets.token_bytes(_NONCE_BYTES)
         whole = json.dumps([key, *(one.decode(errors="replace") for one in fields)])
         plain = whole if len(whole) <= MAX_SEALED_BYTES else json.dumps([key])
         return (nonce + self._cipher.encrypt(nonce, plain.encode(), None)).hex()

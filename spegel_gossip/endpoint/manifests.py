@@ -106,7 +106,8 @@ class Manifests:
             metrics.MANIFEST_CACHE_HITS.inc()
             # A manifest from a peer may have been stored locally since.
             return replace(cached, outcome=ResponseOutcome.LOCAL) if digest in self._store.blobs() else cached
-        outcome, content = ResponseOutcome.LOCAL, await self._read_local(digest)
+        outcome = ResponseOutcome.LOCAL
+        content = await self._read_local(digest)
         if content is None:
             content = await self._fetcher.fetch_manifest(digest, may_lease=may_lease)
             outcome = ResponseOutcome.PEER
@@ -169,7 +170,9 @@ class Manifests:
             return
         # A second request may have read the same manifest meanwhile.
         replaced = self._cached.pop(manifest.digest, None)
-        self._cached_bytes += len(manifest.content) - (0 if replaced is None else len(replaced.content))
+        self._cached_bytes += len(manifest.content)
+        if replaced is not None:
+            self._cached_bytes -= len(replaced.content)
         self._cached[manifest.digest] = manifest
         while self._cached_bytes > MAX_CACHED_BYTES:
             _, dropped = self._cached.popitem(last=False)

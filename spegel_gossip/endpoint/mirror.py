@@ -138,7 +138,8 @@ class Mirror:
         return response
 
     def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:
-        path, registry = request.path, request.query().get("ns")
+        path = request.path
+        registry = request.query().get("ns")
         # Outside Docker Hub a repository may begin with a dotted name, which scripts can still request.
         is_ambiguous = client is Client.OTHER and self._default_registry != DOCKER_HUB
         if not registry and not is_ambiguous:

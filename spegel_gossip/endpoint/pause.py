@@ -52,7 +52,8 @@ class PauseGate:
             return
         if client.is_sticky and isinstance(request, BlobRequest):
             return  # Such a client asks only the host that served its manifest.
-        key, is_first = (request.registry, request.repository), _resolves_name(request, is_head=is_head)
+        key = (request.registry, request.repository)
+        is_first = _resolves_name(request, is_head=is_head)
         pull = self._pulls.get(key)
         if pull is not None and pull.is_idle_for(SUCCESSOR_IDLE_TIMEOUT if is_first else IDLE_TIMEOUT):
             del self._pulls[key]
@@ -64,7 +65,8 @@ class PauseGate:
         if not isinstance(request, ManifestRequest) or client is Client.OTHER:
             return
         if client.is_sticky or _resolves_name(request, is_head=is_head):
-            key, now = (request.registry, request.repository), trio.current_time()
+            key = (request.registry, request.repository)
+            now = trio.current_time()
             pull = self._pulls[key] = self._pulls.get(key) or _Pull(now)
             pull.active_at = now
 

@@ -118,7 +118,8 @@ class TagPolicyError(SpegelGossipError):
     """The tag policy forbids resolving this tag in the cluster, or the cluster's digest for it is too old."""
 
     def __init__(self, name: TagName, reason: DeclineReason, detail: str = "") -> None:
-        self.reason, self.why = reason, reason.words(detail)
+        self.reason = reason
+        self.why = reason.words(detail)
         super().__init__(f"--tag-policy requires the registry to resolve {name}: {self.why}")
 
 
@@ -126,7 +127,8 @@ class DeferredToRegistryError(SpegelGossipError):
     """The mirror declines a request, so that the client falls back to the upstream registry."""
 
     def __init__(self, reason: DeclineReason, detail: str = "", *, known: Digest | None = None) -> None:
-        self.reason, self.known = reason, known
+        self.reason = reason
+        self.known = known
         """The digest that the cluster has for the requested image name, if any."""
         super().__init__(reason.words(detail))
 

@@ -97,7 +97,8 @@ class RegistryServer:
 
     async def _handle(self, exchange: Exchange, until_sent: ExitStack) -> None:
         """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
-        request, started_at = exchange.request, trio.current_time()
+        request = exchange.request
+        started_at = trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(user_agent_of(request))
         if method != "other" and request.path in PROBE_PATHS:
@@ -175,7 +176,8 @@ def failure_response(
 
 
 def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:
-    digest, body = response.headers.get("Docker-Content-Digest"), response.body
+    digest = response.headers.get("Docker-Content-Digest")
+    body = response.body
     if digest is None or not body:
         return None
     part = body.part if isinstance(body, BlobBody) else ByteRange(0, len(body))

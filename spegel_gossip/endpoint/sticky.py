@@ -152,7 +152,8 @@ async def _resolve_if_public(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(resolver.upstreams.refresh, name.registry)
         known = await resolver.catalog.find(name)
-    version, began_at = resolver.catalog.next_version(name, known), trio.current_time()
+    version = resolver.catalog.next_version(name, known)
+    began_at = trio.current_time()
     probe = await resolver.upstreams.probe(name)
 
     async def load_in_scope(digest: Digest) -> VerifiedManifest:
@@ -193,5 +194,6 @@ def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:
     """Return whether an index entry has the OS and architecture of `platform`, ignoring the variant."""
     if platform is None or entry.platform is None:
         return True
-    offered, wanted = normalize(entry.platform), normalize(platform)
+    offered = normalize(entry.platform)
+    wanted = normalize(platform)
     return (offered.os, offered.architecture) == (wanted.os, wanted.architecture)

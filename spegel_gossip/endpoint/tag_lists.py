@@ -40,7 +40,8 @@ async def tag_list_response(
     match = _PATH.fullmatch(request.path)
     if match is None:
         return None
-    query, repository = request.query(), check_repository(match[1])
+    query = request.query()
+    repository = check_repository(match[1])
     registry = normalize_registry(query["ns"]) if query.get("ns") else default_registry
     count = query.get("n")
     if count is not None and _COUNT.fullmatch(count) is None:
