@@ -189,6 +189,9 @@ spec:
             # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/k0s"
+            - name: containerd-main-config
+              mountPath: "/host/etc/k0s"
+              readOnly: true
             - name: containerd-config
               mountPath: "/host/etc/k0s/containerd.d"
               readOnly: true
@@ -206,6 +209,10 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/etc/k0s/containerd.d"
+            type: DirectoryOrCreate
+        - name: containerd-main-config
+          hostPath:
+            path: "/etc/k0s"
             type: DirectoryOrCreate
         - name: containerd
           hostPath:
@@ -378,7 +385,7 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.13.0,imagePullPolicy: IfNotPresent,name: cleanup,securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.13.0,imagePullPolicy: IfNotPresent,name: cleanup,securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
           resources:
             limits:
               memory: 256Mi

@@ -251,6 +251,9 @@ spec:
             # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/k0s"
+            - name: containerd-main-config
+              mountPath: "/host/etc/k0s"
+              readOnly: true
             - name: containerd-config
               mountPath: "/host/etc/k0s/containerd.d"
               readOnly: true
@@ -279,6 +282,10 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/etc/k0s/containerd.d"
+            type: DirectoryOrCreate
+        - name: containerd-main-config
+          hostPath:
+            path: "/etc/k0s"
             type: DirectoryOrCreate
         - name: containerd
           hostPath:

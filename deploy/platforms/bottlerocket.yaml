@@ -4,7 +4,14 @@
 #
 #   [settings.container-registry.mirrors]
 #   "*" = ["http://127.0.0.1:29500"]
+#   "registry.example.com" = ["http://127.0.0.1:29500"]
+#
+# A registry with a login in settings.container-registry.credentials ignores "*", so each needs a line of its own.
 #
 # The nodes' security group must allow UDP and TCP 29501 between them.
+#
+# SELinux hides containerd's configuration from confined pods. The mirror must read it to cover an outage.
+seLinuxOptions:
+  type: spc_t
 spegelGossip:
   containerdMirrorAdd: false

@@ -1,10 +1,7 @@
 # k0s.
 #
-# Put this into /etc/k0s/containerd.d/registry.toml on every node, unless a file there already sets config_path:
-#
-#   version = 3                                             # containerd 1.x: 2
-#   [plugins."io.containerd.cri.v1.images".registry]        # 1.x: plugins."io.containerd.grpc.v1.cri".registry
-#     config_path = "/etc/k0s/containerd.d/certs.d"
+# First run the commands in docs/platforms.md on every node. They set containerd's config_path, and create its directory.
+# Otherwise the pod creates that directory, and k0s restarts containerd for any new entry in containerd.d.
 spegelGossip:
   containerdSock: /run/k0s/containerd.sock
   containerdRegistryConfigPath: /etc/k0s/containerd.d/certs.d

@@ -24,7 +24,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.all_hosts import RegistryProber
 from spegel_gossip.probes.dial import RuntimeView
 from spegel_gossip.probes.results import OnProgress, ProbeKind, ProbeOutcome, ProbeResult
-from spegel_gossip.pullpath.containerd_config.checks import Configuration
+from spegel_gossip.pullpath.containerd_config.checks import READ_ACCESS_REMEDY, Configuration
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of, split_path
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts
 from spegel_gossip.pullpath.hosts.document import mirror_url
@@ -35,6 +35,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.selinux import permission_remedy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,14 +125,19 @@ class PullPath:
 
     def findings(self) -> Iterator[Finding]:
         yield from check_other_hosts(self.visible_directories(), self.mirror)
-        if hidden := [str(path) for path in self._directories() if not _is_readable(path)]:
+        if hidden := [path for path in self._directories() if not _is_readable(path)]:
+            remedy = permission_remedy(READ_ACCESS_REMEDY)
+            if not all(map(locate, hidden)):
+                config_path = ":".join(map(str, self._directories()))
+                remedy = f"give --hosts-dir {config_path} (in the chart, containerdRegistryConfigPath)"
             yield Check.REGISTRY.warn(
-                f"the mirror cannot read {format_names(hidden)}, so the registries that containerd finds "
-                "there have no outage cover",
-                f"give --hosts-dir {':'.join(map(str, self._directories()))} (in the chart, "
-                "containerdRegistryConfigPath), and allow the mirror to read it",
+                f"the mirror cannot read {format_names([*map(str, hidden)])}, so the registries that "
+                "containerd finds there have no outage cover",
+                remedy,
             )
-        for path in cri.doubtful_directories if (cri := self._cri()) else ():
+        if (cri := self._cri()) is None:
+            return
+        for path in cri.doubtful_directories:
             if (visible := locate(path)) and _is_readable(path) and any(visible.glob("*")):
                 yield Check.HOSTS_READ.warn(
                     f"it is unknown whether containerd reads {path}; if it does not, pulls bypass the mirror",

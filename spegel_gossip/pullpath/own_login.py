@@ -60,7 +60,7 @@ class OwnLogins:
             return None
         files = config_toml.read_files(*found)
         # containerd reads its files only when it starts, which is when it creates its socket.
-        if any((found[1] / file.relative_to("/")).stat().st_mtime > started_at for file, _ in files):
+        if any(config_toml.modified_at(file, found[1]) > started_at for file, _ in files):
             return None
         table: Mapping[str, Any] = config_toml.image_settings(configuration.release, files).get(
             "registry", {}

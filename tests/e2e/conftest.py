@@ -121,7 +121,7 @@ def boot(lab):
     """Start nodes of a platform, without their mirrors."""
     with ExitStack() as stack:
 
-        def start(platform, count=3):
+        def start(platform, *, count=3):
             nodes = [ShippedNode(lab, host, platform) for host in lab.nodes[:count]]
             for node in nodes:
                 stack.callback(node.delete)

@@ -227,6 +227,12 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- if regexMatch "^/[^/]+/." $directory }}{{ $directory }}{{ end }}
 {{- end }}
 
+{{/* k0s has containerd's main file above its drop-ins. It replaces that file, so a mount of the file alone would go stale. */}}
+{{- define "spegel-gossip.mainConfigDirectory" -}}
+{{- $directory := include "spegel-gossip.configDirectory" .Values.spegelGossip.containerdRegistryConfigPath }}
+{{- if eq (base $directory) "containerd.d" }}{{ include "spegel-gossip.configDirectory" $directory }}{{ end }}
+{{- end }}
+
 {{/* By default containerd reads Docker's directory after its own. The mirror must see that it hides nothing there. */}}
 {{- define "spegel-gossip.laterDirectory" -}}
 {{- $settings := .Values.spegelGossip }}
@@ -240,6 +246,11 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 # Mount the directory, because containerd recreates its socket on restart.
 - name: containerd
   mountPath: {{ dir $root.Values.spegelGossip.containerdSock | quote }}
+{{- with include "spegel-gossip.mainConfigDirectory" $root }}
+- name: containerd-main-config
+  mountPath: {{ printf "/host%s" . | quote }}
+  readOnly: true
+{{- end }}
 {{- if $directory }}
 - name: containerd-config
   mountPath: {{ printf "/host%s" $directory | quote }}
@@ -269,6 +280,12 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- end }}
 {{- with include "spegel-gossip.configDirectory" $settings.containerdRegistryConfigPath }}
 - name: containerd-config
+  hostPath:
+    path: {{ . | quote }}
+    type: DirectoryOrCreate
+{{- end }}
+{{- with include "spegel-gossip.mainConfigDirectory" . }}
+- name: containerd-main-config
   hostPath:
     path: {{ . | quote }}
     type: DirectoryOrCreate

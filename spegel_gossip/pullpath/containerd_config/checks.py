@@ -30,7 +30,8 @@ from spegel_gossip.pullpath.containerd_config.path_list import PathListTester
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService, diagnose_socket
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
-from spegel_gossip.util.node_files import is_in_pod
+from spegel_gossip.util.node_files import NODE_ROOT, is_in_pod
+from spegel_gossip.util.selinux import permission_remedy
 from spegel_gossip.util.textfiles import TextFileError
 
 log = structlog.get_logger(__name__)
@@ -45,6 +46,10 @@ FIRST_READ_TIMEOUT: Final = 5.0
 """Seconds for which the first write of hosts.toml waits for a running containerd's configuration."""
 
 UNREADABLE: Final = "the mirror cannot read containerd's configuration"
+
+READ_ACCESS_REMEDY: Final = (
+    "grant the mirror read access; under SELinux, set the chart value seLinuxOptions.type=spc_t"
+)
 
 CRI_NAMESPACE: Final = "k8s.io"
 """The containerd namespace that Kubernetes uses. The CRI plugin's settings apply to no other namespace."""
@@ -73,6 +78,9 @@ class Configuration:
 
     unseen: str = ""
     """Why the mirror has read none or only some of the configuration files."""
+
+    is_denied: bool = False
+    """Whether that is for lack of a permission."""
 
     is_list_untested: bool = False
     """Whether a pull has failed to show how containerd reads its `config_path` list."""
@@ -128,19 +136,23 @@ def read_configuration(
     written, text, target = None, None, config_toml.default_table(release)
     files: config_toml.ConfigFiles = ()
     unseen = "its file was not found"
+    is_denied = False
     try:
         if (found := config_toml.find_file(address, hosts_dirs)) is not None:
             files = config_toml.read_files(*found)
             target = config_toml.redirect_to_template(
                 config_toml.table_to_edit(release, files, file=found[0]), found[1]
             )
+            target = config_toml.redirect_to_drop_in(target, release, *found)
             written = config_toml.from_files(release, files)
             text = config_toml.read_text(target, found[1])
             imports = [*map(str, config_toml.unmounted_imports(files, found[1]))]
             unseen = f"it imports {format_names(imports)}, which is not mounted" if imports else ""
-    except (OSError, TextFileError) as exc:
-        # The file is not readable by this user, or became invalid after containerd loaded it.
-        unseen = f"{exc.filename}: {exc.strerror}" if isinstance(exc, OSError) else "a file is not valid TOML"
+    except OSError as exc:
+        unseen = f"{exc.filename}: {exc.strerror}".removeprefix(str(NODE_ROOT))
+        is_denied = isinstance(exc, PermissionError)
+    except TextFileError:
+        unseen = "a file is not valid TOML"  # It was edited after containerd had loaded it.
     status = service.cri_config()
     reported = config_toml.from_status(status or {})
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
@@ -173,6 +185,7 @@ def read_configuration(
         written=written,
         exported_path=exported.config_path if exported else "",
         unseen=unseen,
+        is_denied=is_denied,
         is_list_untested=is_split is None,
         has_cri=status is not None,
         text=text,
@@ -230,12 +243,7 @@ def check_configuration(
     # Only the files tell whether containerd splits a list, and on 2.x whether it has `registry.mirrors`.
     may_have_mirrors = known is not None and not known.config_path and configuration.release >= (2, 0)
     if known is None or (configuration.unseen and (known.link_target or may_have_mirrors)):
-        yield Check.HOSTS_READ.warn(
-            f"{UNREADABLE} ({configuration.unseen}), so it is unknown which hosts pulls use",
-            "make the files readable (in a pod, mount their directory at its path under /host); "
-            "`spegel-gossip doctor --pull` tests a pull",
-            cause=UNREADABLE,
-        )
+        yield _unreadable(configuration, writes_hosts=bool(hosts_dirs))
     if known is None:
         return
     if hosts_dirs:
@@ -248,6 +256,18 @@ def check_configuration(
             "FastImagePull feature gate in the NodeConfig",
         )
     yield _check_layers(configuration, known, keeps_layers=keeps_layers)
+
+
+def _unreadable(configuration: Configuration, *, writes_hosts: bool) -> Finding:
+    summary = f"{UNREADABLE} ({configuration.unseen}), so it is unknown which hosts pulls use"
+    if not writes_hosts:
+        summary += ", and outages may not be covered"
+    remedy = "make the files readable (in a pod, mount their directory at its path under /host)"
+    if configuration.is_denied:
+        remedy = permission_remedy(READ_ACCESS_REMEDY)
+    return Check.HOSTS_READ.warn(
+        summary, f"{remedy}; `spegel-gossip doctor --pull` tests a pull", cause=UNREADABLE
+    )
 
 
 def _check_directories(

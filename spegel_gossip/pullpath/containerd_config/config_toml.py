@@ -55,7 +55,10 @@ _MIGRATED_WITH_RUNTIMES: Final = ("snapshotter", "disable_snapshot_annotations",
 """The keys that containerd 2.x takes from the old `containerd` subtable, if that has a `runtimes` table."""
 
 _NAMES: Final = ("config.toml", "containerd.toml", "cri.toml")
-"""The names of containerd's configuration file on a standard install, on MicroK8s and on Talos."""
+"""The names of containerd's configuration file on a standard install, on MicroK8s or k0s, and on Talos."""
+
+_DROP_INS: Final = "containerd.d"
+"""k0s keeps its hosts directory and the operator's settings there, beside the main file."""
 
 _CREDENTIALS: Final = struct.Struct("3i")
 _CONFIG_FLAG: Final = re.compile(r"\0--?c(?:onfig)?[=\0]([^\0]+)")
@@ -152,7 +155,7 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
     """
     roots = [NODE_ROOT, Path("/")]
     # If the node's /etc/containerd is mounted but has no file, containerd runs on its defaults.
-    default = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
+    default = (DEFAULT_FILE, NODE_ROOT) if is_in_pod() and locate(DEFAULT_FILE) else None
     with suppress(OSError):  # the process belongs to another user
         if (process := _listening_process(address)) is not None:
             # Without capabilities, as under systemd, only the command line is readable.
@@ -165,10 +168,20 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
                 return file if file.is_absolute() else (process / "cwd").readlink() / file, root
             if not arguments.endswith("\0\0") and root != NODE_ROOT:  # not blanked
                 default = DEFAULT_FILE, root
-    candidates = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
+    candidates = [file for directory in hosts_dirs for file in _files_beside(directory)]
     return next(
         ((path, root) for root in roots for path in candidates if is_file(_under_root(path, root))), default
     )
+
+
+def _files_beside(hosts_dir: Path) -> list[Path]:
+    """Return where a platform with this hosts directory may have containerd's main file."""
+    parent = hosts_dir.parent.parent if hosts_dir.parent.name == _DROP_INS else hosts_dir.parent
+    return [parent / name for name in _NAMES]
+
+
+def modified_at(file: Path, root: Path) -> float:
+    return _under_root(file, root).stat().st_mtime
 
 
 def with_link(registries: RegistrySettings) -> RegistrySettings:
@@ -264,11 +277,18 @@ def _matching(pattern: Path, root: Path) -> list[Path]:
         return [pattern]
     # In Go's patterns, `**` means the same as `*`, and `^` negates a class.
     translated = re.sub(r"\*+", "*", str(pattern).lstrip("/")).replace("[^", "[!")
+    root = _root_of(pattern, root)
     return [Path("/") / path.relative_to(root) for path in sorted(root.glob(translated))]
 
 
+def _root_of(path: Path, root: Path) -> Path:
+    """A pod mounts the socket's directory only at its own path, and k0s imports a file from there."""
+    is_elsewhere = root == NODE_ROOT and locate(root / path.relative_to("/")) is None and locate(path) == path
+    return OWN_ROOT if is_elsewhere else root
+
+
 def _under_root(path: Path, root: Path) -> Path:
-    return root / path.relative_to("/")
+    return _root_of(path, root) / path.relative_to("/")
 
 
 def _text(path: Path, root: Path) -> str:
@@ -387,6 +407,15 @@ def redirect_to_template(target: PluginTable, root: Path) -> PluginTable:
         return replace(target, file=str(edited), note="")
     note = f", a new file that begins as a copy of {path.name}"
     return replace(target, file=str(edited), note=note) if template else target
+
+
+def redirect_to_drop_in(target: PluginTable, release: Release, main: Path, root: Path) -> PluginTable:
+    """Return `target` with a drop-in as its file, if k0s generates the main file and what that imports."""
+    drop_ins = main.with_name(_DROP_INS)
+    is_generated = exists(_under_root(main, root)) and "# k0s_managed=true" in _text(main, root)
+    if not is_generated or Path(target.file).parent == drop_ins:
+        return target
+    return replace(target, file=str(drop_ins / "registry.toml"), note=f", after `{version_line(release)}`")
 
 
 def default_table(release: Release) -> PluginTable:

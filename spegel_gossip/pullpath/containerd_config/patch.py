@@ -18,6 +18,8 @@ _RESTART_COMMANDS: Final = {
     "/rancher/k3s/": "`systemctl restart k3s`, or `systemctl restart k3s-agent` on an agent node",
     "/rancher/rke2/": "`systemctl restart rke2-server`, or `systemctl restart rke2-agent` on an agent node",
     "/snap/microk8s/": "`snap restart microk8s.daemon-containerd`",
+    "/etc/k0s/containerd.d/": "k0s does that by itself",
+    "/etc/k0s/": "`k0s stop` and `k0s start`",
     "/etc/cri/": "on Talos, by applying the change to the machine configuration",
 }
 

@@ -100,6 +100,9 @@ def check_mirror_is_first(
             else f"{file} does not list the mirror {url}"
         )
         remedy = default_remedy
+        if registry and folder.content is None and not is_written:
+            reason = f"{file.parent} has no hosts.toml, and containerd looks no further for {registry}"
+            remedy = f"give {registry} a mirror entry of its own; on Bottlerocket, a login creates the folder"
     return Check.HOSTS_READ.fail(f"{BYPASSED}: {reason}", remedy, cause=BYPASSED)
 
 

@@ -7,7 +7,14 @@ import pytest
 
 from lab import images
 from lab.kubelet import pull
-from lab.platforms import CERTS, DEPLOY, DISCARDS, MIRROR, PLATFORMS, Platform
+from lab.platforms import (
+    CERTS,
+    DEPLOY,
+    DISCARDS,
+    MIRROR,
+    default_chart,
+    platform_like,
+)
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 from lab.shipped import herd_copies, wait_probed
@@ -17,7 +24,7 @@ IS_STOCK = True
 SINCE = "2.2.6"
 NODES = 2
 
-CHART = Platform(None, CERTS)
+CHART = default_chart()
 IMAGE = f"{HOST}/team/app:latest"
 CA = 'ca = "/etc/containerd/ca.pem"\n'
 
@@ -30,7 +37,7 @@ def matrix(*values):
 def start(lab, boot):
     def started(platform=CHART, count=1, **attributes):
         lab.registry.push(images.image(1, [20_000]), "team/app")
-        node, *peers = boot(platform, count)
+        node, *peers = boot(platform, count=count)
         vars(node).update(attributes)
         lab.start_nodes(nodes=[node, *peers])
         return node
@@ -65,7 +72,7 @@ def unwrapped(output):
 def test_a_file_that_a_script_skipped_because_the_mirror_had_created_it(lab, start, folder):
     files = {str(SYSTEM_CAS): "", "/etc/containerd/ca.pem": lab.registry.authority.read_text()}
     listed = [f"--mirror-registry={HOST}"] if folder == HOST else []
-    node, file = start(replace(CHART, files=files), more_flags=listed), f"{CERTS}/{folder}/hosts.toml"
+    node, file = start(default_chart(files=files), more_flags=listed), f"{CERTS}/{folder}/hosts.toml"
     assert "unknown authority" in pull(node, IMAGE).error
 
     assert "have it overwrite it" in wait_for(node, f"{file}, which the mirror created")
@@ -112,7 +119,7 @@ def test_a_registry_that_has_recovered_is_no_longer_down(lab, start):
 
 @pytest.mark.matrix
 def test_a_default_containerd_needs_the_link(lab, start, tmp_path):
-    node = start(Platform(None))
+    node = start(default_chart(config_path=""))
 
     value = re.search(r"the chart value spegelGossip\.(\w+)=true", wait_for(node, "does not read"))[1]
     upgrade(node, f"spegelGossip: {{{value}: true}}", tmp_path)
@@ -125,7 +132,7 @@ def test_a_default_containerd_needs_the_link(lab, start, tmp_path):
 @pytest.mark.matrix
 @pytest.mark.parametrize("config_path", ["/etc/other/certs.d", f"{CERTS}:/etc/other/certs.d"])
 def test_a_directory_that_the_pod_lacks(start, tmp_path, config_path):
-    node = start(Platform(None, config_path, "use_local_image_pull = true"))
+    node = start(default_chart(config_path=config_path, settings="use_local_image_pull = true"))
 
     path = re.search(r"give --hosts-dir ([\w/.:]+)", wait_for(node, "give --hosts-dir"))[1]
     upgrade(node, f"spegelGossip: {{containerdRegistryConfigPath: '{path}'}}", tmp_path)
@@ -136,7 +143,7 @@ def test_a_directory_that_the_pod_lacks(start, tmp_path, config_path):
 
 @pytest.mark.matrix
 def test_a_list_that_containerd_misreads_with_a_version_2_file(lab, start):
-    platform = replace(PLATFORMS["eks"], settings=f"containerd.{DISCARDS}", version=2)
+    platform = platform_like("eks", settings=f"containerd.{DISCARDS}", version=2)
     node = start(platform)
 
     path = re.search(r'set config_path = "([\w/.]+)"', wait_for(node, "misreads"))[1]

@@ -14,7 +14,19 @@ from lab import images
 from lab.built import splitting_containerd
 from lab.front import Front
 from lab.kubelet import enable_cri, pull
-from lab.platforms import CERTS, DEPLOY, DISCARDS, DOCKER_CERTS, MIRROR, PLATFORMS, Platform, gke_file
+from lab.platforms import (
+    CERTS,
+    DEPLOY,
+    DISCARDS,
+    DOCKER_CERTS,
+    LOCAL_PULLS,
+    MIRROR,
+    PLATFORMS,
+    Platform,
+    default_chart,
+    gke_file,
+    platform_like,
+)
 from lab.process import wait_until
 from lab.registry import HOST, PASSWORD, USER
 from lab.shipped import herd_copies, wait_probed
@@ -24,7 +36,6 @@ IS_STOCK = True
 SINCE = "2.2.6"
 
 LOGIN = (USER, PASSWORD)
-LOCAL_PULLS = "max_concurrent_downloads = 10"
 
 
 def matrix(*values):
@@ -66,7 +77,7 @@ def test_a_cold_herd_costs_one_copy_and_an_outage_is_covered(lab, boot, name):
 
 
 def test_a_ca_in_dockers_directory_keeps_working(lab, boot):
-    nodes = boot(replace(PLATFORMS["kubeadm"], settings=LOCAL_PULLS, files=private_ca(lab, DOCKER_CERTS)), 2)
+    nodes = boot(platform_like("kubeadm", settings=LOCAL_PULLS, files=private_ca(lab, DOCKER_CERTS)), count=2)
     lab.start_nodes(nodes=nodes)
 
     assert herd_copies(lab, nodes, HOST) == 1
@@ -74,7 +85,7 @@ def test_a_ca_in_dockers_directory_keeps_working(lab, boot):
 
 def test_a_configuration_file_that_the_pod_cannot_find_is_not_taken_for_the_defaults(lab, boot):
     files = private_ca(lab, DOCKER_CERTS)
-    nodes = boot(replace(PLATFORMS["kubeadm"], settings=LOCAL_PULLS, files=files, config="/etc/own.toml"), 2)
+    nodes = boot(platform_like("kubeadm", settings=LOCAL_PULLS, files=files, config="/etc/own.toml"), count=2)
     lab.start_nodes(nodes=nodes)
 
     assert herd_copies(lab, nodes, HOST) == 1
@@ -85,7 +96,7 @@ def test_a_configuration_file_that_the_pod_cannot_find_is_not_taken_for_the_defa
 @pytest.mark.parametrize("shipped", ["platforms/kubeadm.yaml", "systemd/config.toml", None])
 @pytest.mark.parametrize("is_running", [False, True], ids=["before the install", "under a running mirror"])
 def test_containerd_is_upgraded_to_one_that_splits_the_list(lab, boot, shipped, is_running):
-    nodes = boot(Platform(shipped, files=private_ca(lab, DOCKER_CERTS)), 2)
+    nodes = boot(Platform(shipped=shipped, files=private_ca(lab, DOCKER_CERTS)), count=2)
     name, image = f"{HOST}/team/app", push(lab, 11)
     if is_running:
         lab.start_nodes(nodes=nodes)
@@ -111,7 +122,7 @@ def test_containerd_is_upgraded_to_one_that_splits_the_list(lab, boot, shipped, 
 
 @pytest.mark.parametrize("later", [matrix(DOCKER_CERTS), "/etc/unmounted"])
 def test_the_mirror_gives_way_when_containerd_begins_to_read_a_later_directory(lab, boot, later):
-    (node,) = boot(Platform(None, CERTS, LOCAL_PULLS, private_ca(lab, later)), 1)
+    (node,) = boot(default_chart(settings=LOCAL_PULLS, files=private_ca(lab, later)), count=1)
     lab.start_nodes(nodes=[node])
     image = push(lab, 2)
     assert node.path(f"{CERTS}/_default").exists()
@@ -134,18 +145,18 @@ def test_a_healthy_cache_behind_the_mirror_decides_while_the_registry_fails(lab,
         registry, hosts = origin.url.removeprefix("https://"), [MIRROR, lab.registry.url]
         listed = gke_file(registry, hosts)
         platform = {
-            "gke": replace(PLATFORMS["gke"], files=listed),
+            "gke": platform_like("gke", files=listed),
             "mirrors": Platform(
-                "platforms/bottlerocket.yaml", settings=f'registry.mirrors."*".endpoint = {hosts}'
+                shipped="platforms/bottlerocket.yaml", settings=f'registry.mirrors."*".endpoint = {hosts}'
             ),
             "unmounted": Platform(
-                "platforms/gke.yaml",
-                "/etc/else",
+                shipped="platforms/gke.yaml",
+                config_path="/etc/else",
                 files={"/etc/else/_default/hosts.toml": "".join(listed.values())},
             ),
         }[kind]
         trust = {str(SYSTEM_CAS): lab.registry.authority.read_text() + files.authority.read_text()}
-        (node,) = boot(replace(platform, files=platform.files | trust), 1)
+        (node,) = boot(replace(platform, files=platform.files | trust), count=1)
         lab.start_nodes(nodes=[node])
         name = f"{registry}/team/app:latest"
         push(lab, 3)
@@ -162,7 +173,7 @@ def test_a_healthy_cache_behind_the_mirror_decides_while_the_registry_fails(lab,
 
 
 def test_the_old_copy_of_a_moved_store_is_not_used(lab, boot):
-    nodes = boot(Platform(None, CERTS))
+    nodes = boot(default_chart())
     push(lab, 8)
     for node in nodes:
         assert pull(node, f"{HOST}/team/app").error == ""
@@ -182,14 +193,14 @@ def test_drawn_settings_pull_as_before_and_cost_one_copy_unless_doctor_says_why(
     directories = rng.sample([CERTS, DOCKER_CERTS, "/etc/unmounted"], rng.randrange(4))
     settings = rng.sample([LOCAL_PULLS, DISCARDS, "use_local_image_pull = true"], rng.randrange(3))
     platform = Platform(
-        rng.choice([None, "platforms/kubeadm.yaml", "platforms/eks.yaml", "systemd/config.toml"]),
-        ":".join(directories),
-        "\n".join(settings),
-        private_ca(lab, rng.choice(directories or [CERTS, DOCKER_CERTS])),
+        shipped=rng.choice([None, "platforms/kubeadm.yaml", "platforms/eks.yaml", "systemd/config.toml"]),
+        config_path=":".join(directories),
+        settings="\n".join(settings),
+        files=private_ca(lab, rng.choice(directories or [CERTS, DOCKER_CERTS])),
         config=rng.choice(["/etc/containerd/config.toml", "/etc/elsewhere/containerd.toml"]),
         root=rng.choice(["/var/lib/containerd", "/var/data"]),
     )
-    nodes = boot(platform, 2)
+    nodes = boot(platform, count=2)
     push(lab, 10)
     if pull(nodes[0], f"{HOST}/team/app").error:  # This containerd does not read the CA's directory.
         for node in nodes:

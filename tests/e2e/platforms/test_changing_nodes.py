@@ -2,12 +2,18 @@
 
 import shutil
 import time
-from dataclasses import replace
 
 import pytest
 
 from lab.kubelet import enable_cri
-from lab.platforms import CERTS, DOCKER_CERTS, MIRROR, PLATFORMS, Platform
+from lab.platforms import (
+    CERTS,
+    DOCKER_CERTS,
+    MIRROR,
+    PLATFORMS,
+    default_chart,
+    platform_like,
+)
 from lab.process import wait_until
 from lab.registry import HOST
 from lab.shipped import herd_copies
@@ -17,7 +23,7 @@ IS_STOCK = True
 SINCE = "2.2.6"
 NODES = 2
 
-CHART = Platform(None, CERTS)
+CHART = default_chart()
 THEIRS = f"{CERTS}/{HOST}/hosts.toml"
 
 
@@ -35,7 +41,7 @@ def wait_healthy(node):
 
 def test_a_script_that_writes_only_missing_files_keeps_its_ca(lab, boot):
     files = {str(SYSTEM_CAS): "", "/etc/containerd/ca.pem": lab.registry.authority.read_text()}
-    nodes = boot(replace(CHART, files=files))
+    nodes = boot(default_chart(files=files))
     lab.start_nodes(nodes=nodes)
 
     for node in nodes:
@@ -111,7 +117,7 @@ def test_a_pod_recovers_when_a_directory_that_it_mounts_is_replaced(lab, boot, p
 
 @pytest.mark.matrix
 def test_a_pod_keeps_running_when_only_files_are_replaced(lab, boot):
-    (node,) = boot(CHART, 1)
+    (node,) = boot(CHART, count=1)
     lab.start_nodes(nodes=[node])
 
     node.path("/etc/resolv.conf").unlink()
@@ -149,7 +155,7 @@ def test_the_unit_recovers_when_its_directories_are_replaced(lab, boot):
     ],
 )
 def test_peers_serve_whichever_settings_containerd_takes_from_a_version_2_file(lab, boot, settings):
-    nodes = boot(replace(PLATFORMS["kubeadm"], settings=settings, version=2))
+    nodes = boot(platform_like("kubeadm", settings=settings, version=2))
     lab.start_nodes(nodes=nodes)
 
     assert herd_copies(lab, nodes) == 1
@@ -158,7 +164,7 @@ def test_peers_serve_whichever_settings_containerd_takes_from_a_version_2_file(l
 
 @pytest.mark.matrix
 def test_the_link_is_made_when_containerd_begins_to_need_it(lab, boot):
-    nodes = boot(replace(PLATFORMS["kubeadm"], settings="use_local_image_pull = true"))
+    nodes = boot(platform_like("kubeadm", settings="use_local_image_pull = true"))
     lab.start_nodes(nodes=nodes)
 
     for node in nodes:

@@ -222,6 +222,15 @@ class Namespace:
         match = f"-p {protocol} --dport {port} -m length --length {above + 1}:65535".split()
         self._insert_fault("INPUT", match, "DROP")
 
+    def allow_only(self, ports: Sequence[tuple[str, int]]) -> None:
+        """Drop new inbound connections, except to these protocols and ports, until `heal`."""
+        self.run(
+            self.iptables,
+            *f"-A INPUT ! -i lo -m conntrack --ctstate NEW -m comment --comment {_FAULT} -j DROP".split(),
+        )
+        for protocol, port in ports:
+            self._insert_fault("INPUT", ["-p", protocol, "--dport", str(port)], "ACCEPT")
+
     def close_port_from(self, port: int, protocol: str, *, above: int = 0) -> None:
         """Like `close_port`, but match the source port of inbound packets."""
         match = f"-p {protocol} --sport {port} -m length --length {above + 1}:65535".split()

@@ -7,6 +7,7 @@ PID namespace, with Python, this checkout and the rendered mounts.
 import configparser
 import copy
 import json
+import os
 import re
 import shlex
 import shutil
@@ -27,6 +28,7 @@ from lab.platforms import DEPLOY
 from lab.process import CommandError, Process, run, wait_until
 from lab.stock_registry import SYSTEM_CAS
 
+_NOBODY = 65534
 _OWN = ("/etc", "/var", "/run")
 _IMAGE = (
     "/usr",
@@ -72,15 +74,20 @@ class _PlatformContainerd(Containerd):
         self.root, self.socket = node.path(platform.root), node.path(platform.socket)
         version = platform.version or self.config_version
         plugin = "io.containerd.grpc.v1.cri" if version == 2 else "io.containerd.cri.v1.images"
-        node.write(
-            platform.config,
-            f'version = {version}\nroot = "{platform.root}"\n'
+        main = (
+            f'root = "{platform.root}"\n'
             # This plugin writes to /opt, which the node shares with the machine.
             'disabled_plugins = ["io.containerd.internal.v1.opt"]\n'
-            f'[grpc]\naddress = "{platform.socket}"\n[plugins."{plugin}"]\n{platform.settings}\n'
-            + f'[plugins."{plugin}".registry]\nconfig_path = "{platform.config_path}"\n'
-            * bool(platform.config_path),
+            f'[grpc]\naddress = "{platform.socket}"\n'
         )
+        cri = f'[plugins."{plugin}"]\n{platform.settings}\n'
+        if platform.config_path:
+            cri += f'[plugins."{plugin}".registry]\nconfig_path = "{platform.config_path}"\n'
+        if platform.imported:
+            node.write(platform.imported, f"version = {version}\n{cri}")
+            node.write(platform.config, f'version = {version}\nimports = ["{platform.imported}"]\n{main}')
+        else:
+            node.write(platform.config, f"version = {version}\n{main}{cri}")
         flags = [] if platform.config == "/etc/containerd/config.toml" else ["--config", platform.config]
         self._process = Process(node.on_node(str(self.build.daemon), *flags), log=self.log)
 
@@ -206,8 +213,21 @@ class ShippedNode(Node):
             volumes[volume["name"]] = self.path(source["path"])
             if source.get("type") == "DirectoryOrCreate":
                 self.path(source["path"]).mkdir(parents=True, exist_ok=True)
+        self._apply_policy(spec)
         for container in [*spec.get("initContainers", []), *spec["containers"]]:
             yield self._container(container | {"args": command or container["args"]}, volumes)
+
+    def _apply_policy(self, spec):
+        """Give another user what the platform denies the pod. containerd's capabilities override that."""
+        containers = [*spec.get("initContainers", []), *spec["containers"]]
+        types = {one["securityContext"].get("seLinuxOptions", {}).get("type") for one in containers}
+        for directory in map(self.path, self.platform.unwritable):
+            for path in (directory, *directory.rglob("*")):
+                os.chown(path, _NOBODY, _NOBODY)
+        if types != {"spc_t"} or not self.platform.has_spc_t:
+            for directory in map(self.path, self.platform.hidden):
+                os.chown(directory, _NOBODY, _NOBODY)
+                directory.chmod(0o700)
 
     def _container(self, container, volumes):
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
