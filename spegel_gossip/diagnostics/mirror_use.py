@@ -90,9 +90,10 @@ class MirrorUse:
     async def _examine(self, bypasses: Sequence[Bypass]) -> None:
         """Tell the bypasses of other programs, and those whose cause has gone, from a fault of CRI."""
         listed = [one for one in bypasses if await self._lists_mirror_first(one.name.registry)]
-        if listed and await self._is_asked_by_cri():
-            self._explained.update(listed)
+        harmless = listed if listed and await self._is_asked_by_cri() else []
+        self._explained.update(harmless)
         self._confirmed.update(one.name.registry for one in bypasses)
+        self._confirmed.difference_update(one.name.registry for one in harmless)
         self._confirmed.intersection_update(one.name.registry for one in self._unexplained())
 
     async def _lists_mirror_first(self, registry: str) -> bool:
@@ -118,12 +119,7 @@ class MirrorUse:
             self._explained.update(bypasses)
 
     def findings(self) -> Iterator[Finding]:
-        if self._is_cri:
-            # A request shows that containerd reads the files that the mirror writes.
-            is_proven = self._config.write_hosts and self._pulls.has_requests
-            yield from (
-                one for one in self._configuration.findings() if not (is_proven and one.cause == UNREADABLE)
-            )
+        yield from self._configuration_findings()
         yield from self._problems
         yield from self._path_findings
         if faults := self._faults():
@@ -151,16 +147,30 @@ class MirrorUse:
         """Return whether a pause has removed the mirror from hosts.toml."""
         return self._config.write_hosts and self._is_paused()
 
+    def _configuration_findings(self) -> Iterator[Finding]:
+        """Yield what containerd's configuration predicts, unless its requests show otherwise."""
+        if not self._is_cri or (configuration := self._configuration.latest()) is None:
+            return
+        is_asked = self._pulls.has_current_requests and not self._pulls.bypasses(trio.current_time())
+        for finding in self._configuration.findings():
+            if finding.cause == UNREADABLE and self._config.write_hosts and self._pulls.has_requests:
+                continue  # containerd reads the files that the mirror writes.
+            if finding.cause == BYPASSED and is_asked and configuration.reported is None:
+                # The files have changed since containerd's start, or it was started with others.
+                yield replace(
+                    finding,
+                    level=Level.WARN,
+                    summary=f"pulls have reached the mirror, but according to its files, {finding.summary}",
+                    cause="containerd may bypass the mirror after a restart",
+                )
+            else:
+                yield finding
+
     def _configuration_problem(self) -> Finding | None:
-        found = self._configuration.findings() if self._is_cri else ()
-        return next(
-            (
-                finding
-                for finding in found
-                if finding.check is Check.HOSTS_READ and finding.level is Level.FAIL
-            ),
-            None,
-        )
+        for finding in self._configuration_findings():
+            if finding.check is Check.HOSTS_READ and finding.level is Level.FAIL:
+                return finding
+        return None
 
     def _unexplained(self) -> list[Bypass]:
         if self._problems or self._configuration_problem():
@@ -205,12 +215,12 @@ class MirrorUse:
     def _check_node(self) -> Finding | None:
         """Return a problem that makes the runtime bypass the mirror for all registries, or None.
 
-        The runtime's configuration is not checked once the mirror has received a request from it.
+        The runtime's configuration is not checked if it has asked the mirror since its start.
         """
         config = self._config
         if (closed := check_port(config.registry_listen)) is not None:
             return closed
-        if self._pulls.has_requests:
+        if self._pulls.has_current_requests:
             return None
         if self._is_docker:
             written = config.hosts_dir.directories if config.write_hosts else ()

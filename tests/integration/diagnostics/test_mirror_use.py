@@ -32,9 +32,11 @@ class ObservedNode:
         )
         self.test_result = None
         self.test_pulls = 0
+        self.during_test = lambda: None
 
     async def pull_for_test(self):
         self.test_pulls += 1
+        self.during_test()
         return self.test_result
 
     async def start(self, written, *, write_hosts, **settings):
@@ -99,7 +101,7 @@ async def test_a_request_overrules_the_prediction_that_no_mirror_is_configured(n
     await node.start(RegistrySettings(), write_hosts=False)
     assert [one.level for one in await node.problems()] == ["fail"]
 
-    node.pulls.has_requests = True
+    node.pulls.has_current_requests = True
 
     assert await node.problems() == []
 
@@ -174,3 +176,25 @@ async def test_there_is_no_test_pull_without_a_default_entry_or_in_a_pause(node,
 
     assert await node.problems() == []
     assert node.test_pulls == 0
+
+
+async def test_another_programs_next_pull_during_the_test_is_no_fault_either(node):
+    await node.start(RegistrySettings(config_path=str(node.directory)), write_hosts=True)
+    node.configure("_default")
+    node.test_result = True
+    node.during_test = node.bypass
+
+    node.bypass()
+
+    assert await node.problems() == []
+
+
+async def test_files_that_predict_a_bypass_are_only_a_warning_while_pulls_arrive(node):
+    await node.start(RegistrySettings(), write_hosts=True)
+    node.configure("_default")
+
+    node.pulls.has_current_requests = True
+    assert [one.level for one in await node.problems()] == ["warn"]
+
+    node.bypass()
+    assert [one.level for one in await node.problems()] == ["fail"]
