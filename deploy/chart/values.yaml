@@ -191,6 +191,9 @@ cleanup:
   removeState: false
   # -- Also delete the generated key. By default it is kept for the next installation.
   removeKey: false
+  # -- Give the cleanup's pods a NetworkPolicy, which they need in a namespace that denies all traffic. Turn this off if
+  # you may not create one.
+  networkPolicy: true
   # -- How long to wait for all nodes. Those that are down, or have not finished by then, are named in an Event.
   timeoutSeconds: 120
   # -- The nodes to clean.
@@ -286,6 +289,9 @@ networkPolicy:
     # -- Create an allow-only policy for Cilium's host firewall, which applies to hostNetwork pods. Cilium before 1.16
     # rejects the policy, with no other effect.
     enabled: false
+    # -- The networks of your nodes, such as 10.0.0.0/16. The policy opens the peer port to them, so that a new node
+    # can pull from its peers before Cilium's agent runs on it.
+    nodeCIDRs: []
 
 serviceMonitor:
   # -- Create a ServiceMonitor for the Prometheus operator.

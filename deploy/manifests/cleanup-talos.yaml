@@ -1,6 +1,45 @@
 # Rendered from deploy/chart by scripts/make manifests. Reverts the mirror's changes on every node (docs/tasks/uninstall.md).
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
+# In a namespace that denies all traffic by default, the Job would otherwise not learn that the nodes are clean.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: "spegel-gossip-cleanup"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.13.0
+    helm.sh/chart: spegel-gossip-0.13.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: "spegel-gossip-cleanup"
+      app.kubernetes.io/instance: "spegel-gossip"
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: "spegel-gossip-cleanup"
+              app.kubernetes.io/instance: "spegel-gossip"
+      ports:
+        - port: 29503
+          protocol: TCP
+  # The nodes' pods, the API server, which has no selector, and DNS, whose pods may listen on any port.
+  egress:
+    - ports:
+        - protocol: TCP
+        - protocol: UDP
+---
+# Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: v1
 kind: ServiceAccount
 metadata:

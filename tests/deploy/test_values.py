@@ -219,10 +219,6 @@ def test_cilium_without_allow_only_policies_rejects_the_policy(render: Render) -
     [
         ("service.registry.port=29501", "cannot listen on one port"),
         ("service.metrics.port=29501", "cannot listen on one port"),
-        (
-            "networkPolicy.cilium.enabled=true,networkPolicy.metricsFrom[0].ipBlock.cidr=::/0",
-            "allow all sources",
-        ),
     ],
 )
 def test_harmful_values_are_rejected_with_a_message(render: Render, setting: str, message: str) -> None:

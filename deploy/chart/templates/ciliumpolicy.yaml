@@ -18,37 +18,21 @@ spec:
   ingress:
     # {{ .Values.service.router.port }}: gossip and directory (UDP), transfers between nodes (TCP); from nodes, never from pods.
     - fromEntities: [remote-node]
-      toPorts:
-        - ports:
-            - port: {{ .Values.service.router.port | quote }}
-              protocol: UDP
-            - port: {{ .Values.service.router.port | quote }}
-              protocol: TCP
+      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
+    {{- with .Values.networkPolicy.cilium.nodeCIDRs }}
+    # A new node counts as `world` until its agent has registered it.
+    - fromCIDR: {{ toJson . }}
+      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
+    {{- end }}
     # {{ .Values.service.metrics.port }}: the kubelet's probes, from the node itself.
     - fromEntities: [host]
       toPorts:
         - ports:
             - port: {{ .Values.service.metrics.port | quote }}
               protocol: TCP
-    {{- with .Values.networkPolicy.metricsFrom }}
+    {{- range .Values.networkPolicy.metricsFrom }}
     # {{ $.Values.service.metrics.port }}: metrics.
-    - fromEndpoints:
-        {{- range . }}
-        {{- if or .ipBlock (dig "namespaceSelector" "matchExpressions" list .) (dig "podSelector" "matchExpressions" list .) }}
-        {{- fail "networkPolicy.metricsFrom supports only matchLabels with networkPolicy.cilium.enabled: other selectors would allow all sources." }}
-        {{- end }}
-        - matchLabels:
-            {{- with .namespaceSelector }}
-            {{- range $key, $value := .matchLabels }}
-            {{ printf "k8s:io.cilium.k8s.namespace.labels.%s" $key | quote }}: {{ $value | quote }}
-            {{- end }}
-            {{- end }}
-            {{- with .podSelector }}
-            {{- range $key, $value := .matchLabels }}
-            {{ printf "k8s:%s" $key | quote }}: {{ $value | quote }}
-            {{- end }}
-            {{- end }}
-        {{- end }}
+    - {{ include "spegel-gossip.ciliumSource" (list $ .) | indent 6 | trim }}
       toPorts:
         - ports:
             - port: {{ $.Values.service.metrics.port | quote }}
@@ -65,12 +49,11 @@ spec:
               protocol: TCP
     # {{ .Values.service.router.port }}: the same traffic, outbound.
     - toEntities: [remote-node]
-      toPorts:
-        - ports:
-            - port: {{ .Values.service.router.port | quote }}
-              protocol: UDP
-            - port: {{ .Values.service.router.port | quote }}
-              protocol: TCP
+      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
+    {{- with .Values.networkPolicy.cilium.nodeCIDRs }}
+    - toCIDR: {{ toJson . }}
+      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
+    {{- end }}
     # 53: DNS.
     - toEntities: [cluster]
       toPorts:

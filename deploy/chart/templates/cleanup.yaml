@@ -25,7 +25,7 @@ spec:
   {{- . | nindent 2 }}
 ---
 {{- end }}
-{{- if .Values.networkPolicy.enabled }}
+{{- if dig "networkPolicy" true .Values.cleanup }}
 # In a namespace that denies all traffic by default, the Job would otherwise not learn that the nodes are clean.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -44,12 +44,11 @@ spec:
       ports:
         - port: {{ .Values.service.cleanup.port }}
           protocol: TCP
-  # The nodes' pods, DNS and the API server, which has no selector.
+  # The nodes' pods, the API server, which has no selector, and DNS, whose pods may listen on any port.
   egress:
     - ports:
         - protocol: TCP
-        - port: 53
-          protocol: UDP
+        - protocol: UDP
 ---
 {{- end }}
 {{- if $awaitsDeletion }}
