@@ -150,10 +150,11 @@ class Cluster:
 
     def _write_tree(self, _directory):
         block_on(self._current_node().puller.write_back)
-        return 1
+        return writeback.TreePass()
 
     def _flush_tree(self, directory):
         block_on(partial(self._current_node().puller.flush, int(directory.name)))
+        return writeback.TreePass()
 
     async def main(self):
         trio.socket.set_custom_socket_factory(self.network)
@@ -162,6 +163,7 @@ class Cluster:
             stack.enter_context(mock.patch.object(os, "statvfs", self._statvfs))
             stack.enter_context(mock.patch.object(writeback, "write_tree", self._write_tree))
             stack.enter_context(mock.patch.object(writeback, "flush_tree", self._flush_tree))
+            stack.enter_context(mock.patch.object(writeback, "has_journal", return_value=False))
             async with trio.open_nursery() as self.nursery:
                 self._set_up(stack)
                 await trio.sleep_until(self.began_at)

@@ -43,6 +43,6 @@ if [ "${1:-}" = --list ]; then
 fi
 select_steps "$@"
 need_micromamba
-need_lab mkfs.btrfs=btrfs-progs podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
+need_lab mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
 ensure_venv
 run_steps

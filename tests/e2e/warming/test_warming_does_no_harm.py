@@ -1,19 +1,22 @@
-"""A node that warms images, with a power loss, small file systems, and pulls that compete or have died."""
+"""A node that warms images, with a power loss, a failing disk, small file systems, and competing pulls."""
 
+import gzip
 import io
 import json
+import math
 import os
 import re
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
-from lab import images, kubelet
+from fakes import page_cache
+from lab import images, kubelet, pacing
 from lab.containerd import BOTH
 from lab.images import MIB, Blob
-from lab.process import run, wait_until
+from lab.process import CommandError, run, wait_until
 from lab.warming import (
     ROOMY,
     boot,
@@ -25,13 +28,25 @@ from lab.warming import (
     wait_warm,
     warm,
 )
+from spegel_gossip.stores.containerd.copies.writeback import has_journal
 
 NODES = 2
 CONTAINERD_VERSIONS = BOTH
 WARM = "--warm=team/app"
 
+MKFS = {
+    "ext4": ("mkfs.ext4", "-q", "-b", "4096"),
+    "xfs": ("mkfs.xfs", "-q"),
+    "btrfs": ("mkfs.btrfs", "-q"),
+    "ext4 with fast commits": ("mkfs.ext4", "-q", "-b", "4096", "-O", "fast_commit"),
+}
 
-def image_with_files(name, count, size, **attributes):
+
+def rarely(*values):
+    return pytest.param(*values, marks=pytest.mark.matrix)
+
+
+def image_with_files(name, count, size, *, is_gzipped=False, **attributes):
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for number in range(count):
@@ -39,8 +54,9 @@ def image_with_files(name, count, size, **attributes):
             for attribute, value in {"size": size, **attributes}.items():
                 setattr(entry, attribute, value)
             archive.addfile(entry, io.BytesIO(b"x" * size))
-    layer = Blob.of(images.LAYER, buffer.getvalue())
-    return images.image_of([(layer, layer.digest)], name, "amd64")
+    plain = Blob.of(images.LAYER, buffer.getvalue())
+    layer = Blob.of(images.LAYER_GZIP, gzip.compress(buffer.getvalue())) if is_gzipped else plain
+    return images.image_of([(layer, plain.digest)], name, "amd64")
 
 
 @contextmanager
@@ -73,13 +89,35 @@ def start_without_snapshots(node, seed, *flags):
     kubelet.enable_cri([node])
 
 
+class Disk:
+    """The device below a node's file system."""
+
+    def __init__(self, image, descriptor):
+        self._image, self._descriptor = image, descriptor
+        self.fault = image.with_suffix(".fault")
+        """The next write that contains this file's bytes fails, and deletes it."""
+
+    def flushes(self):
+        return self._image.with_suffix(".flushes").stat().st_size
+
+    def cut_power(self):
+        """Return a copy of the disk, which lacks what is only in the page cache."""
+        crashed = self._image.with_suffix(".crashed")
+        run("cp", f"/proc/{os.getpid()}/fd/{self._descriptor}", str(crashed))
+        return crashed
+
+
 @contextmanager
-def own_disk(node, disk):
-    """The file `disk` lacks what is only in the page cache, as after a power loss."""
-    run("truncate", "--size=512M", str(disk))
-    run("mkfs.ext4", "-q", "-b", "4096", str(disk))
-    with mounted(node, node.containerd.root, "-o", "loop", str(disk)):
-        yield
+def own_disk(node, directory, file_system="ext4"):
+    image = directory / "disk"
+    run("truncate", "--size=512M", str(image))
+    run(*MKFS[file_system], str(image))
+    with (
+        image.open("rb") as file,
+        pacing.slow_device(image, math.inf) as device,
+        mounted(node, node.containerd.root, device),
+    ):
+        yield Disk(image, file.fileno())
 
 
 def write_as_another_program(node):
@@ -94,23 +132,90 @@ def write_as_another_program(node):
     return is_unwritten
 
 
+def hold_up_unpacking(node, directory, monkeypatch):
+    """From containerd's next start, no gzipped layer ends until the returned function is called."""
+    (hold := directory / "hold").touch()
+    program = directory / "unpigz"
+    program.write_text(f"#!/bin/sh\ngzip -d\nwhile [ -e {hold} ] && kill -0 $PPID; do sleep 0.1; done\n")
+    program.chmod(0o755)
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}", "CONTAINERD_DISABLE_IGZIP": "true"}
+    monkeypatch.setattr(node.containerd, "environment", environment)
+    return hold.unlink
+
+
 def files_after_a_power_loss(node, crashed):
     with mounted(node, node.containerd.root, "-o", "loop", str(crashed)):
         return [path.read_bytes() for path in snapshot_root(node).glob("snapshots/*/fs/*")]
 
 
-def test_a_warm_image_survives_a_power_loss_and_other_programs_data_stays_unwritten(lab, tmp_path):
+@pytest.mark.parametrize("file_system", ["ext4", *(rarely(one) for one in MKFS if one != "ext4")])
+def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten(lab, tmp_path, file_system):
     a, b = boot(lab)
-    with own_disk(b, tmp_path / "disk"):
+    with own_disk(b, tmp_path, file_system) as disk:
         lab.start_nodes(WARM)
         is_unwritten = write_as_another_program(b)
-        pull(lab, a, image := image_with_files("file", 50, 10_000))
+        flushes_before = disk.flushes()
+        pull(lab, a, image := image_with_files("file", 1000, 5000, is_gzipped=True))
         wait_warm(b, image)
+        crashed = disk.cut_power()
+        assert disk.flushes() - flushes_before < 250  # Most are for containerd's database.
         pull(lab, b, image)
-        assert is_unwritten()
-        run("cp", str(tmp_path / "disk"), str(tmp_path / "crashed"))
+        if file_system != "btrfs":  # It writes all data by itself when this many files are created.
+            assert is_unwritten()
 
-    assert files_after_a_power_loss(b, tmp_path / "crashed") == [b"x" * 10_000] * 50
+    assert files_after_a_power_loss(b, crashed) == [b"x" * 5000] * 1000
+
+
+@pytest.mark.parametrize(
+    ("file_system", "access"),
+    [
+        ("ext4", "readable"),
+        rarely("xfs", "readable"),
+        rarely("btrfs", "readable"),
+        rarely("xfs", "unreadable"),
+        rarely("ext4", "not mounted"),
+    ],
+)
+def test_a_failed_write_discards_the_snapshot_although_another_program_was_told_first(
+    lab, tmp_path, monkeypatch, file_system, access
+):
+    a, b = boot(lab)
+    if access == "not mounted" and lab.build.version.startswith("1.6."):
+        access = "unreadable"  # This containerd cannot flush, so it warms nothing without the mount.
+    owner = {"uid": 999, "mode": 0o600} if access == "unreadable" else {}
+    image = image_with_files("file", 1, 12 * MIB, is_gzipped=True, **owner)
+    finish_unpacking = hold_up_unpacking(b, tmp_path, monkeypatch)
+    with own_disk(b, tmp_path, file_system) as disk:
+        if access == "not mounted":
+            lab.start_nodes(WARM, nodes=[a])
+            start_without_snapshots(b, a, "--spare-budget=100MiB")
+        else:
+            lab.start_nodes(WARM)
+        disk.fault.write_bytes(b"x" * 4096)
+        pull(lab, a, image)
+
+        def has_failed():
+            if access != "readable":
+                with suppress(CommandError):
+                    pacing.flush(b)
+            return not disk.fault.exists()
+
+        wait_until(has_failed, what="a write to fail", logs=[b.log])
+        with suppress(CommandError):
+            pacing.flush(b)
+        finish_unpacking()
+        wait_until(lambda: has_ended_a_warming(b), what="warming to end", timeout=90)
+        pull(lab, b, image)
+        pacing.flush(b)
+
+        files = list(snapshot_root(b).glob("snapshots/*/fs/file-0"))
+        newest = max(files, key=lambda path: int(path.parts[-3]))
+        page_cache.evict(newest)
+        assert newest.read_bytes().count(b"x") == 12 * MIB
+
+
+def has_ended_a_warming(node):
+    return any(name.startswith("spegel_gossip_warmings_total") for name in node.metrics())
 
 
 @pytest.mark.parametrize("cause", ["not mounted", pytest.param("unreadable", marks=pytest.mark.matrix)])
@@ -120,7 +225,7 @@ def test_a_flush_of_the_whole_file_system_gives_way_to_other_programs_data(lab, 
         cause = "unreadable"  # This containerd cannot flush, so it warms nothing without the mount.
     owner = {"uid": 999, "mode": 0o600} if cause == "unreadable" else {}
     pulled, warmed = (image_with_files(name, 50, 10_000, **owner) for name in ("pulled", "warmed"))
-    with own_disk(b, tmp_path / "disk"):
+    with own_disk(b, tmp_path) as disk:
         lab.start_nodes(WARM, nodes=[a, b] if owner else [a])
         if not owner:
             start_without_snapshots(b, a, "--spare-budget=10MiB")
@@ -136,9 +241,9 @@ def test_a_flush_of_the_whole_file_system_gives_way_to_other_programs_data(lab, 
         wait_until(lambda: not snapshots(b), what="the pulled image to go")
         pull(lab, a, warmed, "team/app-two")
         wait_until(lambda: warmed.root.digest in warm(b), what="the image to be warm", timeout=90)
-        run("cp", str(tmp_path / "disk"), str(tmp_path / "crashed"))
+        crashed = disk.cut_power()
 
-    assert files_after_a_power_loss(b, tmp_path / "crashed") == [b"x" * 10_000] * 50
+    assert files_after_a_power_loss(b, crashed) == [b"x" * 10_000] * 50
 
 
 def test_warm_images_leave_a_separate_image_file_system_to_pulls(lab):
@@ -268,4 +373,6 @@ def test_frequent_small_pulls_restart_a_large_layer_at_most_once(lab):
 
     wait_until(pull_until_warm, what="the image to be warm", logs=[b.log])
     attempts_at_the_large_layer = snapshots_ever_begun(b) - small_pulls
+    if has_journal(b.containerd.root):
+        attempts_at_the_large_layer -= 1  # the empty snapshot that commits the journal
     assert attempts_at_the_large_layer <= 2

@@ -50,17 +50,14 @@ class PacedDecompressor:
 
 
 @contextmanager
-def slow_disk(point: Path, bytes_a_second: float) -> Iterator[None]:
-    """Mount an empty ext4 whose device writes at a fixed rate. As on a real disk, only a flush waits for it.
+def slow_device(image: Path, bytes_a_second: float) -> Iterator[str]:
+    """Return a block device that writes to `image` at a fixed rate. `paced/disk.py` has its other controls.
 
     The device is a loop over a FUSE file, because cgroup v1 does not limit the kernel's writeback.
     """
-    image = point.with_suffix(".ext4")
-    point.mkdir()
-    run("mkfs.ext4", "-q", "-b", "4096", str(image), _DISK_SIZE)
     with ExitStack() as stack:
         argv = (*_PYTHON, str(_PROGRAMS / "disk.py"), str(bytes_a_second), str(image))
-        server = Process(argv, log=point.with_suffix(".log"))
+        server = Process(argv, log=image.with_suffix(".log"))
         stack.callback(server.kill)
         wait_until(
             lambda: os.path.ismount(image),
@@ -72,6 +69,16 @@ def slow_disk(point: Path, bytes_a_second: float) -> Iterator[None]:
         # Without direct I/O, the loop device would send each page as a request of its own.
         device = run("losetup", "--find", "--show", "--direct-io=on", str(image)).strip()
         stack.callback(run, "losetup", "--detach", device)
+        yield device
+
+
+@contextmanager
+def slow_disk(point: Path, bytes_a_second: float) -> Iterator[None]:
+    """Mount an empty ext4 on a `slow_device`. As on a real disk, only a flush waits for it."""
+    image = point.with_suffix(".ext4")
+    point.mkdir()
+    run("mkfs.ext4", "-q", "-b", "4096", str(image), _DISK_SIZE)
+    with slow_device(image, bytes_a_second) as device, ExitStack() as stack:
         run("mount", "-o", "noinit_itable", device, str(point))
         stack.callback(run, "umount", "--lazy", str(point))
         yield

@@ -1,5 +1,6 @@
 """Helpers for the tests of warm images."""
 
+import glob
 import json
 from contextlib import closing
 
@@ -65,5 +66,8 @@ def snapshot_root(node, snapshotter="overlayfs"):
 
 
 def snapshots(node, snapshotter="overlayfs"):
-    """Return the directories of a node's snapshots. Unpacking a layer again makes a new one."""
-    return sorted(path.name for path in snapshot_root(node, snapshotter).glob("snapshots/*"))
+    """Return the directories of a node's snapshots that have files. Unpacking again makes a new one."""
+    root = snapshot_root(node, snapshotter) / "snapshots"
+    pattern = "*/fs/*" if snapshotter == "overlayfs" else "*/*"
+    files = glob.glob(pattern, root_dir=root)  # noqa: PTH207 - pathlib fails if a directory disappears
+    return sorted({path.partition("/")[0] for path in files})

@@ -8,7 +8,8 @@ ingest        writes one blob of a copy
 unpack        unpacks a copy into the snapshotter
 unpacked      tells whether a pull would have anything to download or unpack
 snapshots     the calls to the snapshotter
-writeback     flushes a snapshot to disk
+flush         makes a snapshot survive a power cut
+writeback     the system calls for that
 records       the kinds of copy, and the names and label of their records
 placeholder   the image that CRI lists in place of an unpacked copy
 hidden        hides an unpacked copy's manifests from containerd

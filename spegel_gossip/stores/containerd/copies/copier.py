@@ -226,7 +226,12 @@ class ImageCopier:
         missing = [layer.blob for layer in await self.unpacker.missing(layers)]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(map_concurrently, download, missing, limit=MAX_DOWNLOADS))
-            return await self.unpacker.unpack(layers, lease=job.kind.containerd_lease, fetch=download)
+            return await self.unpacker.unpack(
+                layers,
+                lease=job.kind.containerd_lease,
+                fetch=download,
+                content_directory=self._store.content_directory(),
+            )
 
     async def _download(self, job: _Job, blob: Descriptor) -> None:
         """Return once a blob is stored under the job's containerd lease, whichever job writes it."""

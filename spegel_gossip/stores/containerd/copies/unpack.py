@@ -7,9 +7,6 @@ a snapshot made here is what containerd's own unpacker would have made, or there
 - It is flushed to disk before it gets its name, whether or not `image_pull_with_sync_fs` is set.
 - Layers whose result depends on containerd's settings or version, such as encrypted ones, are declined.
 
-Only the snapshot's own files are flushed. If the mirror cannot read them, the whole file system must be, so
-the flush first gives way to other programs' unwritten data. A pull would otherwise queue behind that data.
-
 Unpacking gives way to pulls: a pull interrupts the current layer, which starts again afterwards. That is
 bounded, because a node may never be free of pulls.
 
@@ -27,6 +24,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final, TypeVar
 
 import trio
@@ -37,6 +35,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.stores.containerd.copies import writeback
+from spegel_gossip.stores.containerd.copies.flush import SnapshotFlush, watching_for_errors
 from spegel_gossip.stores.containerd.copies.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 from spegel_gossip.stores.containerd.service import AlreadyExistsError, ContainerdLink
 
@@ -44,12 +43,6 @@ T = TypeVar("T")
 
 POLL_INTERVAL: Final = 0.1
 """Seconds between checks for a pull while a layer is unpacked."""
-
-WRITEBACK_INTERVAL: Final = 0.5
-"""Seconds between passes that write an unfinished layer to disk, for every thousand files that it has."""
-
-IDLE_UNWRITTEN_BYTES: Final = 8 << 20
-"""The unwritten data, beyond the snapshot's size, that does not put off a flush of the whole file system."""
 
 QUIET_INTERVAL: Final = 1.0
 """Seconds to wait after seeing a pull. Between two layers, a pull has no snapshot that would show it."""
@@ -157,7 +150,12 @@ class Unpacker:
         return [layer for layer, usage in zip(layers, usages, strict=True) if usage is None]
 
     async def unpack(
-        self, layers: Sequence[Layer], *, lease: str, fetch: Callable[[Descriptor], Awaitable[None]]
+        self,
+        layers: Sequence[Layer],
+        *,
+        lease: str,
+        fetch: Callable[[Descriptor], Awaitable[None]],
+        content_directory: Path | None,
     ) -> Mapping[str, str]:
         """Unpack an image, and return the label that protects its snapshots after the containerd `lease`.
 
@@ -169,6 +167,7 @@ class Unpacker:
                 link=self._link,
                 service=service,
                 snapshotter=snapshotter,
+                disk=snapshotter.directory or content_directory,
                 lease=lease,
                 fetch=fetch,
                 wall_clock=self._wall_clock,
@@ -200,6 +199,10 @@ class _Unpacking:
     link: ContainerdLink
     service: SnapshotService
     snapshotter: Snapshotter
+
+    disk: Path | None
+    """A directory on the snapshots' file system. Without their mount, the content store is the best guess."""
+
     lease: str
     fetch: Callable[[Descriptor], Awaitable[None]]
     wall_clock: Callable[[], float]
@@ -259,82 +262,84 @@ class _Unpacking:
         if not await self._is_missing(layer):  # A pull has unpacked it during the download.
             return True
         key = f"{_OWN_EXTRACTION}{uuid.uuid4()} {layer.chain_id}"
-        try:
-            mounts = await run(service.prepare, key, layer.parent, layer.labels, self.lease)
-        except AlreadyExistsError:
-            return True
-        started_at, watch = trio.current_time(), partial(self._watch, layer)
-        result = await _race(
-            partial(self._apply, layer, mounts),
-            partial(watch, is_interruptible=is_interruptible),
-            partial(self._write_ahead, mounts),
-        )
-        if result == str(layer.diff_id):
-            # A pull waits for the flush no longer than it would take to repeat the layer.
-            now = trio.current_time()
-            self.awaited_until = min(self.awaited_until, now + max(QUIET_INTERVAL, now - started_at))
-            flush = partial(self._flush, layer, key, mounts)
-            if not await _race(flush, partial(watch, is_interruptible=False)):
-                result = None
-        if result == str(layer.diff_id):
+        with watching_for_errors(self.disk) as file_system:
+            try:
+                mounts = await run(service.prepare, key, layer.parent, layer.labels, self.lease)
+            except AlreadyExistsError:
+                return True
+            flush = SnapshotFlush(
+                link=self.link,
+                service=service,
+                snapshotter=self.snapshotter,
+                lease=self.lease,
+                key=key,
+                mounts=mounts,
+                file_system=file_system,
+            )
+            extracted = trio.Event()
+            is_flushed = await _race(
+                partial(self._apply_and_flush, layer, flush, extracted),
+                partial(self._watch, layer, extracted, is_interruptible=is_interruptible),
+            )
+        if is_flushed:
             with suppress(AlreadyExistsError):
                 await run(service.commit, key, layer.chain_id, layer.labels, self.lease)
-                await run(service.set_labels, layer.blob.digest, {"containerd.io/uncompressed": result})
+                labels = {"containerd.io/uncompressed": str(layer.diff_id)}
+                await run(service.set_labels, layer.blob.digest, labels)
                 return True
         await run(service.remove, key)
-        if result not in {None, str(layer.diff_id)}:
+        return is_flushed
+
+    async def _apply_and_flush(self, layer: Layer, flush: SnapshotFlush, extracted: trio.Event) -> bool:
+        """Return False if a pull has made the snapshot meanwhile."""
+        started_at = trio.current_time()
+        with one_failure():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(flush.write_data, extracted)
+                await self._apply(layer, flush.mounts)
+                extracted.set()
+                # A pull waits for the flush no longer than it would take to repeat the layer.
+                now = trio.current_time()
+                self.awaited_until = min(self.awaited_until, now + max(QUIET_INTERVAL, now - started_at))
+        return await flush.commit_metadata() or await self._flush_file_system(layer, flush)
+
+    async def _apply(self, layer: Layer, mounts: Sequence[bytes]) -> None:
+        # Closing a connection is what cancels its call.
+        with closing(SnapshotService(self.link.config)) as applier:
+            diff_id = await self.link.run(applier.apply, layer.blob, mounts)
+        if diff_id != str(layer.diff_id):
             raise ContentStoreError(
                 f"layer {layer.blob.digest} does not match the image's config: rebuild the image"
             )
-        return result is not None
 
-    async def _apply(self, layer: Layer, mounts: Sequence[bytes]) -> str:
-        # Closing a connection is what cancels its call.
-        with closing(SnapshotService(self.link.config)) as applier:
-            return await self.link.run(applier.apply, layer.blob, mounts)
-
-    async def _watch(self, layer: Layer, *, is_interruptible: bool) -> None:
-        """Return when a pull interrupts the layer."""
+    async def _watch(self, layer: Layer, extracted: trio.Event, *, is_interruptible: bool) -> bool:
+        """Return False when a pull interrupts the layer."""
         while True:
-            if await self._must_give_way(layer, to_others=is_interruptible and not self._is_awaited):
-                return
+            to_others = is_interruptible and not self._is_awaited and not extracted.is_set()
+            if await self._must_give_way(layer, to_others=to_others):
+                return False
             await trio.sleep(POLL_INTERVAL)
 
-    async def _write_ahead(self, mounts: Sequence[bytes]) -> None:
-        """Write the layer to disk while it is extracted. Errors are left for the flush to report."""
-        files, directory = 0, self.snapshotter.directory_of(mounts)
-        with suppress(ContentStoreError):
-            while directory is not None:
-                await trio.sleep(WRITEBACK_INTERVAL * max(1, files / 1000))
-                files = await self.link.run(writeback.write_tree, directory)
-        await trio.sleep_forever()
-
-    async def _flush(self, layer: Layer, key: str, mounts: Sequence[bytes]) -> bool:
-        """Return False if a pull has made the snapshot meanwhile."""
-        run = self.link.run
-        if (directory := self.snapshotter.directory_of(mounts)) is not None:
-            with suppress(ContentStoreError):  # Without capabilities, root cannot open other users' files.
-                await run(writeback.flush_tree, directory)
-                return True
-        allowed = IDLE_UNWRITTEN_BYTES + (await run(self.service.usage, key) or Usage()).size
-        while self.waited_to_flush < MAX_GIVING_WAY and await run(writeback.unwritten_bytes) > allowed:
+    async def _flush_file_system(self, layer: Layer, flush: SnapshotFlush) -> bool:
+        """Give way to other programs' data first. Return False if a pull has made the snapshot meanwhile."""
+        tolerated = await flush.tolerated_bytes()
+        while self.waited_to_flush < MAX_GIVING_WAY:
+            if await self.link.run(writeback.unwritten_bytes) <= tolerated:
+                break
             self.awaited_until = -math.inf
             self.waited_to_flush += QUIET_INTERVAL
             await trio.sleep(QUIET_INTERVAL)
             if not await self._is_missing(layer):
                 return False
-        if self.snapshotter.directory is None:
-            await run(self.service.flush_file_system, mounts, self.lease)
-        else:  # containerd does not flush before 1.7.14, nor in a user namespace.
-            await run(writeback.flush_file_system, self.snapshotter.directory)
+        await flush.flush_file_system()
         return True
 
 
-async def _race(*tasks: Callable[[], Awaitable[T | None]]) -> T | None:
+async def _race(*tasks: Callable[[], Awaitable[T]]) -> T:
     """Return the result of the first task to end, or raise its error."""
-    results: list[T | None] = []
+    results: list[T] = []
 
-    async def run(task: Callable[[], Awaitable[T | None]]) -> None:
+    async def run(task: Callable[[], Awaitable[T]]) -> None:
         results.append(await task())
         nursery.cancel_scope.cancel()
 

@@ -1,79 +1,157 @@
-"""Writes the mirror's data from the page cache to disk. These calls block, and raise `OSError`."""
+"""The system calls that bring the mirror's data from the page cache to disk. They block, and raise `OSError`.
+
+Linux reports a failed write to each descriptor that was open at the time. It tells a later descriptor only if
+nobody has been told yet. So a caller that ignores an error, or abandons a call, must give up the files.
+"""
 
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import trio
 
+from spegel_gossip.stores.containerd.disk.gauge import file_system_type
+
 CHUNK_BYTES: Final = 4 << 20
 """How much of a large file is queued at a time, because other programs' flushes wait behind it."""
 
-_WRITE, _WRITE_AND_WAIT = 2, 6  # The flags of `sync_file_range`.
+MAX_OPEN_FILES: Final = 64
+"""At the limit, the next files wait until these are written."""
+
+# The flags of `sync_file_range`.
+_WRITE: Final = 2
+_WRITE_AND_WAIT: Final = 7
+
+_BTRFS_IOC_START_SYNC: Final = 0x80089418
+_BTRFS_IOC_WAIT_SYNC: Final = 0x40089416
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _check(result: int) -> None:
-    if result != 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+@dataclass(slots=True)
+class TreePass:
+    """What one pass over a directory has covered."""
+
+    files: int = 0
+    size: int = 0
+
+    is_complete: bool = True
+    """False if a file could not be opened. Without capabilities, root cannot open other users' files."""
 
 
 def start_writeback(descriptor: int) -> None:
-    """Ask the kernel to begin writing a file to disk. A failure does no harm, and is ignored."""
+    """Ask the kernel to begin writing a file. Only a call that waits for the write takes its error."""
     _libc.sync_file_range(descriptor, ctypes.c_int64(0), ctypes.c_int64(0), _WRITE)
 
 
-def _write_file(descriptor: int) -> None:
-    for end in range(CHUNK_BYTES, os.fstat(descriptor).st_size, CHUNK_BYTES):
-        trio.from_thread.check_cancelled()
-        chunk = map(ctypes.c_int64, (end - CHUNK_BYTES, CHUNK_BYTES))
-        _check(_libc.sync_file_range(descriptor, *chunk, _WRITE_AND_WAIT))
-    start_writeback(descriptor)
+def write_tree(directory: Path) -> TreePass:
+    """Write the data of the files below a directory, without their metadata or a flush of the device."""
+    return _pass_over(directory, _write_files)
 
 
-def _for_each_file(directory: Path, action: Callable[[int], None]) -> int:
-    """Links and special files are not opened. They reach the disk with their directory."""
-    paths = [(str(directory), True)]
-    for path, is_directory in paths:
-        trio.from_thread.check_cancelled()
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-        try:
-            action(descriptor)
-        finally:
-            os.close(descriptor)
-        if is_directory:
-            entries = (one for one in os.scandir(path) if not one.is_symlink())
-            paths.extend((one.path, one.is_dir()) for one in entries if one.is_dir() or one.is_file())
-    return len(paths)
+def has_journal(directory: Path) -> bool:
+    """Return whether a commit of any change to this file system includes all earlier changes to metadata."""
+    device = directory.stat().st_dev
+    kind = file_system_type(device)
+    if kind != "ext4":
+        return kind == "xfs"
+    try:
+        name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").readlink().name
+        return Path("/sys/fs/ext4", name, "journal_task").read_text().strip() != "<none>"
+    except OSError:
+        return False
 
 
-def write_tree(directory: Path) -> int:
-    """Start writing the files below a directory to disk, and return their number."""
-    return _for_each_file(directory, _write_file)
-
-
-def flush_tree(directory: Path) -> None:
-    """Make a directory and everything below it survive a power cut."""
-    write_tree(directory)  # Otherwise each file would need its own commit of the file system's journal.
-    _for_each_file(directory, os.fsync)
-
-
-def flush_file_system(directory: Path) -> None:
-    """Write a directory's whole file system to disk, including other programs' data."""
+def flush_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        _check(_libc.syncfs(descriptor))
+        os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def flush_tree(directory: Path) -> TreePass:
+    """Make a directory and everything below it survive a power cut, on any file system."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    # After one commit, btrfs does not flush the device for each file. Other file systems refuse these calls.
+    with suppress(OSError):
+        transaction = fcntl.ioctl(descriptor, _BTRFS_IOC_START_SYNC, bytes(8))
+        fcntl.ioctl(descriptor, _BTRFS_IOC_WAIT_SYNC, transaction)
+    os.close(descriptor)
+    return _pass_over(directory, _flush_files)
+
+
+def flush_file_system(descriptor: int) -> None:
+    """Write a whole file system to disk, with other programs' data. Before Linux 5.8, this never fails."""
+    _check(_libc.syncfs(descriptor))
 
 
 def unwritten_bytes() -> int:
     """Return how much data waits for any of the node's disks. The kernel gives no figure for one disk."""
     found = re.findall(r"^(?:Dirty|Writeback): +(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
     return 1024 * sum(map(int, found))
+
+
+def _pass_over(directory: Path, action: Callable[[Sequence[int]], None]) -> TreePass:
+    """Call `action` with the descriptors of all files and directories, some at a time."""
+    covered = TreePass()
+    pending = [(str(directory), True)]
+    while pending:
+        trio.from_thread.check_cancelled()
+        with ExitStack() as stack:
+            descriptors: list[int] = []
+            while pending and len(descriptors) < MAX_OPEN_FILES:
+                path, is_directory = pending.pop()
+                try:
+                    if is_directory:
+                        pending += _entries(path)
+                    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+                except OSError:
+                    covered.is_complete = False
+                    continue
+                stack.callback(os.close, descriptor)
+                descriptors.append(descriptor)
+                covered.files += 1
+                covered.size += os.fstat(descriptor).st_size
+            action(descriptors)
+    return covered
+
+
+def _entries(directory: str) -> list[tuple[str, bool]]:
+    """Return each path, and whether it is a directory. Links and special files are only metadata."""
+    with os.scandir(directory) as entries:
+        real = (one for one in entries if not one.is_symlink())
+        return [(one.path, one.is_dir()) for one in real if one.is_dir() or one.is_file()]
+
+
+def _write_files(descriptors: Sequence[int]) -> None:
+    for descriptor in descriptors:
+        for offset in range(0, os.fstat(descriptor).st_size - CHUNK_BYTES, CHUNK_BYTES):
+            trio.from_thread.check_cancelled()
+            _write_and_wait(descriptor, offset=offset, size=CHUNK_BYTES)
+        start_writeback(descriptor)
+    for descriptor in descriptors:
+        _write_and_wait(descriptor)
+
+
+def _write_and_wait(descriptor: int, *, offset: int = 0, size: int = 0) -> None:
+    """A size of 0 means the rest of the file."""
+    _check(_libc.sync_file_range(descriptor, ctypes.c_int64(offset), ctypes.c_int64(size), _WRITE_AND_WAIT))
+
+
+def _flush_files(descriptors: Sequence[int]) -> None:
+    for descriptor in descriptors:
+        os.fsync(descriptor)
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -51,7 +51,7 @@ class DiskGauge:
     def count_freed(self, size: int, *, before: DiskSpace | None) -> None:
         """Record a deletion that has just ended. `before` is what `measure` returned before it began."""
         if size and before is not None and (after := self.measure()) is not None:
-            delay = PROMPT_DELAY if _file_system(after.device) in PROMPT_FILE_SYSTEMS else COMMIT_DELAY
+            delay = PROMPT_DELAY if file_system_type(after.device) in PROMPT_FILE_SYSTEMS else COMMIT_DELAY
             self._unshown.append((trio.current_time() + delay, size - max(0, after.free - before.free)))
 
 
@@ -72,7 +72,7 @@ def _measure(directory: Path) -> DiskSpace | None:
 
 
 @cache
-def _file_system(device: int) -> str:
+def file_system_type(device: int) -> str:
     """Return the type of a device's file system (proc_pid_mountinfo(5)). btrfs lists other devices."""
     number = f"{os.major(device)}:{os.minor(device)}"
     with suppress(OSError):

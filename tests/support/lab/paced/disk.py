@@ -2,6 +2,9 @@
 
     disk.py BYTES_A_SECOND FILE
 
+It adds a byte to FILE.flushes for each flush. While FILE.fault exists, the first write that contains that
+file's bytes fails, and deletes it.
+
 It exits when the file is unmounted and closed. The messages are those of <linux/fuse.h>.
 """
 
@@ -12,6 +15,7 @@ import stat
 import struct
 import sys
 import time
+from pathlib import Path
 
 GETATTR, OPEN, READ, WRITE, RELEASE, FSYNC, INIT, INTERRUPT = 3, 14, 15, 16, 18, 20, 26, 36
 REQUEST = struct.Struct("<4xIQ24x")
@@ -31,9 +35,11 @@ class PacedFile:
         self._file = os.open(path, os.O_RDWR)
         self._rate = rate
         self._free_at = 0.0
+        self._flushes = os.open(f"{path}.flushes", os.O_WRONLY | os.O_CREAT)
+        self._fault = Path(f"{path}.fault")
 
-    def respond(self, operation: int, body: memoryview) -> bytes | None:
-        """Return the body of the response, or None if the operation is not supported."""
+    def respond(self, operation: int, body: memoryview) -> bytes | int:
+        """Return the body of the response, or the number of an error."""
         if operation == INIT:
             return struct.pack("<4I4xI", *VERSION, 0, BIG_WRITES, MAX_WRITE)
         if operation == GETATTR:
@@ -45,11 +51,16 @@ class PacedFile:
             offset, size = RANGE.unpack_from(body)
             return os.pread(self._file, size, offset)
         if operation == WRITE:
+            if self._fault.exists() and self._fault.read_bytes() in bytes(body):
+                self._fault.unlink()
+                return errno.EIO
             offset, size = RANGE.unpack_from(body)
             self._free_at = max(self._free_at, time.monotonic() - BURST) + size / self._rate
             time.sleep(max(0.0, self._free_at - time.monotonic()))
             return struct.pack("<I4x", os.pwrite(self._file, body[RANGE.size :], offset))
-        return b"" if operation in {FSYNC, RELEASE} else None
+        if operation == FSYNC:
+            os.write(self._flushes, b".")
+        return b"" if operation in {FSYNC, RELEASE} else errno.ENOSYS
 
 
 def main(rate: float, path: str) -> None:
@@ -63,7 +74,7 @@ def main(rate: float, path: str) -> None:
             operation, number = REQUEST.unpack_from(request)
             if operation != INTERRUPT:
                 body = file.respond(operation, request[REQUEST.size :])
-                status, body = (-errno.ENOSYS, b"") if body is None else (0, body)
+                status, body = (-body, b"") if isinstance(body, int) else (0, body)
                 os.write(device, RESPONSE.pack(RESPONSE.size + len(body), status, number) + body)
     except OSError as error:
         if error.errno != errno.ENODEV:

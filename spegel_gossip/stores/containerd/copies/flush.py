@@ -1,0 +1,110 @@
+"""Makes an unfinished snapshot survive a power cut: writes its files' data, and then commits the metadata.
+
+That leaves other programs' data alone, behind which a pull's own flushes would queue. Only if the mirror
+cannot open every file must it flush the whole file system.
+
+Any failed write raises `ContentStoreError`, and the snapshot must then be discarded. Its files would read
+correctly until they leave the page cache, and a second flush would succeed.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, TypeVar
+
+import trio
+
+from spegel_gossip.interfaces.content import ContentStoreError
+from spegel_gossip.stores.containerd.copies import writeback
+from spegel_gossip.stores.containerd.copies.snapshots import SnapshotService, Snapshotter, Usage
+from spegel_gossip.stores.containerd.service import ContainerdLink
+from spegel_gossip.util.resources import run_in_thread
+
+T = TypeVar("T")
+
+WRITEBACK_INTERVAL: Final = 0.5
+"""Seconds between passes that write an unfinished layer to disk, for every thousand files that it has."""
+
+IDLE_UNWRITTEN_BYTES: Final = 8 << 20
+"""The unwritten data, beyond the snapshot's own, that does not put off a flush of the whole file system."""
+
+
+@contextmanager
+def watching_for_errors(directory: Path | None) -> Iterator[int | None]:
+    """Open a descriptor to which a file system reports each failed write, even if another program is told."""
+    if directory is None:
+        yield None
+        return
+    try:
+        descriptor = os.open(directory, os.O_RDONLY)
+    except OSError as exc:
+        raise ContentStoreError(f"cannot open {directory} ({exc.strerror}): check its mount") from exc
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@dataclass(eq=False, kw_only=True)
+class SnapshotFlush:
+    link: ContainerdLink
+    service: SnapshotService
+    snapshotter: Snapshotter
+    lease: str
+    key: str
+    mounts: Sequence[bytes]
+
+    file_system: int | None
+    """From `watching_for_errors`, and older than the snapshot."""
+
+    _written: writeback.TreePass = field(default_factory=writeback.TreePass, init=False)
+
+    async def write_data(self, extracted: trio.Event) -> None:
+        """Write the files while containerd extracts them, and return once all of them are written."""
+        if (directory := self.snapshotter.directory_of(self.mounts)) is None:
+            return
+        is_last_pass = False
+        while not is_last_pass:
+            with trio.move_on_after(WRITEBACK_INTERVAL * max(1, self._written.files / 1000)):
+                await extracted.wait()
+            is_last_pass = extracted.is_set()
+            self._written = await _on_disk(writeback.write_tree, directory)
+
+    async def commit_metadata(self) -> bool:
+        """Finish the flush after `write_data`. Return False if only `flush_file_system` can."""
+        directory = self.snapshotter.directory_of(self.mounts)
+        if directory is None or not self._written.is_complete:
+            return False
+        if not await _on_disk(writeback.has_journal, directory):
+            return (await _on_disk(writeback.flush_tree, directory)).is_complete
+        # `fsync` commits the journal only up to a file's last change, and the mirror's mount is read-only.
+        # So containerd changes the parent directory, by adding an empty snapshot that ends with the lease.
+        await self.link.run(self.service.prepare, f"spegel-gossip-{uuid.uuid4()}", "", {}, self.lease)
+        await _on_disk(writeback.flush_directory, directory.parent)
+        return True
+
+    async def tolerated_bytes(self) -> int:
+        """Return how much unwritten data the node has at most, if little of it is from other programs."""
+        usage = await self.link.run(self.service.usage, self.key) or Usage()
+        return IDLE_UNWRITTEN_BYTES + max(0, usage.size - self._written.size)
+
+    async def flush_file_system(self) -> None:
+        # containerd is the second choice, because it does not flush before 1.7.14, nor in a user namespace.
+        if self.snapshotter.directory is None:
+            await self.link.run(self.service.flush_file_system, self.mounts, self.lease)
+        if self.file_system is not None:
+            await _on_disk(writeback.flush_file_system, self.file_system)
+
+
+async def _on_disk(function: Callable[..., T], target: Path | int) -> T:
+    try:
+        return await run_in_thread(function, target, abandon_on_cancel=True)
+    except OSError as exc:
+        raise ContentStoreError(
+            f"a layer could not be written to disk ({exc.strerror}): check the kernel's log for disk errors"
+        ) from exc
