@@ -6,6 +6,7 @@ that a containerd outage is never mistaken for a miss.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass
 from functools import lru_cache
@@ -199,6 +200,12 @@ class BlobReader(Protocol):
 
     async def aclose(self) -> None:
         """Close the reader. Calling this twice is safe."""
+
+
+def pull_source(name: Reference) -> str:
+    """Return the `host/repository` that containerd records for a pull of this name. It omits the port."""
+    host = re.sub(r":[0-9]+$", "", name.registry).strip("[]")
+    return f"{host}/{name.repository}"
 
 
 def is_committed(source: object) -> TypeIs[BlobReader]:

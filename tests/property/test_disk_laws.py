@@ -12,7 +12,8 @@ from spegel_gossip.stores.containerd.disk.space import DiskSpace, FreeSpaceFloor
 
 TOTAL = 1000
 DIGESTS = [Digest.of(bytes([n])) for n in range(12)]
-COPY_RANKS = [rank for rank in Rank if rank not in (Rank.UNUSED_LAYER, Rank.USED_LAYER)]
+MANIFESTS = [Digest.of(name.encode()) for name in "abc"]
+COPY_RANKS = [rank for rank in Rank if rank not in (Rank.UNUSED_LAYER, Rank.UNKNOWN_LAYER, Rank.USED_LAYER)]
 
 
 @dataclass
@@ -46,7 +47,11 @@ def size_of(holdings):
 def cases(draw, floors=st.just(default_of("min_free_space")), has_import=st.booleans()):  # noqa: B008
     sizes = {digest: draw(st.integers(1, 12)) for digest in DIGESTS}
     some = st.sets(st.sampled_from(DIGESTS)).map(lambda chosen: sorted(chosen, key=str))
-    layers = [KeptLayer(digest=one, size=sizes[one], pulled_at=draw(st.integers(0, 3))) for one in draw(some)]
+    images = st.frozensets(st.sampled_from(MANIFESTS))
+    layers = [
+        KeptLayer(digest=one, size=sizes[one], pulled_at=draw(st.integers(0, 3)), manifests=draw(images))
+        for one in draw(some)
+    ]
     copies = [
         StoredCopy(
             key=str(number),
@@ -63,6 +68,8 @@ def cases(draw, floors=st.just(default_of("min_free_space")), has_import=st.bool
         layers=layers,
         copies=copies,
         used_layers=draw(some),
+        unknown_layers=draw(some),
+        incomplete_images=draw(images),
         has_unused_images=draw(st.booleans()),
         has_unpinned_import=draw(has_import),
     )

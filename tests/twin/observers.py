@@ -8,12 +8,12 @@ import os
 import re
 import signal
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import grpc
 
+from lab.containerd_proxy import ContainerdProxy
 from lab.node import PROGRAM
 from lab.process import wait_until
 from spegel_gossip.stores.containerd.api import content_pb2, cri_pb2, leases_pb2
@@ -35,43 +35,21 @@ def _describe_write(request):
     return f"{len(request.data)} bytes"
 
 
-class ContainerdProxy(grpc.GenericRpcHandler):
-    """Forwards every gRPC call, and records all that do more than read."""
+class RecordingProxy(ContainerdProxy):
+    """Records all calls that do more than read."""
 
     def __init__(self, address, containerd):
         self.actions = []
-        options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
-        self._channel = grpc.insecure_channel(f"unix:{containerd}", options=options)
-        self._server = grpc.server(ThreadPoolExecutor(64), handlers=[self])
-        self._server.add_insecure_port(f"unix:{address}")
-        self._server.start()
+        super().__init__(address, containerd, self._record)
 
-    def close(self):
-        self._server.stop(None).wait()
-        self._channel.close()
-
-    def service(self, details):
-        name = details.method.rpartition(".")[2]
-
-        def record(requests):
-            with suppress(grpc.RpcError):  # The mirror has cancelled the call.
-                for request in requests:
-                    if not _READING_CALL.search(name):
-                        subjects = _SUBJECTS.get(name, lambda _data: [])(request) or ["anything"]
-                        self.actions.extend(f"calls {name} for {subject}" for subject in subjects)
-                    yield request
-
-        def forward(requests, context):
-            metadata = [one for one in details.invocation_metadata if one.key.startswith("containerd-")]
-            call = self._channel.stream_stream(details.method)(record(requests), metadata=metadata)
-            if not context.add_callback(call.cancel):
-                call.cancel()
-            try:
-                yield from call
-            except grpc.RpcError:
-                context.abort(call.code(), call.details())
-
-        return grpc.stream_stream_rpc_method_handler(forward)
+    def _record(self, method, requests, _context):
+        name = method.rpartition(".")[2]
+        with suppress(grpc.RpcError):  # The mirror has cancelled the call.
+            for request in requests:
+                if not _READING_CALL.search(name):
+                    subjects = _SUBJECTS.get(name, lambda _data: [])(request) or ["anything"]
+                    self.actions.extend(f"calls {name} for {subject}" for subject in subjects)
+                yield request
 
 
 _SYSCALLS = (
@@ -156,7 +134,7 @@ class ObservedNode(TwinNode):
         sockets, trace = self.directory / "proxy", self.directory / f"trace-{len(self._traces)}"
         if self._proxy is None:
             sockets.mkdir()
-            self._proxy = ContainerdProxy(sockets / self.containerd.socket.name, self.containerd.socket)
+            self._proxy = RecordingProxy(sockets / self.containerd.socket.name, self.containerd.socket)
         self._traces[trace] = 0
         clock = {"name": "PYTHONPATH", "value": str(Path(__file__).with_name("clock"))}
         argv = super()._container(

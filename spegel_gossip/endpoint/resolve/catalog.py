@@ -6,7 +6,6 @@ Nodes share this information as *facts*: small versioned values in the cluster's
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -21,6 +20,7 @@ from spegel_gossip.interfaces.content import (
     ContentStoreError,
     ImageChanged,
     local_document,
+    pull_source,
     walk_local,
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
@@ -35,7 +35,6 @@ PullSources = Callable[[Digest], Awaitable[Collection[str]]]
 
 _ANY_PLATFORM: Final = ""
 _ARM_VARIANTS: Final = ("v5", "v6", "v7")
-_PORT: Final = re.compile(r":[0-9]+$")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -213,7 +212,7 @@ class Catalog:
             sources = await self.pull_sources(image.digest)
         except ContentStoreError:
             return Origin.PULLED
-        if f"{_PORT.sub('', image.name.registry).strip('[]')}/{image.name.repository}" in sources:
+        if pull_source(image.name) in sources:
             return Origin.PULLED
         return Origin.RETAGGED if sources else Origin.IMPORTED
 

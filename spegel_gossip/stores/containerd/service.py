@@ -27,6 +27,7 @@ from google.protobuf.message import DecodeError
 from spegel_gossip.interfaces.content import BlobAdded, ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.api import (
     containers_pb2,
@@ -296,11 +297,18 @@ class ContainerdService:
         found = {str(one.image) for one in self._call(self._containers.List, others).containers}
         if self.cri_config() is not None:
             listed = self._call(self._cri_runtime.ListContainers, cri_pb2.ListContainersRequest()).containers
-            self._volumes = {
-                one.id: self._volumes.get(one.id) or self._mounted_images(one.id) for one in listed
-            }
-            found |= {str(one.image_id or one.image_ref) for one in listed}.union(*self._volumes.values())
+            known = self._volumes
+            volumes = self._volumes = {one.id: known[one.id] for one in listed if one.id in known}
+            for one in listed:
+                if one.id not in volumes:
+                    volumes[one.id] = self._mounted_images(one.id)
+                found |= {str(one.image_id or one.image_ref), *volumes[one.id]}
         return found
+
+    def container_images(self) -> set[str]:
+        """Return the name that each container's image had when it was created. This does not need CRI."""
+        response = self._call(self._containers.List, containers_pb2.ListContainersRequest())
+        return {str(one.image) for one in response.containers}
 
     def _mounted_images(self, container: str) -> set[str]:
         """Return the images of a container's volumes. The empty name stands for all other mounts."""
@@ -484,6 +492,16 @@ def _translate_error(exc: Exception) -> ContentStoreUnavailableError:
         )
     details = exc.details() if isinstance(exc, grpc.Call) else str(exc)
     return ContentStoreUnavailableError(f"a call to containerd failed ({details}): check its log")
+
+
+def pull_sources_in(labels: Mapping[str, str]) -> set[str]:
+    """Return the `pull_source` of each name under which containerd has pulled a blob with these labels."""
+    return {
+        f"{DOCKER_HUB if host.endswith('.' + DOCKER_HUB) else host}/{repository}"
+        for label, repositories in labels.items()
+        if label.startswith(SOURCE_LABEL) and (host := label.removeprefix(SOURCE_LABEL).lower())
+        for repository in repositories.split(",")
+    }
 
 
 def _image(image: Any) -> ImageRecord | None:  # noqa: ANN401  # generated message

@@ -22,12 +22,12 @@ from spegel_gossip.interfaces.content import (
     TagChanged,
 )
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import DOCKER_HUB, TagName
+from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.copies.hidden import UnwrappingReader
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
-from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdLink
+from spegel_gossip.stores.containerd.service import ContainerdLink, pull_sources_in
 from spegel_gossip.stores.containerd.watcher import ContainerdWatcher
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.ingests import GrowingFile
@@ -62,6 +62,13 @@ class ContainerdStore(InventoriedStore):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._watcher.run()
+
+    def require_listed(self) -> None:
+        """Raise `ContentStoreUnavailableError` unless `blobs` has all of containerd's content."""
+        if not self.availability().is_connected:
+            raise ContentStoreUnavailableError(
+                "the mirror is not connected to containerd, or has not listed its content yet"
+            )
 
     def content_directory(self) -> Path | None:
         """Return the content store's directory, or None if it is not mounted."""
@@ -133,12 +140,7 @@ class ContainerdStore(InventoriedStore):
         labels = await self.link.call(lambda service: service.blob_labels(digest))
         if labels is None:
             raise ContentNotFoundError(digest)
-        return {
-            f"{DOCKER_HUB if host.endswith('.' + DOCKER_HUB) else host}/{repository}"
-            for label, repositories in labels.items()
-            if label.startswith(SOURCE_LABEL) and (host := label.removeprefix(SOURCE_LABEL).lower())
-            for repository in repositories.split(",")
-        }
+        return pull_sources_in(labels)
 
     async def _size_from_backend(self, digest: Digest) -> int:
         root = self._watcher.disk.root

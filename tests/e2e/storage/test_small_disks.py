@@ -6,16 +6,20 @@
 import base64
 import itertools
 import json
+import random
 import shutil
 import subprocess
-from contextlib import contextmanager
+import threading
+from contextlib import closing, contextmanager
 from functools import partial
 
+import grpc
 import pytest
 
 from kubelab.archives import write_archive
 from lab import images, kubelet
 from lab.containerd import BOTH
+from lab.containerd_proxy import ContainerdProxy
 from lab.node import PROGRAM
 from lab.process import run, wait_until
 from lab.tokens import LOGIN
@@ -26,6 +30,8 @@ IS_STOCK = True
 NODES = 2
 
 SEEDS = itertools.count(7100)
+DISCARD = "discard_unpacked_layers = true"
+TMPFS = ("-t", "tmpfs", "-o", "size=200m", "none")
 LOST = "spegel_gossip_used_images_without_layers"
 RELEASED = "spegel_gossip_released_layer_bytes_total"
 
@@ -33,15 +39,18 @@ RELEASED = "spegel_gossip_released_layer_bytes_total"
 class SmallNode:
     """All sizes are in percent of the disk. An image takes its size twice, packed and unpacked."""
 
-    def __init__(self, lab):
-        self.lab, self.node, self.peer = lab, *lab.nodes
+    def __init__(self, lab, node):
+        self.lab, self.node = lab, node
+        (self.peer,) = (one for one in lab.nodes if one is not node)
         self.root = self.node.containerd.root
         self.percent = shutil.disk_usage(self.root).total // 100
         self.pushed, self.unused = {}, []
 
-    def push(self, size, repository=None, layers=1):
+    def push(self, size, repository=None, layers=1, base=()):
         seed = next(SEEDS)
-        image = images.image(seed, [int(size * self.percent / layers)] * layers, compressed=True)
+        rng = random.Random(seed)
+        own = [images.layer(rng, int(size * self.percent / layers), compressed=True) for _ in range(layers)]
+        image = images.image_of([*base, *own], str(seed), "amd64")
         name = self.lab.registry.push(image, repository or f"team/app{seed}", f"v{seed}")
         self.pushed[name] = image
         return name
@@ -51,8 +60,8 @@ class SmallNode:
         self.node.containerd.collect_garbage()
         return name
 
-    def run_app(self, size):
-        name = self.pull(self.push(size))
+    def run_app(self, size, **shape):
+        name = self.pull(self.push(size, **shape))
         self.node.containerd.ctr("containers", "create", name, f"c{next(SEEDS)}", "/app")
         return name
 
@@ -67,7 +76,7 @@ class SmallNode:
             file.write(bytes(int((self.free() - leave) * self.percent)))
 
     def has_layers(self, name):
-        return self.node.containerd.blob_path(self.pushed[name].blobs[1].digest).exists()
+        return all(self.node.containerd.blob_path(one.digest).exists() for one in self.pushed[name].blobs)
 
     def metric(self, name):
         return self.node.metrics().get(name, 0)
@@ -94,20 +103,19 @@ class SmallNode:
 
 
 @contextmanager
-def small_node(lab, *mount):
-    node = boot(lab, "discard_unpacked_layers = true")[0]
+def small_node(lab, node, *mount):
     node.containerd.kill()
     run("mount", *mount, str(node.containerd.root))
     try:
         kubelet.enable_cri([node])
-        yield SmallNode(lab)
+        yield SmallNode(lab, node)
     finally:
         run("umount", "--lazy", str(node.containerd.root))
 
 
 @pytest.fixture
 def small(lab):
-    with small_node(lab, "-t", "tmpfs", "-o", "size=200m", "none") as small:
+    with small_node(lab, boot(lab, DISCARD)[0], *TMPFS) as small:
         yield small
 
 
@@ -143,12 +151,66 @@ def test_kept_layers_never_make_the_kubelet_collect_an_imported_image(lab, small
 
 
 @pytest.mark.matrix
+def test_an_image_that_is_tagged_for_another_registry_counts_as_imported(lab, small):
+    lab.start_nodes(nodes=[small.node])
+    app = small.run_app(1)
+    tagged = app.replace("registry.lab", "unreachable.example")
+    small.node.containerd.ctr("images", "tag", app, tagged)
+
+    small.fill(leave=15.2)
+
+    wait_finding(small.node, f"images that no pull can restore: {tagged}")
+
+
+@pytest.mark.parametrize(
+    "cri", ["silent", *(pytest.param(one, marks=pytest.mark.matrix) for one in ("slow", "failing"))]
+)
+def test_a_mirror_that_starts_on_a_full_disk_takes_no_running_image_for_unused(lab, small, cri):
+    def intercept(method, requests, context):
+        if method.startswith("/runtime."):
+            if cri == "failing":
+                context.abort(grpc.StatusCode.UNKNOWN, "server is not initialized yet")
+            if context.add_callback((ended := threading.Event()).set):
+                ended.wait(0.3 if cri == "slow" else None)
+        return requests
+
+    lab.start_nodes(nodes=[small.node])
+    apps = [small.run_app(0.5) for _ in range(3)]
+    unused = [small.pull(small.push(2)) for _ in range(2)]
+    small.node.stop()
+    small.fill(leave=14.5)
+    address = small.node.directory / "proxy.sock"
+
+    with closing(ContainerdProxy(address, small.node.containerd.socket, intercept)):
+        small.node.start(f"--containerd-address={address}")
+        small.wait(lambda: small.free() > 15.5, "the floor")
+        small.node.stop()
+
+    assert [name for name in (*apps, *unused) if not small.has_layers(name)] == unused[:1]
+
+
+@pytest.mark.matrix
+def test_two_nodes_that_run_short_together_keep_the_base_of_their_apps(lab, small):
+    with small_node(lab, small.peer, *TMPFS) as other:
+        lab.start_nodes()
+        base = [images.layer(random.Random(next(SEEDS)), 2 * small.percent, compressed=True)]
+        apps = {one: [one.run_app(0.8, layers=2, base=base) for _ in range(3)] for one in (small, other)}
+
+        for _ in range(2):  # The second shortage takes the rest of the same app.
+            for one in apps:
+                one.fill(leave=15.7)
+            small.wait(lambda: all(one.free() >= 16 for one in apps), "the floor")
+
+            assert [sum(map(one.has_layers, names)) for one, names in apps.items()] == [2, 2]
+
+
+@pytest.mark.matrix
 def test_only_the_layer_that_a_pull_needs_goes_on_btrfs(lab, tmp_path):
     """btrfs shows freed space only at its next commit."""
     with (disk := tmp_path / "btrfs").open("wb") as file:
         file.truncate(400 * images.MIB)
     run("mkfs.btrfs", "--quiet", "--mixed", str(disk))
-    with small_node(lab, "-o", "loop", str(disk)) as small:
+    with small_node(lab, boot(lab, DISCARD)[0], "-o", "loop", str(disk)) as small:
         lab.start_nodes()
         apps = [small.run_app(1) for _ in range(3)]
         small.release(2.5)

@@ -1,7 +1,6 @@
 """Flushing a snapshot's files, which come from an image."""
 
 import os
-from pathlib import Path
 
 import trio
 
@@ -31,7 +30,7 @@ async def test_a_pass_says_that_it_could_not_open_a_file_and_covers_the_others(t
     whole = await trio.to_thread.run_sync(writeback.write_tree, tmp_path)
     monkeypatch.chdir(tmp_path)
     for _ in range(17):  # Even root cannot open a path of this length.
-        Path("d" * 255).mkdir()
+        await trio.Path("d" * 255).mkdir()
         os.chdir("d" * 255)
 
     partial = await trio.to_thread.run_sync(writeback.write_tree, tmp_path)

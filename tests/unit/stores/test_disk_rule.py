@@ -75,6 +75,74 @@ def test_two_nodes_under_pressure_delete_different_layers():
     assert len({*by_a, *by_b}) == 60
 
 
+def test_a_layer_of_unknown_use_goes_after_every_copy_and_before_those_in_use():
+    used, unknown, unused = LAYERS[:3]
+    spare = copy("spare", Rank.USED_SPARE)
+    state = node(
+        free=0, layers=LAYERS[:3], copies=[spare], used_layers={used.digest}, unknown_layers={unknown.digest}
+    )
+
+    assert deleted(state) == [unused, spare, unknown, used]
+
+
+APPS = {name: Digest.of(name.encode()) for name in "abcdefgh"}
+"""Manifests, from the oldest to the newest."""
+
+
+def running(*sizes, lacking):
+    """Return a node whose layers are all in use. Each is given as the letters of its apps, and its size."""
+    layers = [
+        replace(layer, size=size, pulled_at=ord(max(apps)), manifests=frozenset(map(APPS.get, apps)))
+        for layer, (apps, size) in zip(LAYERS, sizes, strict=False)
+    ]
+    return node(free=160 - lacking, layers=layers, used_layers={one.digest for one in layers})
+
+
+def lost_apps(state):
+    return {name for name in APPS for layer in deleted(state) if APPS[name] in layer.manifests}
+
+
+@pytest.mark.parametrize("are_used", [True, False])
+def test_a_base_that_peers_hold_outlasts_the_apps_on_it(are_used):
+    state = running(("abc", 20), ("a", 5), ("b", 5), ("c", 5), lacking=3)
+    state = replace(state, holders={LAYERS[0].digest: ["peer"]})
+    if not are_used:
+        state = replace(state, used_layers=())
+
+    assert lost_apps(state) == {"a"}
+
+
+@pytest.mark.parametrize(
+    ("sizes", "lost"),
+    [
+        pytest.param([("a", 2), ("b", 2), ("a", 2), ("b", 2)], "a", id="several layers"),
+        pytest.param([("abc", 20), ("a", 1), ("b", 1), ("c", 5)], "c", id="one app suffices"),
+        pytest.param([("ab", 20), ("a", 1), ("b", 1), ("c", 5)], "c", id="an app without the base"),
+        pytest.param([("ac", 9), ("bd", 20), *((app, 1) for app in "abcd")], "bd", id="two bases"),
+    ],
+)
+def test_few_running_apps_lose_layers(sizes, lost):
+    assert lost_apps(running(*sizes, lacking=4)) == set(lost)
+
+
+def test_an_app_that_lacks_a_layer_loses_the_rest_before_another_loses_any():
+    state = running(("ab", 20), ("a", 5), ("b", 5), lacking=3)
+
+    assert lost_apps(replace(state, incomplete_images={APPS["b"]})) == {"b"}
+
+
+def test_two_nodes_with_the_same_apps_give_up_different_ones():
+    state = running(*((app, 1) for app in APPS for _ in range(6)), lacking=6)
+
+    by_x, by_y = (
+        lost_apps(replace(state, node=own, holders={one.digest: [peer] for one in state.layers}))
+        for own, peer in ("xy", "yx")
+    )
+
+    assert len(by_x) == len(by_y) == 1
+    assert by_x != by_y
+
+
 def test_a_layer_that_a_spare_also_holds_frees_nothing_by_itself():
     spare = copy("spare", Rank.USED_SPARE, blobs={LAYERS[0].digest: 10})
 

@@ -15,7 +15,6 @@ from prometheus_client import Gauge
 
 from spegel_gossip.interfaces.content import (
     ContentStoreError,
-    ContentStoreUnavailableError,
     local_document,
     local_manifest,
 )
@@ -129,10 +128,7 @@ class ContainerdSpares:
 
     async def refresh(self) -> None:
         async with self._refreshing:
-            if not self._store.availability().is_connected:
-                raise ContentStoreUnavailableError(
-                    "the mirror is not connected to containerd, or has not listed its content yet"
-                )
+            self._store.require_listed()
             await self._deleter.delete_stale_leases()
             if self._unpacker is not None:
                 with suppress(ContentStoreError):  # CRI may still be starting. Unpacking asks again.
@@ -229,9 +225,10 @@ class ContainerdSpares:
 
     def _check_room(self, unfinished: _Unfinished) -> None:
         # The superseded warm images, which go as soon as this one is ready, need no reserve of inodes.
-        disk = self._keeper.measure().snapshots if unfinished.image.is_warm else None
+        state = self._keeper.measure()
+        disk = state.snapshots if unfinished.image.is_warm else None
         lacks_inodes = disk is not None and self._keeper.limits.floor.inode_headroom(disk) < 0
-        if unfinished.must_end or lacks_inodes or self._keeper.must_go(unfinished.image.key):
+        if unfinished.must_end or lacks_inodes or self._keeper.must_go(unfinished.image.key, state):
             raise CopySpaceError(
                 "the copy reached --min-free-space, or a pull needs its space: free up disk space or inodes "
                 "on this node"

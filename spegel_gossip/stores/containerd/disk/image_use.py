@@ -3,22 +3,34 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NoReturn
 
 import trio
 
-from spegel_gossip.interfaces.content import ContentStoreError, walk_local
+from spegel_gossip.interfaces.content import (
+    ContentStoreError,
+    pull_source,
+    walk_local,
+)
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.containerd.service import SOURCE_LABEL, ContainerdService
+from spegel_gossip.stores.containerd.service import ContainerdService, pull_sources_in
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.inventory import ImageRecord
 
 MAX_USE_AGE: Final = 30.0
 """Seconds after which containerd is asked again, because the mirror gets no events about containers."""
+
+READ_RETRY_INTERVAL: Final = 2.0
+
+READ_TIMEOUT: Final = 0.5
+"""Seconds for which a deletion waits for a new result, and then again for one without CRI."""
+
+FIRST_READ_TIMEOUT: Final = 3.0
+"""The same while nothing is known. Both waits fit between two of the kubelet's measurements."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +47,9 @@ class ImageUse:
     spare_layers: frozenset[Digest] = frozenset()
     """The layers that only spares have."""
 
+    idle_layers: frozenset[Digest] = frozenset()
+    """The layers of which CRI has confirmed that nothing uses them. Any other layer may be in use."""
+
     unpinned_imports: frozenset[str] = frozenset()
     """The images that the kubelet may remove, although they were imported, built or named on this node.
 
@@ -47,42 +62,81 @@ class ImageUseWatch:
 
     def __init__(self, store: ContainerdStore) -> None:
         self._store = store
-        self._known = ImageUse()
+        self._known: ImageUse | None = None
         self._expires_at = -math.inf
         self._is_due = trio.Event()
-        self._loaded = trio.Event()
+        self._next_read = trio.Event()
+        self._running_read: trio.Event | None = None
+        """Each of these events is set when its read has ended."""
 
     def known(self, *, may_be_old: bool = False) -> ImageUse:
         """Return the latest result, and have it renewed if it is old."""
         if not may_be_old and trio.current_time() >= self._expires_at:
             self._is_due.set()
-        return self._known
+        return self._known or ImageUse()
 
     def expire(self) -> None:
         self._expires_at = -math.inf
 
     async def renew(self) -> None:
-        """Wait for a new result, or for a failure. The work continues if the caller is cancelled."""
-        self._is_due.set()
-        await self._loaded.wait()
+        """Wait briefly for a new result. If CRI is slow or fails, learn what containerd knows without it."""
+        earlier = self._known
+        timeout = FIRST_READ_TIMEOUT if earlier is None else READ_TIMEOUT
+        with trio.move_on_after(timeout):
+            if earlier is None and self._running_read is not None:
+                await self._running_read.wait()
+            else:
+                self._is_due.set()
+                await self._next_read.wait()
+        if self._known is earlier:
+            with trio.move_on_after(timeout), suppress(ContentStoreError):
+                estimate = await _read_without_cri(self._store, earlier or ImageUse())
+                if self._known is earlier:
+                    self._known = estimate
 
     async def run(self) -> NoReturn:
         while True:
             await self._is_due.wait()
-            loaded, self._is_due, self._loaded = self._loaded, trio.Event(), trio.Event()
+            self._is_due = trio.Event()
+            self._running_read, self._next_read = self._next_read, trio.Event()
             self._expires_at = trio.current_time() + MAX_USE_AGE
-            with suppress(ContentStoreError):
+            try:
+                self._store.require_listed()
                 self._known = await read_image_use(self._store)
-            loaded.set()
+            except ContentStoreError:
+                self._expires_at = trio.current_time() + READ_RETRY_INTERVAL
+            self._running_read.set()
+            self._running_read = None
 
 
 async def read_image_use(store: ContainerdStore) -> ImageUse:
     """Raises `ContentStoreError` if containerd does not respond."""
+    # The images come first, so that none is newer than the list of containers.
+    images = await store.link.call(ContainerdService.images)
     pinned = await store.link.call(ContainerdService.pinned_images)
-    in_use = await store.link.call(ContainerdService.images_in_use) | pinned
+    in_use = await store.link.call(ContainerdService.images_in_use)
+    return await _classify(store, images, in_use=in_use | pinned, pinned=pinned)
+
+
+async def _read_without_cri(store: ContainerdStore, earlier: ImageUse) -> ImageUse:
+    """Only CRI knows of volumes, pins and moved tags, so this finds more layers in use, but no idle ones."""
+    images = await store.link.call(ContainerdService.images)
+    in_use = await store.link.call(ContainerdService.container_images)
+    use = await _classify(store, images, in_use=in_use, pinned=())
+    return replace(
+        use,
+        used_layers=use.used_layers | earlier.used_layers,
+        idle_layers=use.idle_layers & earlier.idle_layers,
+        unpinned_imports=earlier.unpinned_imports,  # The kubelet removes no image without CRI either.
+    )
+
+
+async def _classify(
+    store: ContainerdStore, images: Sequence[ImageRecord], *, in_use: Collection[str], pinned: Collection[str]
+) -> ImageUse:
     labels = {one.digest: one.labels for one in await store.link.call(ContainerdService.manifests)}
     by_root: dict[Digest, list[ImageRecord]] = {}
-    for record in await store.link.call(ContainerdService.images):
+    for record in images:
         by_root.setdefault(record.target.digest, []).append(record)
     manifests, used_manifests, used, spare = set[Digest](), set[Digest](), set[Digest](), set[Digest]()
     unused: dict[Digest, Descriptor] = {}
@@ -105,21 +159,31 @@ async def read_image_use(store: ContainerdStore) -> ImageUse:
             else:
                 spare.update(layers)
             if image_id not in pinned and visit.digest in labels:
-                imports |= {one.name for one in own if not _was_pulled(one, labels[visit.digest], image_id)}
+                imports |= local_names(own, labels[visit.digest]) - {image_id}  # CRI adds that record.
     return ImageUse(
         manifests=frozenset(manifests),
         used_manifests=frozenset(used_manifests),
         used_layers=frozenset(used),
         unused_layers={digest: layer for digest, layer in unused.items() if digest not in used},
         spare_layers=frozenset(spare - used - unused.keys()),
+        idle_layers=frozenset((spare | unused.keys()) - used),
         unpinned_imports=frozenset(imports),
     )
 
 
-def _was_pulled(record: ImageRecord, manifest_labels: Mapping[str, str], image_id: str) -> bool:
-    """Return whether a pull has stored this name. CRI adds a record with the image's ID to every image."""
-    sources = ",".join(value for key, value in manifest_labels.items() if key.startswith(SOURCE_LABEL))
-    name = record.reference
-    return record.name == image_id or bool(
-        name and name.repository in sources.split(",") and not record.is_imported
-    )
+def local_names(records: Sequence[ImageRecord], manifest_labels: Mapping[str, str]) -> set[str]:
+    """Return the names of one image that no pull is known to have stored."""
+    sources = pull_sources_in(manifest_labels)
+    names = [record.reference for record in records if record.reference is not None]
+
+    def was_pulled(record: ImageRecord) -> bool:
+        name = record.reference
+        if name is None or record.is_imported or pull_source(name) not in sources:
+            return False
+        # The labels omit the port. If the names differ in it, the digest that CRI adds to a pull decides.
+        alike = [other for other in names if pull_source(other) == pull_source(name)]
+        if all(other.registry == name.registry for other in alike):
+            return True
+        return any(other.registry == name.registry and other.digest is not None for other in alike)
+
+    return {record.name for record in records if not was_pulled(record)}

@@ -31,9 +31,11 @@ from spegel_gossip.stores.containerd.disk.rule import (
     DiskState,
     KeptLayer,
     Limit,
+    Rank,
     StoredCopy,
     choose_deletions,
     headroom,
+    rank_of,
     refusing_limit,
 )
 from spegel_gossip.stores.containerd.disk.space import DEFAULT_FLOOR_PERCENT, DiskSpace, SpaceLimits
@@ -68,12 +70,12 @@ REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of containerd's labels, which can change without an event."""
 
 LOOKUP_TIMEOUT: Final = 0.5
-"""Seconds for which a deletion waits to learn which layers are in use, and which of them peers hold."""
+"""Seconds for which a deletion waits to learn which layers peers hold."""
 
 MAX_LOOKUPS: Final = 16
 
 MAX_PULLS: Final = 1_024
-"""At the limit, the layers of the oldest running pull count as unused."""
+"""At the limit, the layers of the oldest running pull no longer count as used."""
 
 MAX_LOSSES: Final = 1_024
 """At the limit, `doctor` no longer counts the layer that was given up first."""
@@ -159,17 +161,21 @@ class DiskKeeper:
             if at > since and manifest in self.store.blobs() and manifest not in use.manifests
             for layer in layers
         }
+        used = use.used_layers | pulling
         return replace(
             self.measure(pull=pull),
             layers=self.labels.kept,
             copies=self._stored_copies(),
-            used_layers=use.used_layers | pulling,
+            used_layers=used,
+            unknown_layers={layer.digest for layer in self.labels.kept} - used - use.idle_layers,
             node=self._node,
         )
 
-    def must_go(self, key: str) -> bool:
-        """Return whether the rule deletes this copy now."""
-        causes = choose_deletions(self.state()).causes if self._may_be_short() else ()
+    def must_go(self, key: str, measured: DiskState) -> bool:
+        """Return whether the rule deletes this copy now. `measured` is a new result of `measure`."""
+        if not self._may_be_short(measured):
+            return False
+        causes = choose_deletions(self.state()).causes
         return any(isinstance(one, StoredCopy) and one.key == key for one in causes)
 
     async def keep(self, digest: Digest) -> None:
@@ -198,12 +204,19 @@ class DiskKeeper:
         Raises:
             ContentStoreError: containerd does not respond.
         """
-        if not choose_deletions(self.state(pull=pull), pull=pull, added=added, needed=needed).causes:
+        state = self.state(pull=pull)
+        causes = choose_deletions(state, pull=pull, added=added, needed=needed).causes
+        if not causes:
             await trio.lowlevel.checkpoint()
             return
+        self.store.require_listed()
+        may_cost_layers = bool(state.unknown_layers) or any(isinstance(one, KeptLayer) for one in causes)
         async with self._deleting:
-            holders = await self._look_up()
-            state = replace(self.state(pull=pull), holders=holders)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.use.renew)
+                holders = await self._look_up_holders() if may_cost_layers else {}
+            incomplete = self.labels.incomplete_manifests() & self.use.known(may_be_old=True).manifests
+            state = replace(self.state(pull=pull), holders=holders, incomplete_images=incomplete)
             deletions = choose_deletions(state, pull=pull, added=added, needed=needed)
             await self._delete(deletions, state)
             self._content.count_freed(deletions.freed[Limit.CONTENT_DISK], before=state.content)
@@ -217,25 +230,26 @@ class DiskKeeper:
     async def _review(self) -> NoReturn:
         refresh_at = -math.inf
         while True:
+            state = self.measure()
             try:
                 if is_stale := self._changed.is_set() or trio.current_time() >= refresh_at:
                     self._changed, refresh_at = trio.Event(), trio.current_time() + REFRESH_INTERVAL
                     await self.labels.release_unwanted()
-                if is_stale or self._may_be_short():
+                if is_stale or self._may_be_short(state):
                     await self.make_room()
             except ContentStoreError:  # The store reports its own outages.
                 self.note_change()
             if not (self.labels.kept or self._stored_copies()):
                 await self._changed.wait()
-            state = self.measure()
+                state = self.measure()
             if any(self._is_filling(one) and headroom(state, one) < CLOSE_BYTES for one in state.disks):
                 await trio.sleep(FAST_REVIEW_INTERVAL)
             else:
                 await sleep_until_beat(REVIEW_INTERVAL)
 
-    def _may_be_short(self) -> bool:
+    def _may_be_short(self, measured: DiskState) -> bool:
         """Ask the rule without the layers, of which a node can have thousands."""
-        deletions = choose_deletions(replace(self.measure(), copies=self._stored_copies()))
+        deletions = choose_deletions(replace(measured, copies=self._stored_copies()))
         return bool(deletions.causes) or Limit.CONTENT_DISK in deletions.exceeded
 
     def _stored_copies(self) -> Sequence[StoredCopy]:
@@ -245,17 +259,15 @@ class DiskKeeper:
         room = min(self.limits.floor.headroom(disk), IMPORT_FLOOR.headroom(disk))
         return room - pull < disk.share(FILLING_PERCENT)
 
-    async def _look_up(self) -> dict[Digest, Collection[str]]:
-        """Renew which images are in use, and return the holders of the layers that are found in time."""
+    async def _look_up_holders(self) -> dict[Digest, Collection[str]]:
+        """Return the holders of the layers that are found in time."""
         holders: dict[Digest, Collection[str]] = {}
 
         async def look_up(layer: KeptLayer) -> None:
             holders[layer.digest] = await self._find_holders(layer.digest)
 
         with trio.move_on_after(LOOKUP_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.use.renew)
-                await map_concurrently(look_up, self.labels.kept, limit=MAX_LOOKUPS)
+            await map_concurrently(look_up, self.labels.kept, limit=MAX_LOOKUPS)
         return holders
 
     async def _delete(self, deletions: Deletions, state: DiskState) -> None:
@@ -267,7 +279,7 @@ class DiskKeeper:
             log.info("deleted retained layers to free disk space", layers=len(layers), bytes=size)
         for one, limit in deletions.causes.items():
             if isinstance(one, KeptLayer):
-                if one.digest in state.used_layers:
+                if rank_of(one, state) is not Rank.UNUSED_LAYER:
                     self.losses[one.digest] = trio.current_time(), limit
             elif self._copies is not None:
                 await self._copies.give_up(one)

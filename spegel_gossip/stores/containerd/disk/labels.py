@@ -82,6 +82,15 @@ class LayerLabels:
         KEPT_BYTES.set(sum(layer.size for layer in self.kept))
         return [(record, manifests[record.digest]) for record in records]
 
+    def incomplete_manifests(self) -> set[Digest]:
+        """Return the manifests of the last `refresh` that lack a layer, including those of running pulls."""
+        stored = self.store.blobs()
+        return {
+            digest
+            for digest, manifest in self._manifests.items()
+            if manifest is not None and any(layer.digest not in stored for layer in manifest.layers)
+        }
+
     async def label(self, record: ManifestRecord, layers: Sequence[Digest], *, is_pulled: bool) -> None:
         """Keep all of a manifest's `layers`, or none. Without `is_pulled`, a pull only shares one of them."""
         labels = {SEEN_LABEL: "true"} if is_pulled else {}
@@ -176,19 +185,27 @@ def retention_labels(record: ManifestRecord) -> dict[str, str]:
 
 def kept_layers(records: Sequence[ManifestRecord], sizes: Mapping[Digest, int]) -> list[KeptLayer]:
     retained: dict[str, float] = {}
+    manifests: dict[str, set[Digest]] = {}
     referenced = set()
     latest: dict[tuple[str, str], ManifestRecord] = {}
     for record in sorted(records, key=lambda record: record.created_at):
         for key, value in record.labels.items():
             if key.startswith(KEEP_LABEL):
                 retained[value] = record.created_at
+                manifests.setdefault(value, set()).add(record.digest)
             elif key.startswith(GC_REFERENCE):
                 referenced.add(value)
             elif key.startswith(SOURCE_LABEL):
                 latest[key, value] = record
     of_latest = {layer for record in latest.values() for layer in retention_labels(record).values()}
     return [
-        KeptLayer(digest=digest, size=sizes[digest], pulled_at=pulled_at, is_latest=text in of_latest)
+        KeptLayer(
+            digest=digest,
+            size=sizes[digest],
+            pulled_at=pulled_at,
+            is_latest=text in of_latest,
+            manifests=frozenset(manifests[text]),
+        )
         for text, pulled_at in retained.items()
         if text not in referenced and (digest := Digest.parse_or_none(text)) is not None and digest in sizes
     ]

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from spegel_gossip.interfaces.content import ContentNotFoundError, walk_local
+from spegel_gossip.interfaces.content import ContentNotFoundError, pull_source, walk_local
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
@@ -51,8 +51,7 @@ class PrefetchRoom:
         if root is not None:
             return any(visit.digest == manifest for visit in await walk_local(store, root))
         with suppress(ContentNotFoundError):
-            sources = await store.pull_sources(manifest)
-            return any(source.partition("/")[2] == image.repository for source in sources)
+            return pull_source(image) in await store.pull_sources(manifest)
         return False
 
     async def _shortage(self, size: int) -> str:

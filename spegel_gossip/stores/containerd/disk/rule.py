@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.disk.space import DiskSpace, FreeSpaceFloor, SpaceLimits
@@ -36,6 +36,9 @@ class Rank(IntEnum):
     WARM_IMAGE = auto()
     USED_SPARE = auto()
 
+    UNKNOWN_LAYER = auto()
+    """containerd has not said whether a container or a volume uses it."""
+
     USED_LAYER = auto()
     """These go last, because no pull restores a layer that is already unpacked."""
 
@@ -52,6 +55,9 @@ class Limit(Enum):
     COPY_BUDGET = auto()
 
 
+_LAYER_LIMITS: Final = (Limit.CONTENT_DISK, Limit.LAYER_BUDGET)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeptLayer:
     """A layer that containerd would have discarded, and that the mirror's labels keep on disk."""
@@ -63,6 +69,9 @@ class KeptLayer:
 
     is_latest: bool = False
     """Whether it belongs to the last image pulled from a repository, which a pod may be about to use."""
+
+    manifests: frozenset[Digest] = frozenset()
+    """The manifests that list it. Without any, it counts as an image of its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -99,6 +108,11 @@ class DiskState:
 
     used_layers: Collection[Digest] = ()
     """The layers of containers, of image volumes, of pinned images and of running pulls."""
+
+    unknown_layers: Collection[Digest] = ()
+
+    incomplete_images: Collection[Digest] = ()
+    """The manifests of the images that lack a layer already."""
 
     has_unused_images: bool = False
     """Whether the kubelet has images to remove, which would save kept layers."""
@@ -152,15 +166,22 @@ def choose_deletions(
     below = min((one.rank for one in added), default=math.inf)
     causes: dict[Holding, Limit] = {}
     freed = Counter[Limit]()
-    for one in sorted(stored, key=lambda one: _position(one, state)):
-        if rank_of(one, state) >= below or (isinstance(one, KeptLayer) and one.digest in staying):
-            continue
-        limits = (limit for limit, *_ in costs[one] if limit in relevant and room[limit] + freed[limit] < 0)
-        if (cause := next(limits, None)) is not None:
+    for rank in Rank:
+        if rank >= below or all(room[limit] + freed[limit] >= 0 for limit in relevant):
+            break
+        shortage = -min(room[limit] + freed[limit] for limit in _LAYER_LIMITS)
+        for one in [*_ordered_copies(state, rank), *_ordered_layers(state, rank, shortage)]:
+            if isinstance(one, KeptLayer) and one.digest in staying:
+                continue
+            limits = (limit for limit, *_ in costs[one] if limit in relevant)
+            cause = next((limit for limit in limits if room[limit] + freed[limit] < 0), None)
+            if cause is None:
+                continue
             causes[one] = cause
             for part, size in costs[one].items():
                 owners[part] -= 1
-                freed[part[0]] += 0 if owners[part] else size
+                if not owners[part]:
+                    freed[part[0]] += size
     exceeded = frozenset(limit for limit in relevant if room[limit] + freed[limit] < 0)
     return Deletions(causes=causes, freed=freed, exceeded=exceeded)
 
@@ -192,10 +213,10 @@ def headroom(state: DiskState, disk: DiskSpace, *, may_yield: bool = True) -> in
     return (SOFT_FLOOR if may_yield and floor.is_soft and state.has_unused_images else floor).headroom(disk)
 
 
-def rank_of(holding: Holding, state: DiskState) -> Rank:
-    if isinstance(holding, StoredCopy):
-        return holding.rank
-    return Rank.USED_LAYER if holding.digest in state.used_layers else Rank.UNUSED_LAYER
+def rank_of(layer: KeptLayer, state: DiskState) -> Rank:
+    if layer.digest in state.used_layers:
+        return Rank.USED_LAYER
+    return Rank.UNKNOWN_LAYER if layer.digest in state.unknown_layers else Rank.UNUSED_LAYER
 
 
 def copy_bytes(state: DiskState) -> int:
@@ -204,25 +225,68 @@ def copy_bytes(state: DiskState) -> int:
     return _totals(_costs(one, state, kept) for one in state.copies)[Limit.COPY_BUDGET]
 
 
-def _position(holding: Holding, state: DiskState) -> tuple[float, ...]:
-    """Within a rank, the layers of superseded images go first, and then those that peers hold, oldest first.
+def _ordered_copies(state: DiskState, rank: Rank) -> list[StoredCopy]:
+    return sorted((one for one in state.copies if one.rank is rank), key=lambda one: -one.dispensability)
 
-    Nodes often run short of space together, and could delete every copy of a layer. So a hash picks one of
-    its holders, which deletes it later than the others do.
+
+def _ordered_layers(state: DiskState, rank: Rank, shortage: float) -> list[KeptLayer]:
+    """Return a rank's layers image by image, because a node offers a tag only while it has every layer.
+
+    A shared layer goes with the last of its images, and one that no complete image needs goes first.
     """
-    if isinstance(holding, StoredCopy):
-        return holding.rank, -holding.dispensability
-    peers = state.holders.get(holding.digest, ())
-    is_last = not peers or state.node == max(
-        [state.node, *peers], key=lambda name: hashlib.sha256(f"{holding.digest} {name}".encode()).digest()
-    )
-    return rank_of(holding, state), holding.is_latest, not peers, is_last, holding.pulled_at
+    layers = [layer for layer in state.layers if rank_of(layer, state) is rank]
+    if not layers:
+        return []
+    lost = set(state.incomplete_images)
+    lost.update(*(layer.manifests for layer in state.layers if rank_of(layer, state) < rank))
+    users = {layer: (layer.manifests or {layer.digest}) - lost for layer in layers}
+    images: dict[Digest, list[KeptLayer]] = defaultdict(list)
+    for layer in layers:
+        for manifest in users[layer]:
+            images[manifest].append(layer)
+
+    def position(manifest: Digest) -> _ImagePosition:
+        parts = images[manifest]
+        peers = min((state.holders.get(layer.digest, ()) for layer in parts), key=len)
+        own_bytes = sum(layer.size for layer in parts if len(users[layer]) == 1)
+        share = sum(layer.size / len(users[layer]) for layer in parts)
+        is_too_small = rank is Rank.USED_LAYER and own_bytes < shortage
+        return _ImagePosition(
+            is_latest=all(layer.is_latest for layer in parts),
+            is_only_holder=not peers,
+            is_last_holder=_last_holder(manifest, [state.node, *peers]) == state.node,
+            smallness=-share if is_too_small else -math.inf,
+            pulled_at=min(layer.pulled_at for layer in parts),
+            manifest=str(manifest),
+        )
+
+    turns = {manifest: turn for turn, manifest in enumerate(sorted(images, key=position), start=1)}
+    layers.sort(key=lambda layer: len(layer.manifests))
+    return sorted(layers, key=lambda layer: max((turns[one] for one in users[layer]), default=0))
+
+
+class _ImagePosition(NamedTuple):
+    """Within a rank, the image with the lowest position loses its layers first."""
+
+    is_latest: bool
+    is_only_holder: bool
+    is_last_holder: bool
+
+    smallness: float
+    """So that few images in use go, those that free enough by themselves come first, and then the largest."""
+
+    pulled_at: float
+    manifest: str
+
+
+def _last_holder(manifest: Digest, holders: Iterable[str]) -> str:
+    """Nodes often run short of space together. A hash picks the one that deletes an image last."""
+    return max(holders, key=lambda name: hashlib.sha256(f"{manifest} {name}".encode()).digest())
 
 
 def _costs(holding: Holding, state: DiskState, kept: Collection[Digest]) -> _Costs:
     if isinstance(holding, KeptLayer):
-        limits = Limit.CONTENT_DISK, Limit.LAYER_BUDGET
-        return {(limit, holding.digest, "blob"): holding.size for limit in limits}
+        return {(limit, holding.digest, "blob"): holding.size for limit in _LAYER_LIMITS}
     costs: _Costs = {}
     for digest, size in holding.blobs.items():
         costs[Limit.CONTENT_DISK, digest, "blob"] = size
