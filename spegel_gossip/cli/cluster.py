@@ -28,21 +28,13 @@ from spegel_gossip.diagnostics.cluster.shapes import (
     HealthShape,
     ProblemShape,
 )
-from spegel_gossip.util.findings import format_bytes, format_count, format_names
+from spegel_gossip.util.findings import Check, CheckGroup, format_bytes, format_count, format_names
 
 MAX_DETAILED = 4
 """Maximum number of problems for which `doctor --cluster` prints a remedy as well as a title."""
 
 MAX_LISTED = 10
 """Maximum number of problems that are printed, so that the output fits on a screen."""
-
-_GROUPS = {
-    "cluster": ("responding", "joined", "versions", "members", "seeds", "api-server", "node-name"),
-    "network": ("peer-udp", "peer-tcp", "cluster-key", "plaintext"),
-    "containerd": ("containerd", "hosts-read", "hosts-written", "pull", "layers-kept"),
-    "images": ("registry", "image", "wrong-blobs", "copies", "warm"),
-}
-_DEFAULT_GROUP = "nodes"
 
 
 def print_health(health: HealthShape) -> None:
@@ -53,10 +45,10 @@ def print_health(health: HealthShape) -> None:
     checked = f"{health['responded']:,} of {format_count(health['members'], 'member')} checked"
     print_line(f"cluster {health['cluster']}, seen from {health['node']}: {checked}; release {versions}")
     print_line()
-    group_of = {check: group for group, checks in _GROUPS.items() for check in checks}
-    for group in (*_GROUPS, _DEFAULT_GROUP):
+    group_of = {check.value: check.group for check in Check}
+    for group in CheckGroup:
         if checks := [
-            check for check in health["checks"] if group_of.get(check["check"], _DEFAULT_GROUP) == group
+            check for check in health["checks"] if group_of.get(check["check"], CheckGroup.NODES) == group
         ]:
             _print_group(group, checks)
     if health["findings"]:

@@ -23,6 +23,7 @@ storage       wiring for `--keep-layers` and for corrupt downloads
 spares        wiring for `--min-copies`
 warming       wiring for `--warm`
 cluster_view  wiring for cluster-wide reports
+checks        lists every source of `doctor`'s findings
 diagnosis     wiring for the observers of this node's pulls
 """
 

@@ -81,7 +81,7 @@ from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
 from spegel_gossip.transfer.fetcher import CopyFetcher
-from spegel_gossip.util.findings import Diagnosis, FindingSource
+from spegel_gossip.util.findings import Diagnosis
 from spegel_gossip.version import __version__
 
 
@@ -96,6 +96,7 @@ class Parts(InspectedParts):
     configuration: ConfigurationWatcher | None
     pull_space: PullSpace | None
     copier: ImageCopier | None
+    address_selector: AddressSelector
     pull_proof: PullProof | None
     host_port_guard: HostPortGuard | None
     pull_path: PullPath
@@ -291,12 +292,13 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         ledger=ledger,
         swarm=swarm,
         seeds=membership.seeds,
+        address_selector=membership.selector,
         puller=make_puller(config, containerd, resolver),
         reach=reach,
         failures=failures,
         ledger_listeners=ledger_listeners,
         pause_changed=pause_changed,
-        diagnosis=_make_diagnosis(failures, membership, readiness.findings, fetcher.findings),
+        diagnosis=Diagnosis(partial(failures.guard, "findings")),
     )
 
 
@@ -467,16 +469,6 @@ def _make_readiness(config: NodeConfig, store: ContentStore, membership: _Member
         seed_failures=lambda: [*selector.seed_failures(), *gossip.seed_failures()],
         startup_warnings=_startup_warnings(config, gossip.own.record),
     )
-
-
-def _make_diagnosis(failures: TaskFailures, membership: _Membership, *sources: FindingSource) -> Diagnosis:
-    diagnosis, gossip = Diagnosis(partial(failures.guard, "findings")), membership.gossip
-    for source in (gossip.findings, *sources):
-        diagnosis.add(source)
-    # Until the node has joined, the readiness check reports these failures.
-    diagnosis.add(lambda: membership.selector.findings() if gossip.has_reached_seed else ())
-    diagnosis.add(failures.findings)
-    return diagnosis
 
 
 def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> list[SeedSource]:

@@ -1,12 +1,10 @@
-"""Builds the observers of this node's pulls, and `doctor`'s tests of registries."""
+"""Builds the observers of this node's pulls."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 
 from spegel_gossip.diagnostics.cluster.early_pulls import EarlyPulls
-from spegel_gossip.diagnostics.doctor.certificates import CertificateCheck
 from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.endpoint.resolve.decision import Origin
 from spegel_gossip.interfaces.content import ImageChanged
@@ -48,20 +46,6 @@ def make_early_pulls(parts: Parts) -> EarlyPulls | None:
         members=parts.gossip.details,
         wall_clock=parts.machine.wall_clock,
     )
-
-
-def add_registry_checks(parts: Parts) -> None:
-    """Have `doctor` test the registries that are in doubt, unless the mirror is paused."""
-    report = parts.resolver.report
-
-    async def refresh(test: Callable[[], Awaitable[None]]) -> None:
-        if not parts.declarations.is_paused():
-            await test()
-
-    parts.diagnosis.add(report.findings, refresh=partial(refresh, report.recheck))
-    if (store := parts.containerd) is not None:
-        check = CertificateCheck(parts.pull_path, store.puller, parts.ledger, report.has_unknown_issuer)
-        parts.diagnosis.add(check.findings, refresh=partial(refresh, check.refresh))
 
 
 async def _is_pulled(parts: Parts, image: ImageChanged) -> bool:

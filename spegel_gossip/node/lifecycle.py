@@ -16,13 +16,9 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.paths import STATE_DIR_MODE
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot, show_log
-from spegel_gossip.diagnostics.checks import NodeChecks, ambiguity_findings
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explain import Explainer
-from spegel_gossip.diagnostics.host_port import HostPortCheck
-from spegel_gossip.diagnostics.mirror_use import MirrorUse
-from spegel_gossip.diagnostics.missing_layers import MissingLayers
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.metrics import export_findings
 from spegel_gossip.errors import ConfigError
@@ -31,10 +27,11 @@ from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
 from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build
+from spegel_gossip.node.checks import CheckSources
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl
 from spegel_gossip.node.declarations import DeclarationControl
-from spegel_gossip.node.diagnosis import add_registry_checks, make_ledger_feed, make_pull_log
+from spegel_gossip.node.diagnosis import make_ledger_feed, make_pull_log
 from spegel_gossip.node.first_join import FirstJoin
 from spegel_gossip.node.heap import configure_heap, trim_heap
 from spegel_gossip.node.listeners import raise_open_file_limit
@@ -46,7 +43,6 @@ from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.node.watchdog import run_watchdog
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.pullpath.hosts.keeper import HostsKeeper
-from spegel_gossip.stores.containerd.disk.findings import disk_findings, loss_remedy
 from spegel_gossip.util.node_files import is_in_pod
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.systemd import notify_ready
@@ -72,10 +68,9 @@ async def run_node(config: NodeConfig, ambiguities: Sequence[str] = ()) -> None:
         _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         parts = await build(await with_zone(config), Machine(), stack)
-        parts.diagnosis.add(partial(ambiguity_findings, ambiguities))
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
-            status = await start(parts, stopping, nursery, owns_process=True)
+            status = await start(parts, stopping, nursery, owns_process=True, ambiguities=ambiguities)
             # Exclude startup objects from later collections, which would block the event loop for 30 ms.
             gc.collect()
             gc.freeze()
@@ -100,32 +95,39 @@ async def run_node(config: NodeConfig, ambiguities: Sequence[str] = ()) -> None:
 
 
 async def start(
-    parts: Parts, stopping: trio.Event, nursery: trio.Nursery, *, owns_process: bool = False
+    parts: Parts,
+    stopping: trio.Event,
+    nursery: trio.Nursery,
+    *,
+    owns_process: bool = False,
+    ambiguities: Sequence[str] = (),
 ) -> StatusServers:
     """Start all of the node's tasks in `nursery`. Simulated nodes do not own their process."""
     config, tasks = parts.config, Supervisor(nursery, parts.failures)
     configuration = parts.configuration
-    use = None
-    if configuration is not None and parts.pull_proof is not None:
-        use = MirrorUse(
-            config,
-            configuration,
-            parts.pull_path,
-            parts.ledger,
-            is_paused=parts.declarations.is_paused,
-            test_cri=parts.pull_proof.is_asked_by_cri,
-        )
     spares = None if parts.copier is None else Spares(parts, parts.copier)
     reporter = Reporter(parts, tuple if spares is None else spares.images)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
-    explainer = Explainer(parts, use, None if spares is None else spares.warming)
+    checks = CheckSources(parts, reporter.inventory)
+    explainer = Explainer(parts, checks.mirror_use, None if spares is None else spares.warming)
     cluster = make_cluster_view(parts, reporter)
     snapshots = views.by_name() | {"explain": explainer.explain}
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     prefetching = PrefetchControl(parts, tasks)
+    declaring = DeclarationControl(parts.declarations)
+    taints = (
+        None
+        if config.startup_taint is None
+        else TaintWatcher(config.startup_taint, config.startup_taint_timeout)
+    )
+    mounts = MountWatch() if is_in_pod() else None
+    hosts = _make_hosts_keeper(parts) if config.write_hosts else None
+    checks.register(
+        ambiguities=ambiguities, declaring=declaring, spares=spares, taints=taints, mounts=mounts, hosts=hosts
+    )
 
     # Start what can fail through misconfiguration before announcing this node to peers.
-    admin = _make_admin(parts, snapshots, views, cluster, prefetching)
+    admin = _make_admin(parts, snapshots, views, cluster, prefetching=prefetching, declaring=declaring)
     await tasks.start("admin", _serve_admin, admin, config)
     # The resolver comes first, so that an image's origin is published no later than its tag.
     tasks.subscribe("resolver", parts.resolver.on_content)
@@ -137,7 +139,7 @@ async def start(
     tasks.start_soon("renewals", parts.renewal_schedule.run)
     tasks.start_soon("prefetch-jobs", prefetching.jobs.run)
     tasks.start_soon("prefetch-campaigns", prefetching.campaigns.run)
-    _start_diagnostics(parts, tasks, reporter, cluster, use)
+    _start_diagnostics(parts, tasks, reporter, cluster, checks)
     if configuration is not None and parts.containerd is not None:
         tasks.start_soon("containerd-config", configuration.run)
         tasks.start_soon("verifier", parts.containerd.verifier.run)
@@ -145,12 +147,11 @@ async def start(
         for name, part in ("retention", space.keeper), ("pull-space", space):
             tasks.subscribe(name, part.on_content)
             tasks.start_soon(name, part.run)
-        parts.diagnosis.add(partial(disk_findings, space.keeper))
     if spares is not None:
         spares.start(tasks)
     tasks.start_soon("store", parts.store.run, tasks.emit)
     tasks.start_soon("resolver", parts.resolver.run)
-    await _join_cluster(parts, tasks)
+    await _join_cluster(parts, tasks, taints)
     first_join = FirstJoin(parts.gossip, parts.lookup.directory)
     tasks.start_soon("first-join", first_join.run)
 
@@ -160,23 +161,12 @@ async def start(
     if owns_process:
         tasks.start_soon("heap", trim_heap)
         tasks.start_soon("watchdog", run_watchdog, parts.registry.http, config.log_format)
-    if is_in_pod():
-        mounts = MountWatch()
-        parts.diagnosis.add(mounts.findings, refresh=mounts.refresh)
+    if mounts is not None:
         tasks.start_soon("mounts", _stop_when_replaced, mounts, stopping)
     # Write hosts.toml after the registry endpoint is up, and before reporting ready.
-    if config.write_hosts:
-        keeper = HostsKeeper(
-            _hosts_config(config),
-            configuration,
-            remove_on_exit=config.remove_hosts_on_exit,
-            keeps_link=config.hosts_link,
-            is_paused=parts.declarations.is_paused,
-            on_listed=parts.ledger.mirror_listed,
-        )
-        parts.pause_changed.connect(keeper.update)
-        await tasks.start("hosts", _keep_hosts, keeper, stopping)
-        parts.diagnosis.add(keeper.findings)
+    if hosts is not None:
+        parts.pause_changed.connect(hosts.update)
+        await tasks.start("hosts", _keep_hosts, hosts, stopping)
     parts.readiness.listening(
         trio.current_time(),
         is_publishing=lambda: parts.resolver.is_publishing,
@@ -190,11 +180,11 @@ def _make_admin(
     snapshots: Mapping[str, Snapshot],
     views: Snapshots,
     cluster: ClusterView,
+    *,
     prefetching: PrefetchControl,
+    declaring: DeclarationControl,
 ) -> AdminServer:
     keyring = KeyringControl(parts.config.cluster_key_file, parts.credentials)
-    declaring = DeclarationControl(parts.declarations)
-    parts.diagnosis.add(declaring.findings)
     return AdminServer(
         parts.config.admin_socket_path,
         {f"/{name}": snapshot for name, snapshot in snapshots.items()}
@@ -235,45 +225,29 @@ async def _stop_when_replaced(mounts: MountWatch, stopping: trio.Event) -> None:
 
 
 def _start_diagnostics(
-    parts: Parts, tasks: Supervisor, reporter: Reporter, cluster: ClusterView, use: MirrorUse | None
+    parts: Parts, tasks: Supervisor, reporter: Reporter, cluster: ClusterView, checks: CheckSources
 ) -> None:
-    checks = NodeChecks(parts.config, parts.store)
-    parts.diagnosis.add(checks.findings, refresh=checks.refresh)
-    if (guard := parts.host_port_guard) is not None:
-        host_port = HostPortCheck(parts.config, guard, on_recovered=parts.ledger.mirror_listed)
-        parts.diagnosis.add(host_port.findings, refresh=host_port.refresh)
-    add_registry_checks(parts)
-    tasks.start_soon("file-checks", checks.run)
-    tasks.start_soon("loop-lag", monitor_loop_lag, checks.record_stall)
+    tasks.start_soon("file-checks", checks.node.run)
+    tasks.start_soon("loop-lag", monitor_loop_lag, checks.node.record_stall)
     tasks.start_soon("findings", export_findings, parts.diagnosis.findings)
     pulls = make_pull_log(parts)
     parts.ledger_listeners.subscribe("pull-log", pulls)
-    if use is not None:
+    if checks.mirror_use is not None:
         tasks.start_soon("pull-log", pulls.run)
-        tasks.start_soon("mirror-use", use.run)
-        parts.diagnosis.add(use.findings, refresh=use.refresh)
+        tasks.start_soon("mirror-use", checks.mirror_use.run)
     if (early := reporter.early_pulls) is not None:
         tasks.subscribe("early-pulls", early.on_content)
         tasks.start_soon("early-pulls", early.run)
     tasks.subscribe("cluster-view", reporter.inventory.on_content)
-    if parts.pull_space is not None:
-        missing = MissingLayers(
-            store=parts.store,
-            router=parts.lookup,
-            images=reporter.inventory.used,
-            expected_manifests=parts.pull_space.keeper.labels.expected_manifests,
-            prevention=loss_remedy(parts.pull_space.keeper),
-        )
-        parts.diagnosis.add(missing.findings, refresh=missing.refresh)
-        tasks.start_soon("missing-layers", missing.run)
+    if checks.missing_layers is not None:
+        tasks.start_soon("missing-layers", checks.missing_layers.run)
     tasks.start_soon("cluster-view", cluster.run)
     tasks.start_soon("speed", cluster.export_speed, parts.clock.now)
     tasks.start_soon("traffic", reporter.traffic.run, parts.peer_client, cluster.other_members)
 
 
-async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
-    if (taint := parts.config.startup_taint) is not None:
-        watcher = TaintWatcher(taint, parts.config.startup_taint_timeout)
+async def _join_cluster(parts: Parts, tasks: Supervisor, watcher: TaintWatcher | None) -> None:
+    if watcher is not None:
         ranking = WatcherRanking(
             parts.config.node_name,
             parts.gossip.details,
@@ -283,7 +257,6 @@ async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
             count_nodes=watcher.count_nodes,
         )
         tasks.start_soon("startup-taint", watcher.run, ranking)
-        parts.diagnosis.add(watcher.findings)
     if parts.peer_tls is not None:
         await tasks.start("peer-tls", parts.peer_tls.run)
     await tasks.start("swarm", parts.swarm.run, tasks.supervise)
@@ -294,6 +267,17 @@ async def _join_cluster(parts: Parts, tasks: Supervisor) -> None:
     tasks.start_soon("declarations", parts.declarations.run)
     if (key_file := parts.config.cluster_key_file) is not None:
         tasks.start_soon("keyring", run_keyring_reload, key_file, parts.credentials)
+
+
+def _make_hosts_keeper(parts: Parts) -> HostsKeeper:
+    return HostsKeeper(
+        _hosts_config(parts.config),
+        parts.configuration,
+        remove_on_exit=parts.config.remove_hosts_on_exit,
+        keeps_link=parts.config.hosts_link,
+        is_paused=parts.declarations.is_paused,
+        on_listed=parts.ledger.mirror_listed,
+    )
 
 
 def _hosts_config(config: NodeConfig) -> HostsConfig:

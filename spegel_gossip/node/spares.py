@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -28,6 +29,7 @@ from spegel_gossip.stores.containerd.copies.records import CopyKind
 from spegel_gossip.stores.containerd.copies.spares import ContainerdSpares
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import Finding
 
 log = structlog.get_logger(__name__)
 
@@ -48,6 +50,11 @@ class Spares:
         )
         self._room: Room = Room(self._store)
         self.warming = Warming(parts, self._store, self._room)
+        self._replicator: Replicator | None = None
+
+    def findings(self) -> Iterator[Finding]:
+        if self._replicator is not None:
+            yield from self._replicator.findings()
 
     def _on_evicted(self, image: Image) -> None:
         # Kept layers make the kubelet collect, so that is no reason for a warning or a growing back-off.
@@ -97,7 +104,7 @@ class Spares:
             is_paused=parts.declarations.is_paused,
         )
         parts.peer_server.route(OFFER_PATH, receiver.serve)
-        parts.diagnosis.add(replicator.findings)
+        self._replicator = replicator
         tasks.start_soon("spare-receiver", receiver.run)
         tasks.start_soon("spare-replicator", replicator.run)
         tasks.subscribe("spare-replicator", replicator.on_content)

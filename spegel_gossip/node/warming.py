@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 from spegel_gossip.interfaces.routing import RoutingError
@@ -17,6 +18,7 @@ from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.replication.warming.begun import BegunPulls
 from spegel_gossip.replication.warming.latest import BEGUN_PATH, LATEST_PATH, ImageReport, LatestImages
 from spegel_gossip.replication.warming.warmer import Warmer
+from spegel_gossip.util.findings import Finding
 
 
 class Warming:
@@ -37,6 +39,7 @@ class Warming:
         )
         self._begun = BegunPulls(ledger=parts.ledger, store=store, latest=self._latest)
         self._warmer: Warmer | None = None
+        self._labels: NodeLabels | None = None
         if config.warms_images:
             self._warmer = Warmer(
                 store=store,
@@ -49,6 +52,12 @@ class Warming:
                 labels=None if config.warm_on else {},
             )
             heard.connect(self._warmer.hear)
+
+    def findings(self) -> Iterator[Finding]:
+        if self._warmer is not None:
+            yield from self._warmer.findings()
+        if self._labels is not None:
+            yield from self._labels.findings()
 
     def state(self, root: Digest) -> str:
         """Return how far an image has been warmed, or an empty string."""
@@ -71,13 +80,11 @@ class Warming:
         tasks.subscribe("warm-announcer", latest.on_content)
         tasks.start_soon("warm-announcer", latest.run_announcer)
         if (warmer := self._warmer) is not None:
-            parts.diagnosis.add(warmer.findings)
             tasks.start_soon("warmer", warmer.run)
             tasks.subscribe("warmer", warmer.on_content)
             if parts.config.warm_on:
-                labels = NodeLabels(parts.config.node_name, warmer.set_labels)
-                parts.diagnosis.add(labels.findings)
-                tasks.start_soon("node-labels", labels.run)
+                self._labels = NodeLabels(parts.config.node_name, warmer.set_labels)
+                tasks.start_soon("node-labels", self._labels.run)
 
 
 async def _holders(parts: Parts, digest: Digest) -> list[str]:

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
+from typing import Self
 
 MAX_ABOUT = 32
 """Maximum number of nodes in `Finding.about`."""
@@ -31,86 +32,117 @@ class Level(StrEnum):
     """The mirror does not work, or cannot communicate with some cluster members."""
 
 
+class CheckGroup(StrEnum):
+    """The lines of `doctor --cluster`, in display order."""
+
+    CLUSTER = "cluster"
+    NETWORK = "network"
+    CONTAINERD = "containerd"
+    IMAGES = "images"
+    NODES = "nodes"
+
+
 class Check(StrEnum):
     """The health checks, in display order.
 
-    Alerts depend on these names. docs/operations.md explains each check.
+    Alerts depend on these names. docs/operations.md explains each check, and `node/checks.py` lists what
+    reports them.
     """
 
-    SETTINGS = "settings"
+    group: CheckGroup
+
+    def __new__(cls, name: str, group: CheckGroup) -> Self:
+        check = str.__new__(cls, name)
+        check._value_ = name
+        check.group = group
+        return check
+
+    SETTINGS = "settings", CheckGroup.NODES
     """Checks that the node can start with its settings, key file and ports."""
 
-    NODE = "node"
+    NODE = "node", CheckGroup.NODES
     """Checks that the node's process is running and has not stalled."""
 
-    PAUSE = "pause"
+    PAUSE = "pause", CheckGroup.NODES
     """Warns while an operator has paused the mirror."""
 
-    CONTAINERD = "containerd"
+    CONTAINERD = "containerd", CheckGroup.CONTAINERD
     """Checks that containerd's socket, namespace and content directory are usable."""
 
-    HOSTS_READ = "hosts-read"
+    HOSTS_READ = "hosts-read", CheckGroup.CONTAINERD
     """Checks that the container runtime sends its pulls to the mirror."""
 
-    HOSTS_WRITTEN = "hosts-written"
+    HOSTS_WRITTEN = "hosts-written", CheckGroup.CONTAINERD
     """Checks that the mirror is configured in hosts.toml."""
 
-    PULL = "pull"
+    PULL = "pull", CheckGroup.CONTAINERD
     """Checks with test pulls that containerd falls back to the registry. It runs only on request."""
 
-    LAYERS_KEPT = "layers-kept"
+    LAYERS_KEPT = "layers-kept", CheckGroup.CONTAINERD
     """Checks that containerd keeps layers after it has unpacked them."""
 
-    COPIES = "copies"
+    COPIES = "copies", CheckGroup.IMAGES
     """Checks that each image is stored on as many nodes as `--min-copies` requires."""
 
-    WARM = "warm"
+    WARM = "warm", CheckGroup.IMAGES
     """Checks that the images for `--warm` and `--warm-updates` can be downloaded and unpacked."""
 
-    STATE_DIR = "state-dir"
+    STATE_DIR = "state-dir", CheckGroup.NODES
     """Checks that the state directory is writable and has free space."""
 
-    SEEDS = "seeds"
+    SEEDS = "seeds", CheckGroup.CLUSTER
     """Checks that the seed addresses used to join the cluster resolve and respond."""
 
-    API_SERVER = "api-server"
+    API_SERVER = "api-server", CheckGroup.CLUSTER
     """Checks that the Kubernetes API server responds, if it is used to discover peers."""
 
-    STARTUP_TAINT = "startup-taint"
+    STARTUP_TAINT = "startup-taint", CheckGroup.NODES
     """Checks that no Kubernetes node keeps the startup taint beyond its timeout."""
 
-    CLUSTER_KEY = "cluster-key"
+    CLUSTER_KEY = "cluster-key", CheckGroup.NETWORK
     """Checks that peers use the same cluster key and cluster name."""
 
-    PEER_UDP = "peer-udp"
+    PEER_UDP = "peer-udp", CheckGroup.NETWORK
     """Checks that other cluster members respond over UDP."""
 
-    PEER_TCP = "peer-tcp"
+    PEER_TCP = "peer-tcp", CheckGroup.NETWORK
     """Checks that TCP connections to and from other cluster members succeed."""
 
-    MEMBERS = "members"
+    MEMBERS = "members", CheckGroup.CLUSTER
     """Checks that no cluster member has failed recently."""
 
-    NODE_NAME = "node-name"
+    NODE_NAME = "node-name", CheckGroup.CLUSTER
     """Checks that no other process uses this node's name."""
 
-    CLOCK = "clock"
+    CLOCK = "clock", CheckGroup.NODES
     """Checks that this node's clock agrees with the clocks of its peers."""
 
-    PLAINTEXT = "plaintext"
+    PLAINTEXT = "plaintext", CheckGroup.NETWORK
     """Checks that traffic between peers is authenticated."""
 
-    WRONG_BLOBS = "wrong-blobs"
+    WRONG_BLOBS = "wrong-blobs", CheckGroup.IMAGES
     """Checks that no peer has sent a corrupt blob."""
 
-    REGISTRY = "registry"
+    REGISTRY = "registry", CheckGroup.IMAGES
     """Checks that upstream registries respond. A registry is probed when an image is pulled from it."""
 
-    OUTAGE = "outage"
+    OUTAGE = "outage", CheckGroup.NODES
     """Warns while an operator has declared that a registry is down."""
 
-    IMAGE = "image"
+    IMAGE = "image", CheckGroup.IMAGES
     """Checks that image pulls complete. `doctor IMAGE` also reports its results under this check."""
+
+    RESPONDING = "responding", CheckGroup.CLUSTER
+    """Checks that each live member sends its report. Only `doctor --cluster` has this and the next three."""
+
+    JOINED = "joined", CheckGroup.CLUSTER
+    """Checks that each node that discovery lists is a live member."""
+
+    VERSIONS = "versions", CheckGroup.CLUSTER
+    """Checks that all members run the same release."""
+
+    NEW_NODES = "new-nodes", CheckGroup.NODES
+    """Checks that new nodes pull little before their mirrors run."""
 
     def ok(self, summary: str) -> Finding:
         return Finding(check=self, level=Level.OK, summary=summary)

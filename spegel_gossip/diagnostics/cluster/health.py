@@ -82,7 +82,7 @@ class HealthSummary:
             f"ways: {DOCS}/tasks/new-nodes.md"
         )
         for name in new:
-            self.add(name, [ReportedFinding("new-nodes", level, "", summary, remedy)])
+            self.add(name, [ReportedFinding(Check.NEW_NODES, level, "", summary, remedy)])
 
     def finish(
         self,
@@ -114,7 +114,7 @@ class HealthSummary:
             self.add(node, [_out_of_time(len(unchecked), len(versions))])
         for name, version in versions.items():
             self.add(name, [_version(version, newest, is_supported=name not in gaps.unsupported)])
-            self.add(name, [ReportedFinding("joined", "ok")])
+            self.add(name, [ReportedFinding(Check.JOINED, "ok")])
         dead = {name for group in self._groups.values() for one in group.values() for name in one.about}
         failed = {name for levels in self._levels.values() for name in levels if levels[name] == "fail"}
         total = len({*versions, *seed_check.absent, *dead})
@@ -202,18 +202,18 @@ def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
 
 def _responding(failure: str | None, own_name: str) -> ReportedFinding:
     if failure is None:
-        return ReportedFinding("responding", "ok")
+        return ReportedFinding(Check.RESPONDING, "ok")
     remedy = (
         f"run `spegel-gossip doctor` on the affected node, and check that {own_name} can reach its peer "
         "port over TCP"
     )
-    return ReportedFinding("responding", "fail", "the mirror did not respond", failure, remedy)
+    return ReportedFinding(Check.RESPONDING, "fail", "the mirror did not respond", failure, remedy)
 
 
 def _out_of_time(unchecked: int, members: int) -> ReportedFinding:
     summary = f"this report is partial: there was no time to check {unchecked:,} of {members:,} members"
     remedy = "try again on a node with more idle CPU, or fix the members that do not respond"
-    return ReportedFinding("responding", "warn", "", summary, remedy)
+    return ReportedFinding(Check.RESPONDING, "warn", "", summary, remedy)
 
 
 def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFinding:
@@ -223,8 +223,8 @@ def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFindin
     elif version != newest:
         cause, remedy = "an older release of the mirror is running", f"upgrade the mirror to {newest}"
     else:
-        return ReportedFinding("versions", "ok")
-    return ReportedFinding("versions", "warn", cause, f"runs {version or 'an unknown release'}", remedy)
+        return ReportedFinding(Check.VERSIONS, "ok")
+    return ReportedFinding(Check.VERSIONS, "warn", cause, f"runs {version or 'an unknown release'}", remedy)
 
 
 def _not_joined(seed_check: SeedCheck, own_name: str) -> Iterator[tuple[str, ReportedFinding]]:
@@ -232,8 +232,8 @@ def _not_joined(seed_check: SeedCheck, own_name: str) -> Iterator[tuple[str, Rep
     if not seed_check.lists_all_nodes:
         level, remedy = "warn", f"{remedy}; if the node is gone, remove it from --seed"
     for name, reason in seed_check.absent.items():
-        yield name, ReportedFinding("joined", level, "the mirror is not in the cluster", reason, remedy)
+        yield name, ReportedFinding(Check.JOINED, level, "the mirror is not in the cluster", reason, remedy)
     if not seed_check.is_complete:
         summary = "this report may omit nodes that never joined the cluster"
         remedy = "check that the node can reach DNS or the Kubernetes API"
-        yield own_name, ReportedFinding("joined", "warn", "seed discovery timed out", summary, remedy)
+        yield own_name, ReportedFinding(Check.JOINED, "warn", "seed discovery timed out", summary, remedy)

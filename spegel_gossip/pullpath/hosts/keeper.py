@@ -107,6 +107,7 @@ class HostsKeeper:
         self._has_directory = False
         self._waiting: dict[Path, float] = {}
         self._requested, self._updated = trio.Event(), trio.Event()
+        self._has_started = False
         self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
         self._logged: object = None
@@ -142,6 +143,7 @@ class HostsKeeper:
     async def _keep(self, task_status: trio.TaskStatus[None]) -> NoReturn:
         with closing(Watch()) as watch:
             await self._repair(watch)
+            self._has_started = True
             task_status.started()
             while True:
                 await self._wait(watch)
@@ -261,6 +263,8 @@ class HostsKeeper:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
 
     def findings(self) -> Iterator[Finding]:
+        if not self._has_started:
+            return
         blocked = self._blocked()
         contested = [str(file) for file, one in self._repairs.items() if one.count >= CONFLICT_REPAIRS]
         if self._write_error:

@@ -1,0 +1,111 @@
+"""Lists every source of `doctor`'s findings. `util/findings.py` has the checks' names and groups."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+
+from spegel_gossip.diagnostics.checks import NodeChecks, ambiguity_findings
+from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.diagnostics.doctor.certificates import CertificateCheck
+from spegel_gossip.diagnostics.host_port import HostPortCheck
+from spegel_gossip.diagnostics.mirror_use import MirrorUse
+from spegel_gossip.diagnostics.missing_layers import MissingLayers
+from spegel_gossip.kube.taint_watcher import TaintWatcher
+from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.declarations import DeclarationControl
+from spegel_gossip.node.mounts import MountWatch
+from spegel_gossip.node.spares import Spares
+from spegel_gossip.pullpath.hosts.keeper import HostsKeeper
+from spegel_gossip.stores.containerd.disk.findings import disk_findings, loss_remedy
+from spegel_gossip.util.findings import Finding
+
+
+class CheckSources:
+    """Builds the sources that exist only for `doctor`. Its attributes are those that also run as tasks."""
+
+    def __init__(self, parts: Parts, inventory: ImageInventory) -> None:
+        self._parts = parts
+        self.node = NodeChecks(parts.config, parts.store)
+        self.mirror_use = _make_mirror_use(parts)
+        self.missing_layers = _make_missing_layers(parts, inventory)
+
+    def register(
+        self,
+        *,
+        ambiguities: Sequence[str],
+        declaring: DeclarationControl,
+        spares: Spares | None,
+        taints: TaintWatcher | None,
+        mounts: MountWatch | None,
+        hosts: HostsKeeper | None,
+    ) -> None:
+        """Add all sources. If several pass the same check, `doctor` prints the first one's summary."""
+        parts = self._parts
+        add = parts.diagnosis.add
+        report = parts.resolver.report
+
+        add(parts.gossip.findings)
+        add(parts.readiness.findings)
+        add(self._discovery_findings)
+        add(parts.fetcher.findings)
+        add(parts.failures.findings)
+        add(partial(ambiguity_findings, ambiguities))
+        add(declaring.findings)
+        add(self.node.findings, refresh=self.node.refresh)
+        add(report.findings, refresh=partial(self._unless_paused, report.recheck))
+        if parts.containerd is not None:
+            issuers = CertificateCheck(
+                parts.pull_path, parts.containerd.puller, parts.ledger, report.has_unknown_issuer
+            )
+            add(issuers.findings, refresh=partial(self._unless_paused, issuers.refresh))
+        if parts.host_port_guard is not None:
+            port = HostPortCheck(parts.config, parts.host_port_guard, on_recovered=parts.ledger.mirror_listed)
+            add(port.findings, refresh=port.refresh)
+        for cached in (self.mirror_use, self.missing_layers, mounts):
+            if cached is not None:
+                add(cached.findings, refresh=cached.refresh)
+        if parts.pull_space is not None:
+            add(partial(disk_findings, parts.pull_space.keeper))
+        if spares is not None:
+            add(spares.warming.findings)
+            add(spares.findings)
+        if taints is not None:
+            add(taints.findings)
+        if hosts is not None:
+            add(hosts.findings)
+
+    def _discovery_findings(self) -> Iterator[Finding]:
+        """Until the node has joined, the readiness check reports these failures."""
+        if self._parts.gossip.has_reached_seed:
+            yield from self._parts.address_selector.findings()
+
+    async def _unless_paused(self, test_registry: Callable[[], Awaitable[None]]) -> None:
+        if not self._parts.declarations.is_paused():
+            await test_registry()
+
+
+def _make_mirror_use(parts: Parts) -> MirrorUse | None:
+    if parts.configuration is None or parts.pull_proof is None:
+        return None
+    return MirrorUse(
+        parts.config,
+        parts.configuration,
+        parts.pull_path,
+        parts.ledger,
+        is_paused=parts.declarations.is_paused,
+        test_cri=parts.pull_proof.is_asked_by_cri,
+    )
+
+
+def _make_missing_layers(parts: Parts, inventory: ImageInventory) -> MissingLayers | None:
+    if parts.pull_space is None:
+        return None
+    keeper = parts.pull_space.keeper
+    return MissingLayers(
+        store=parts.store,
+        router=parts.lookup,
+        images=inventory.used,
+        expected_manifests=keeper.labels.expected_manifests,
+        prevention=loss_remedy(keeper),
+    )
