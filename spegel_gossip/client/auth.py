@@ -237,7 +237,8 @@ class Authenticator:
             raise RegistryProtocolError(
                 f"the token server of {self.endpoint.host} sent invalid JSON"
             ) from exc
-        document = document if isinstance(document, dict) else {}
+        if not isinstance(document, dict):
+            document = {}
         token = document.get("token") or document.get("access_token")
         if not isinstance(token, str) or _TOKEN.fullmatch(token) is None:
             raise RegistryProtocolError(
