@@ -88,7 +88,6 @@ def test_only_the_daemonsets_deletion_ends_the_wait(monkeypatch):
     assert answers == [True]
 
 
-@pytest.mark.slow
 def test_keep_hosts_leaves_hosts_files_alone(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir()

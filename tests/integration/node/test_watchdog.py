@@ -63,7 +63,7 @@ def test_a_blocked_loop_releases_its_clients_and_serves_again_afterwards():
 
 
 @needs_namespaces(*AS_PID_1)
-@pytest.mark.parametrize("how", ["/compute-with-gil", pytest.param("/read", marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("how", ["/compute-with-gil", "/read"])
 def test_a_loop_that_stays_stuck_ends_the_process_even_as_pid_1(how):
     with stuck_server(*UNSHARE, *AS_PID_1, exit_timeout=0.3) as (process, port):
         assert_released(port, how)
