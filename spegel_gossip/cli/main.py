@@ -7,6 +7,7 @@ was started. Commands are imported on demand, so that simple ones such as `versi
 from __future__ import annotations
 
 import importlib
+import io
 import os
 import sys
 from collections.abc import Sequence
@@ -214,6 +215,8 @@ def cli() -> None:
 
 
 def main() -> None:
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="replace")  # the locale's encoding may lack a character
     sys.exit(run_cli(sys.argv[1:]))
 
 

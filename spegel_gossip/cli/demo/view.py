@@ -185,5 +185,5 @@ async def save_busiest_frame(demo: DemoState, path: Path) -> None:
             console.print(draw(demo, trio.current_time(), VIEW_WIDTH))
             svg = console.export_svg(title="scripts/demo", unique_id="demo")
             # Remove web fonts, so that viewing the SVG makes no network requests.
-            await trio.Path(path).write_text(_FONTS.sub("", svg))
+            await trio.Path(path).write_text(_FONTS.sub("", svg), encoding="utf-8")
         await trio.sleep(FRAME_INTERVAL)

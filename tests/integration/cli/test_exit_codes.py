@@ -285,3 +285,13 @@ def test_every_help_example_is_a_valid_command_line(example: str) -> None:
 def test_the_version_is_a_flag_too(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(["--version"]) == 0
     assert capsys.readouterr().out == f"{__version__}\n"
+
+
+def test_a_character_that_the_locale_lacks_does_not_end_a_command(tmp_path: Path) -> None:
+    (tmp_path / "✔").mkdir()
+    options = ["--hosts-dir", tmp_path / "✔", "--containerd-address", tmp_path / "none.sock"]
+    environment = os.environ | {"PYTHONIOENCODING": "latin-1"}
+
+    output = subprocess.check_output([*PROGRAM, "hosts", "write", *options], env=environment)
+
+    assert b"/?/" in output
