@@ -33,7 +33,8 @@ def build(architecture: str, work: Path) -> None:
     partial.write_bytes(archive)
     output.with_suffix(".cdx.json").write_text(sbom_of(partial), "utf-8")
     partial.replace(output)
-    packed, unpacked = len(archive) / 1e6, sum(map(len, layers)) / 1e6
+    packed = len(archive) / 1e6
+    unpacked = sum(map(len, layers)) / 1e6
     step(f"{output.relative_to(ROOT)}: {packed:.0f} MB packed, {unpacked:.0f} MB unpacked")
 
 

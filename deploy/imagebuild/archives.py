@@ -65,7 +65,8 @@ class AptArchive:
     checks_signatures = True
 
     def __init__(self, mirror: str, architecture: str, state: Path) -> None:
-        self.architecture, self._state = architecture, state
+        self.architecture = architecture
+        self._state = state
         for name in ("lists/partial", "archives/partial", "empty"):
             (state / name).mkdir(parents=True)
         (state / "sources.list").write_text(
@@ -106,7 +107,8 @@ class HttpArchive:
     checks_signatures = False
 
     def __init__(self, mirror: str, architecture: str) -> None:
-        self.architecture, self._mirror = architecture, mirror
+        self.architecture = architecture
+        self._mirror = mirror
         self._tls = ssl.create_default_context()
         # From Python 3.13, the default refuses a private CA without a key usage, which apt accepts.
         self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT

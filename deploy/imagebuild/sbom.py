@@ -76,13 +76,15 @@ def _components(files: tarfile.TarFile, architecture: str) -> list[Component]:
 
 
 def _debian(fields: Message, architecture: str) -> Component:
-    name, version = fields["Package"], fields["Version"]
+    name = fields["Package"]
+    version = fields["Version"]
     purl = f"pkg:deb/debian/{quote(name)}@{quote(version)}?arch={architecture}&distro=debian-12"
     return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
 
 
 def _python(fields: Message) -> Component:
-    name, version = fields["Name"], fields["Version"]
+    name = fields["Name"]
+    version = fields["Version"]
     purl = f"pkg:pypi/{quote(name.lower().replace('_', '-'))}@{quote(version)}"
     component: Component = {
         "type": "application" if name == PROGRAM else "library",

@@ -58,7 +58,8 @@ def system_layer(packages: Mapping[str, bytes]) -> Tree:
 
 
 def _unpack(package: DebFile) -> Tree:
-    tree, archive = Tree(), package.data.tgz()
+    tree = Tree()
+    archive = package.data.tgz()
     for member in archive:
         path = member.name.removeprefix("./")
         if member.issym():

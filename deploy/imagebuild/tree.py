@@ -54,8 +54,11 @@ class Tree(dict[str, Entry]):
         with tarfile.open(fileobj=output, mode="w") as archive:
             for path, entry in sorted({**parents, **self}.items()):
                 header = tarfile.TarInfo(path)
-                header.type, header.mode, header.linkname = entry.kind, entry.mode, entry.target
-                header.size, header.mtime = len(entry.content), modified_at
+                header.type = entry.kind
+                header.mode = entry.mode
+                header.linkname = entry.target
+                header.size = len(entry.content)
+                header.mtime = modified_at
                 archive.addfile(header, io.BytesIO(entry.content))
         return output.getvalue()
 

@@ -72,7 +72,8 @@ def install(
     is_first = kept_values is None or is_trial(kept_values)
 
     with tempfile.TemporaryDirectory() as directory:
-        installed, suggested = Path(directory, "installed.yaml"), Path(directory, "suggested.yaml")
+        installed = Path(directory, "installed.yaml")
+        suggested = Path(directory, "suggested.yaml")
         kept = without_trial(kept_values or {})
         installed.write_text(json.dumps(kept, ensure_ascii=False), "utf-8")
         suggested.write_text(json.dumps(detect_values(all_nodes)))
@@ -88,15 +89,18 @@ def install(
 
         with_raised = render_mirror(cluster, chart_with(installed))
         installed.write_text(json.dumps(without_raised_floor(kept), ensure_ascii=False), "utf-8")
-        selected = selected_nodes(all_nodes, selector := with_raised["spec"]["nodeSelector"])
+        selector = with_raised["spec"]["nodeSelector"]
+        selected = selected_nodes(all_nodes, selector)
         if not selected:
             print_line(f"warning: no node has the labels {json.dumps(selector)}: label some", err=True)
+        # If no node is selected yet, the others still show the platform.
         nodes = supported_nodes(selected or all_nodes)
+        mirror_nodes = nodes if selected else []
         detected = platform or detect_platform(nodes)
         # Later files win: the release's values override a detected platform, but not a chosen one.
         base = [installed, PLATFORMS[platform]] if platform else [PLATFORMS[detected], installed]
         hints = Path(directory, "hints.yaml")
-        hints.write_text(json.dumps(seed_hint_values(nodes if selected else [], kept_values or {})))
+        hints.write_text(json.dumps(seed_hint_values(mirror_nodes, kept_values or {})))
         chart = chart_with(*base, hints)
         release = render_release(cluster, chart)
         mirror = mirror_of(release)
@@ -109,7 +113,7 @@ def install(
         step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
         chart += name_options(cluster, mirror, all_nodes, kept_values or {}, is_first=is_first)
         chart += floor_options(
-            cluster, nodes if selected else [], mirror=mirror, with_raised=with_raised, platform=detected
+            cluster, mirror_nodes, mirror=mirror, with_raised=with_raised, platform=detected
         )
         if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
@@ -124,7 +128,7 @@ def install(
         cluster.prepare_namespace()
         cluster.delete_pods(f"--selector={COMMAND_LABEL}")
         chart.append(f"--set-string=image.repository={repository},image.tag={tag},image.digest=")
-        ready = ready_nodes(nodes) if selected else []
+        ready = ready_nodes(mirror_nodes)
         if is_first and (first := trial_node(ready, mirror)):
             confined = [*chart, *confinement(first, mirror, is_only_node=len(selected) == 1)]
             try_on_one_node(cluster, confined, first, timeout)

@@ -47,7 +47,9 @@ def find_edits(error: str) -> Iterator[Edit]:
     kind = name = manager = ""
     for found in _TOKENS.finditer(error):
         if found["kind"]:
-            kind, name, manager = found["kind"], found["name"], ""
+            kind = found["kind"]
+            name = found["name"]
+            manager = ""
         elif found["manager"]:
             manager = found["manager"]
         elif manager:

@@ -30,7 +30,8 @@ def name_options(
     An upgrade keeps the release's name, even the default one, because a new name would split the cluster.
     """
     container = mirror["spec"]["containers"][0]
-    arguments, variables = [*map(str, container["args"])], [one["name"] for one in container["env"]]
+    arguments = [*map(str, container["args"])]
+    variables = [one["name"] for one in container["env"]]
     if any(one.partition("=")[0] in _NAME_SOURCES for one in [*arguments, *variables]):
         if is_first:
             _warn_if_copied(cluster, arguments)

@@ -62,8 +62,10 @@ def supported_nodes(nodes: Sequence[Node]) -> list[Node]:
     """Return the nodes that can run the mirror, and warn about Linux nodes that would stall the rollout."""
     supported = []
     for node in nodes:
-        name, info = node["metadata"]["name"], node["status"]["nodeInfo"]
-        runtime, architecture = info["containerRuntimeVersion"], info["architecture"]
+        name = node["metadata"]["name"]
+        info = node["status"]["nodeInfo"]
+        runtime = info["containerRuntimeVersion"]
+        architecture = info["architecture"]
         if info["operatingSystem"] != "linux":
             continue
         if architecture not in ARCHITECTURES or not runtime.startswith("containerd:"):
@@ -98,7 +100,8 @@ def detect_platform(nodes: Sequence[Node]) -> str:
 
 
 def _platform_of(node: Node) -> str:
-    info, metadata = node["status"]["nodeInfo"], node["metadata"]
+    info = node["status"]["nodeInfo"]
+    metadata = node["metadata"]
     if "container-runtime-endpoint" in metadata.get("annotations", {}).get("k3s.io/node-args", ""):
         return "kubeadm"  # k3s on the system's containerd
     text = " ".join([info["osImage"], info["kubeletVersion"], *metadata.get("labels", {})])

@@ -81,7 +81,8 @@ def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
 
 def run_pod(cluster: Cluster, mirror: Pod, node: str, container: Mapping[str, Any]) -> str:
     """Run one container on a node, with the mirror's image and privileges. Return its error, or ""."""
-    spec, mounted = mirror["spec"], {mount["name"] for mount in container.get("volumeMounts", [])}
+    spec = mirror["spec"]
+    mounted = {mount["name"] for mount in container.get("volumeMounts", [])}
     inherited = _pick(spec["containers"][0], "image", "securityContext", "terminationMessagePolicy")
     manifest = {
         "apiVersion": "v1",

@@ -43,7 +43,7 @@ class Progress:
         return cls(daemonsets[0], revision, pods, unready_names(cluster.items("nodes")))
 
     def __str__(self) -> str:
-        done = sum(map(is_ready, self.updated))
+        done = len([pod for pod in self.updated if is_ready(pod)])
         return f"{done} of {self._count('desiredNumberScheduled')} mirrors are up to date and ready"
 
     @property
@@ -119,7 +119,8 @@ def roll_out(cluster: Cluster, chart: Sequence[str], timeout: float) -> None:
     # The cause may have been fixed, but the kubelet waits up to five minutes before it tries again.
     if failed := {failure.pod for failure in failures(old)}:
         cluster.delete_pods(*failed)
-    new_pods, state = _NewPods(cluster, old), ""
+    new_pods = _NewPods(cluster, old)
+    state = ""
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL)  # noqa: TID251 - the installer has no event loop
@@ -160,7 +161,8 @@ class _NewPods:
         starting = [pod for pod in self._of(progress) if not is_ready(pod)]
         watched = {one["metadata"]["uid"] for one in [*starting, progress.daemonset]}
         for event in self._cluster.items("events", "--field-selector=type=Warning"):
-            reason, subject = event.get("reason", ""), event["involvedObject"]
+            reason = event.get("reason", "")
+            subject = event["involvedObject"]
             if subject.get("uid") in watched and reason.startswith("Failed") and reason not in self._warned:
                 self._warned.add(reason)
                 print_line(f"warning: {subject['name']}: {event.get('message')}", err=True)
@@ -185,7 +187,8 @@ def _restore_hosts(cluster: Cluster, pod: Pod) -> bool:
     A mirror that crashed leaves them behind, and on k3s those of releases before 0.6.0 break every pull.
     The node cannot pull the image that would repair them, so this uses one that it has run before.
     """
-    node, mirror = pod["spec"]["nodeName"], pod["spec"]["containers"][0]
+    node = pod["spec"]["nodeName"]
+    mirror = pod["spec"]["containers"][0]
     if "--write-hosts" not in mirror["args"]:
         return False
     revisions = _revisions(cluster)

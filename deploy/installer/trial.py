@@ -70,7 +70,8 @@ def confinement(node: Node, mirror: Pod, *, is_only_node: bool) -> list[str]:
     """Return the options that confine the release to a node."""
     if HOSTNAME_LABEL in mirror["spec"]["nodeSelector"]:
         return []
-    label, hostname = HOSTNAME_LABEL.replace(".", r"\."), node["metadata"]["labels"][HOSTNAME_LABEL]
+    label = HOSTNAME_LABEL.replace(".", r"\.")
+    hostname = node["metadata"]["labels"][HOSTNAME_LABEL]
     keys = [f"cleanup.nodeSelector.{label}", f"daemonsetAnnotations.{MARKER}"]
     if not is_only_node:  # Removing this selector later replaces the pod.
         keys.append(f"nodeSelector.{label}")
@@ -82,7 +83,8 @@ def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout:
 
     A mirror that breaks the node's pulls is uninstalled. One that they bypass stays, for the next run to try.
     """
-    name, mirror = node["metadata"]["name"], render_mirror(cluster, chart)
+    name = node["metadata"]["name"]
+    mirror = render_mirror(cluster, chart)
     step(f"trying the mirror on {name} first")
     # After an interrupted trial, the mirror may already be the reason for which pulls fail.
     error_before = "" if cluster.items("pods", MIRROR_SELECTOR) else run_pod(cluster, mirror, name, _PULL)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -61,23 +60,35 @@ def without_empty_sections(file: Path, copy: Path) -> Path:
     """Return a values file, or a copy without its empty sections, which would erase the platform's values."""
     sections = json.loads((CHART / "sections.json").read_text("utf-8"))
 
-    def prune(mapping: yaml.Node, prefix: str) -> bool:
-        is_changed = False
-        for key, value in list(mapping.value) if isinstance(mapping, yaml.MappingNode) else []:
-            if (path := f"{prefix}{key.value}") not in sections:
-                continue
-            if is_empty := value.tag.endswith(":null"):
-                mapping.value.remove((key, value))
-            is_changed |= is_empty or prune(value, f"{path}.")
-        return is_changed
-
-    # The scalars stay unparsed, because Helm reads some of them differently. Helm also reports syntax errors.
-    with suppress(yaml.YAMLError):
+    # The scalars stay unparsed, because Helm reads some of them differently.
+    try:
         documents = list(yaml.compose_all(file.read_bytes(), yaml.SafeLoader))
-        if sum(prune(document, "") for document in documents):
-            copy.write_text(yaml.serialize_all(documents), "utf-8")
-            return copy
-    return file
+    except yaml.YAMLError:
+        return file  # Helm reports the error.
+    removed = []
+    for document in documents:
+        removed += _remove_empty_sections(document, sections)
+    if not removed:
+        return file
+    copy.write_text(yaml.serialize_all(documents), "utf-8")
+    return copy
+
+
+def _remove_empty_sections(mapping: yaml.Node, sections: Collection[str], prefix: str = "") -> list[str]:
+    """Return the paths of the sections that were removed."""
+    if not isinstance(mapping, yaml.MappingNode):
+        return []
+    removed = []
+    for key, value in list(mapping.value):
+        path = f"{prefix}{key.value}"
+        if path not in sections:
+            continue
+        if value.tag.endswith(":null"):
+            mapping.value.remove((key, value))
+            removed.append(path)
+        else:
+            removed += _remove_empty_sections(value, sections, f"{path}.")
+    return removed
 
 
 def check_settings(pod: Pod) -> None:
@@ -86,7 +97,8 @@ def check_settings(pod: Pod) -> None:
     Settings that come from a file, a Secret or a ConfigMap cannot be checked here, and nor can the rest.
     """
     mirror = pod["spec"]["containers"][0]
-    environment, unknown = {}, set()
+    environment = {}
+    unknown = set()
     for variable in mirror["env"]:
         source = variable.get("valueFrom", {})
         if "fieldRef" in source:

@@ -64,8 +64,12 @@ def wait_for_nodes(
             listed = set(resolve())
             pending = list(listed - cleaned)
             cleaned.update(compress(pending, pool.map(is_cleaned, pending)))
-            quiet_rounds = quiet_rounds + 1 if listed and not pending else 0
-            is_quiet, is_late = quiet_rounds == QUIET_ROUNDS, not quiet_rounds and time.monotonic() > deadline
+            if listed and not pending:
+                quiet_rounds += 1
+            else:
+                quiet_rounds = 0
+            is_quiet = quiet_rounds == QUIET_ROUNDS
+            is_late = not quiet_rounds and time.monotonic() > deadline
             if is_quiet or is_late:
                 unfinished = [pod for pod in list_pods() if pod.addresses.isdisjoint(cleaned)]
                 # DNS does not list a pod that is still pulling its image.

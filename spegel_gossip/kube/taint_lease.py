@@ -47,7 +47,9 @@ class TaintLease:
     def __init__(
         self, namespace: str, policy: str, *, daemonset: str, configure: Configure = configure_in_cluster
     ) -> None:
-        self._namespace, self._policy, self._name = namespace, policy, f"{policy}-lease"
+        self._namespace = namespace
+        self._policy = policy
+        self._name = f"{policy}-lease"
         self._daemonset = f"/apis/apps/v1/namespaces/{namespace}/daemonsets/{daemonset}"
         self._account = f"/api/v1/namespaces/{namespace}/serviceaccounts/{self._name}"
         self._role = f"/apis/{_RBAC}/clusterroles/{self._name}"
@@ -57,7 +59,8 @@ class TaintLease:
         self._holder = str(uuid.uuid4())
         """Pods overlap during a rollout. The lease belongs to the one that wrote it last."""
 
-        self._token, self._token_at = "", 0.0
+        self._token = ""
+        self._token_at = 0.0
 
     @property
     def is_held(self) -> bool:

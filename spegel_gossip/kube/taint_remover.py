@@ -67,7 +67,7 @@ class TaintRemover:
         """Give up the lease, and return whether no Node is left with a taint from it."""
         deadline = time.monotonic() + EXIT_TIMEOUT
         if not (self._is_released or self._lease.is_held):
-            with suppress(SpegelGossipError):
+            with suppress(SpegelGossipError):  # The result then says that taints may be left.
                 self._lease.acquire()
         while self._lease.is_held and time.monotonic() < deadline:
             self._release()

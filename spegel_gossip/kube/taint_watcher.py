@@ -86,7 +86,8 @@ class _Lottery:
 
     async def has_won(self) -> bool:
         if trio.current_time() >= self._turn_ends_at:
-            self._turn, self._turn_ends_at = self._turn + 1, trio.current_time() + TURN_DURATION
+            self._turn = self._turn + 1
+            self._turn_ends_at = trio.current_time() + TURN_DURATION
             try:
                 self._fewest_nodes = min(self._fewest_nodes, max(1, await self._count_nodes()))
             except SpegelGossipError as exc:
@@ -126,17 +127,21 @@ class WatcherRanking:
         live = {name_hash(one.member.name): one for one in self._members() if one.member.is_live}
         self._seniors = self._seniors or frozenset(self._listed())
         if live.keys() == {self._own_hash}:
-            listed, addresses = self._listed(), live[self._own_hash].member.record.addresses
+            listed = self._listed()
+            addresses = live[self._own_hash].member.record.addresses
             own = next((one for one in addresses if one in listed), None)
             return await self._lottery.has_won() if own is None else self._leads(own, listed)
-        known, self._candidates, unreachable = self._candidates, {}, 0
+        known = self._candidates
+        self._candidates = {}
+        unreachable = 0
         for detail in (live[rank] for rank in sorted(live) if rank < self._own_hash):
             record = detail.member.record
             try:
                 self._candidates[record] = known[record] if record in known else await self._ask(detail)
             except WireError:
                 unreachable += 1  # One watcher too many is cheaper than one too few.
-            if sum(self._candidates.values()) + max(0, unreachable - MAX_UNREACHABLE) == WATCHERS:
+            watchers = [one for one, can_watch in self._candidates.items() if can_watch]
+            if len(watchers) + max(0, unreachable - MAX_UNREACHABLE) == WATCHERS:
                 return False
         return True
 
@@ -173,7 +178,9 @@ class _Attempts:
 
     def failed(self, error: Exception) -> None:
         delay = backoff(self.failures, first=SWEEP_INTERVAL, longest=MAX_RETRY_INTERVAL)
-        self.due_at, self.failures, self.error = trio.current_time() + delay, self.failures + 1, str(error)
+        self.due_at = trio.current_time() + delay
+        self.failures = self.failures + 1
+        self.error = str(error)
 
 
 def _connect(key: str) -> StartupTaint:
@@ -278,4 +285,5 @@ class TaintWatcher:
         except SpegelGossipError as exc:
             removal.failed(exc)
         else:
-            removal.due_at, removal.failures = trio.current_time() + MAX_RETRY_INTERVAL, 0
+            removal.due_at = trio.current_time() + MAX_RETRY_INTERVAL
+            removal.failures = 0

@@ -94,6 +94,7 @@ class StartupTaint:
             "lastTimestamp": timestamp,
         }
         path = "/api/v1/namespaces/default/events"
+        # The taint is gone, so no failure to report that may count as a failed removal.
         with suppress(ApiRequestError), self._api.request("POST", path, body=event):
             pass
 

@@ -131,7 +131,8 @@ class Connection:
         Raises:
             BadRequestError: the body is truncated or timed out.
         """
-        pieces, missing = [self._unread[:length]], length - len(self._unread)
+        pieces = [self._unread[:length]]
+        missing = length - len(self._unread)
         self._unread = self._unread[length:]
         with trio.move_on_after(BODY_TIMEOUT):
             while missing > 0:

@@ -90,7 +90,8 @@ class _Fields:
         self.target += target
 
     def on_header(self, raw_name: bytes, raw_value: bytes) -> None:
-        name, value = raw_name.decode("ascii").lower(), raw_value.decode("latin-1")
+        name = raw_name.decode("ascii").lower()
+        value = raw_value.decode("latin-1")
         self.headers[name] = f"{self.headers[name]}, {value}" if name in self.headers else value
 
 
@@ -108,7 +109,8 @@ def parse_head_untrusted(data: bytes) -> Request:
         pass  # a server may ignore an Upgrade header (RFC 9110, section 7.8)
     except httptools.HttpParserError as exc:
         raise BadRequestError(400, f"malformed HTTP request: {exc}") from exc
-    version, headers = parser.get_http_version(), fields.headers
+    version = parser.get_http_version()
+    headers = fields.headers
     if version not in _VERSIONS:
         raise BadRequestError(505, "unsupported HTTP version: use HTTP/1.1")
     host = headers.get("host")
