@@ -15,11 +15,14 @@ advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
 ledger        feeds the pull ledger, and passes its reports to diagnostics
+membership    wiring for gossip and the transports between nodes
+routing       wiring for the directory and the declarations
+endpoint      wiring for the mirror that containerd talks to
 prefetching   wiring for a prefetch with a pull secret
 resolution    wiring for image name resolution
 renewing      wiring for `--renew-manifests`
 transfers     wiring for the swarm and the routes that serve peers
-storage       wiring for `--keep-layers` and for corrupt downloads
+storage       wiring for the store, `--keep-layers` and corrupt downloads
 spares        wiring for `--min-copies`
 warming       wiring for `--warm`
 cluster_view  wiring for cluster-wide reports

@@ -174,7 +174,11 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
 
 def _rank(interface: Path) -> int:
     """Return a sort key that puts physical interfaces first, and bridges (to local containers) last."""
-    return 0 if exists(interface / "device") else 2 if exists(interface / "bridge") else 1
+    if exists(interface / "device"):
+        return 0
+    if exists(interface / "bridge"):
+        return 2
+    return 1
 
 
 def own_addresses(

@@ -104,7 +104,6 @@ async def start(
 ) -> StatusServers:
     """Start all of the node's tasks in `nursery`. Simulated nodes do not own their process."""
     config, tasks = parts.config, Supervisor(nursery, parts.failures)
-    configuration = parts.configuration
     spares = None if parts.copier is None else Spares(parts, parts.copier)
     reporter = Reporter(parts, tuple if spares is None else spares.images)
     views = Snapshots(parts, reporter.traffic, started_at=trio.current_time())
@@ -115,11 +114,9 @@ async def start(
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     prefetching = PrefetchControl(parts, tasks)
     declaring = DeclarationControl(parts.declarations)
-    taints = (
-        None
-        if config.startup_taint is None
-        else TaintWatcher(config.startup_taint, config.startup_taint_timeout)
-    )
+    taints = None
+    if config.startup_taint is not None:
+        taints = TaintWatcher(config.startup_taint, config.startup_taint_timeout)
     mounts = MountWatch() if is_in_pod() else None
     hosts = _make_hosts_keeper(parts) if config.write_hosts else None
     checks.register(
@@ -129,27 +126,9 @@ async def start(
     # Start what can fail through misconfiguration before announcing this node to peers.
     admin = _make_admin(parts, snapshots, views, cluster, prefetching=prefetching, declaring=declaring)
     await tasks.start("admin", _serve_admin, admin, config)
-    # The resolver comes first, so that an image's origin is published no later than its tag.
-    tasks.subscribe("resolver", parts.resolver.on_content)
-    tasks.subscribe("directory", parts.lookup.on_content)
-    tasks.subscribe("swarm", parts.swarm.on_content)
-    tasks.subscribe("renewals", parts.renewals.on_content)
-    tasks.subscribe("prefetch-jobs", prefetching.jobs.on_content)
-    tasks.subscribe("ledger", make_ledger_feed(parts).on_content)
-    tasks.start_soon("renewals", parts.renewal_schedule.run)
-    tasks.start_soon("prefetch-jobs", prefetching.jobs.run)
-    tasks.start_soon("prefetch-campaigns", prefetching.campaigns.run)
+    _start_subscribers(parts, tasks, prefetching)
     _start_diagnostics(parts, tasks, reporter, cluster, checks)
-    if configuration is not None and parts.containerd is not None:
-        tasks.start_soon("containerd-config", configuration.run)
-        tasks.start_soon("verifier", parts.containerd.verifier.run)
-    if (space := parts.pull_space) is not None:
-        for name, part in ("retention", space.keeper), ("pull-space", space):
-            tasks.subscribe(name, part.on_content)
-            tasks.start_soon(name, part.run)
-    if spares is not None:
-        spares.start(tasks)
-    tasks.start_soon("store", parts.store.run, tasks.emit)
+    _start_store(parts, tasks, spares)
     tasks.start_soon("resolver", parts.resolver.run)
     await _join_cluster(parts, tasks, taints)
     first_join = FirstJoin(parts.gossip, parts.lookup.directory)
@@ -224,6 +203,32 @@ async def _stop_when_replaced(mounts: MountWatch, stopping: trio.Event) -> None:
         signal.raise_signal(signal.SIGTERM)
 
 
+def _start_subscribers(parts: Parts, tasks: Supervisor, prefetching: PrefetchControl) -> None:
+    # The resolver comes first, so that an image's origin is published no later than its tag.
+    tasks.subscribe("resolver", parts.resolver.on_content)
+    tasks.subscribe("directory", parts.lookup.on_content)
+    tasks.subscribe("swarm", parts.swarm.on_content)
+    tasks.subscribe("renewals", parts.renewals.on_content)
+    tasks.subscribe("prefetch-jobs", prefetching.jobs.on_content)
+    tasks.subscribe("ledger", make_ledger_feed(parts).on_content)
+    tasks.start_soon("renewals", parts.renewal_schedule.run)
+    tasks.start_soon("prefetch-jobs", prefetching.jobs.run)
+    tasks.start_soon("prefetch-campaigns", prefetching.campaigns.run)
+
+
+def _start_store(parts: Parts, tasks: Supervisor, spares: Spares | None) -> None:
+    if parts.configuration is not None and parts.containerd is not None:
+        tasks.start_soon("containerd-config", parts.configuration.run)
+        tasks.start_soon("verifier", parts.containerd.verifier.run)
+    if (space := parts.pull_space) is not None:
+        for name, part in ("retention", space.keeper), ("pull-space", space):
+            tasks.subscribe(name, part.on_content)
+            tasks.start_soon(name, part.run)
+    if spares is not None:
+        spares.start(tasks)
+    tasks.start_soon("store", parts.store.run, tasks.emit)
+
+
 def _start_diagnostics(
     parts: Parts, tasks: Supervisor, reporter: Reporter, cluster: ClusterView, checks: CheckSources
 ) -> None:
@@ -253,7 +258,7 @@ async def _join_cluster(parts: Parts, tasks: Supervisor, watcher: TaintWatcher |
             parts.gossip.details,
             parts.peer_client,
             parts.peer_server,
-            listed=lambda: parts.gossip.joiner.listed,
+            listed=lambda: parts.joiner.listed,
             count_nodes=watcher.count_nodes,
         )
         tasks.start_soon("startup-taint", watcher.run, ranking)
@@ -263,7 +268,7 @@ async def _join_cluster(parts: Parts, tasks: Supervisor, watcher: TaintWatcher |
     await tasks.start("datagrams", parts.datagrams.run)
     await tasks.start("peer-server", parts.peer_server.run)
     await tasks.start("directory", parts.lookup.run, tasks.supervise)
-    await tasks.start("gossip", parts.gossip.run, tasks.supervise)
+    await tasks.start("gossip", parts.gossip.run, parts.joiner, tasks.supervise)
     tasks.start_soon("declarations", parts.declarations.run)
     if (key_file := parts.config.cluster_key_file) is not None:
         tasks.start_soon("keyring", run_keyring_reload, key_file, parts.credentials)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
 from typing import ParamSpec
 
 import structlog
@@ -20,21 +21,21 @@ from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.membership.clock import ClusterClock
-from spegel_gossip.node.signals import AsyncSignal
-from spegel_gossip.oci.digest import Digest
+from spegel_gossip.node.routing import RoutingParts
+from spegel_gossip.node.storage import (
+    StorageParts,
+)
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.probes.results import ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationWatcher
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
 from spegel_gossip.pullpath.testpull import MAX_TEST_PULLS, PullTester
-from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.resources import missing_resource, shortage
@@ -44,20 +45,48 @@ log = structlog.get_logger(__name__)
 _Arguments = ParamSpec("_Arguments")
 
 
-def make_resolver(
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResolutionParts:
+    rules: RegistryConfig
+    path: PullPath
+    opinion: ContainerdOpinion | None
+    resolver: Resolver
+
+
+def make_resolution(
+    config: NodeConfig, storage: StorageParts, routing: RoutingParts, clock: ClusterClock
+) -> ResolutionParts:
+    rules = _registry_config(config)
+    path = make_pull_path(config, storage.configuration)
+    opinion = None
+    if storage.containerd is not None:
+        opinion = make_second_opinion(config, path, storage.containerd, routing.declarations.is_paused)
+    resolver = _make_resolver(config, rules, storage, routing, path=path, second_opinion=opinion, clock=clock)
+    return ResolutionParts(rules=rules, path=path, opinion=opinion, resolver=resolver)
+
+
+def _registry_config(config: NodeConfig) -> RegistryConfig:
+    return RegistryConfig(
+        default_registry=config.default_registry,
+        tag_policies=config.tag_policies,
+        resolve_policies=config.resolve_policies,
+        repository_scope=config.repository_scope,
+    )
+
+
+def _make_resolver(
     config: NodeConfig,
     registry: RegistryConfig,
-    store: ContentStore,
-    lookup: Lookup,
-    is_declared_down: Callable[[Reference], bool],
+    storage: StorageParts,
+    routing: RoutingParts,
     *,
     path: PullPath,
     second_opinion: ContainerdOpinion | None,
-    pull_sources: Callable[[Digest], Awaitable[set[str]]] | None,
     clock: ClusterClock,
-    is_paused: Callable[[], bool],
-    pause_changed: AsyncSignal[[]],
 ) -> Resolver:
+    store = storage.store
+    lookup = routing.lookup
+    is_paused = routing.declarations.is_paused
     catalog = Catalog(
         store=store,
         router=lookup,
@@ -66,12 +95,12 @@ def make_resolver(
         wall_clock=clock.local,
         clock_offset=clock.offset,
         saved_times=lookup.saved_tags.resolved,
-        pull_sources=pull_sources,
+        pull_sources=None if storage.containerd is None else storage.containerd.pull_sources,
     )
     probe = contain(_unless_paused(path.probe, is_paused))
     upstreams = Upstreams(
         ProbeRunner(probe, path.prober.endpoints_of, lookup.facts, catalog.cluster_ms, logins=second_opinion),
-        is_declared_down=is_declared_down,
+        is_declared_down=lambda name: routing.declarations.has_outage(repository_of(name)),
         second_opinion=None if second_opinion is None else second_opinion.ask,
         is_paused=is_paused,
     )
@@ -79,7 +108,7 @@ def make_resolver(
     async def resume_surveys() -> None:
         upstreams.resume_surveys()
 
-    pause_changed.connect(resume_surveys)
+    routing.pause_changed.connect(resume_surveys)
     return Resolver(catalog=catalog, upstreams=upstreams, filters=config.content_filter, config=registry)
 
 
@@ -123,14 +152,6 @@ def make_second_opinion(
 ) -> ContainerdOpinion:
     puller = _TestPuller(config, store, is_paused)
     return ContainerdOpinion(path, PullTester(puller, path.mirror.port), OwnLogins(path).of)
-
-
-def watch_configuration(config: NodeConfig, store: ContainerdStore) -> ConfigurationWatcher:
-    writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE
-    directories = config.hosts_dir.directories if writes_for_cri else ()
-    return ConfigurationWatcher(
-        store.link, config.containerd.address, directories, keeps_layers=config.keep_layers
-    )
 
 
 def contain(

@@ -12,10 +12,9 @@ from spegel_gossip.interfaces.content import BlobRemoved, ContentStore
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.splice.delivery import Throttle
 from spegel_gossip.net.splice.pump import Pump
-from spegel_gossip.net.wire.client import PeerClient
-from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.node.blob_probes import probe_registry
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.node.membership import WireParts
 from spegel_gossip.node.signals import Signal
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.router import Lookup
@@ -32,15 +31,14 @@ from spegel_gossip.transfer.swarm import Swarm
 
 def make_transfers(
     config: NodeConfig,
+    machine: Machine,
+    wire: WireParts,
     *,
     store: ContentStore,
     lookup: Lookup,
     resolver: Resolver,
     ledger: Ledger,
-    client: PeerClient,
-    server: PeerServer,
     pump: Pump,
-    machine: Machine,
 ) -> tuple[PeerBlobFetcher, Swarm]:
     """Return the fetcher and the swarm's driver, and register the routes that serve peers.
 
@@ -53,7 +51,9 @@ def make_transfers(
     )
     throttle = None if config.upload_limit is None else Throttle(config.upload_limit)
     contention = Contention()
-    peers = Peers(lookup, client, limits, zone=config.zone, downloads=ledger.downloads, contention=contention)
+    peers = Peers(
+        lookup, wire.client, limits, zone=config.zone, downloads=ledger.downloads, contention=contention
+    )
     history_changed = Signal[[]]()
     engine = SwarmNode(
         lookup.directory,
@@ -85,7 +85,7 @@ def make_transfers(
     lookup.directory.attach_swarm(engine.owner.describe, swarm.holder_added)
     TransferServer(
         store,
-        server,
+        wire.server,
         limits,
         pump=pump,
         throttle=throttle,

@@ -30,7 +30,7 @@ LIMITS = {
     "routing.directory.shard.FORMER_OWNER_INTERVAL": 20,
     "routing.directory.shard.TOMBSTONE_INTERVAL": 20,
     "routing.directory.membership.MAX_REMEMBERED_RINGS": 3,
-    "node.assembly.SwimConfig": partial(SwimConfig, max_members=ENTRIES),
+    "node.membership.SwimConfig": partial(SwimConfig, max_members=ENTRIES),
 }
 """The other tables that age fills. Some are bounded by time."""
 

@@ -26,7 +26,7 @@ from spegel_gossip.membership.gossip.inbound import (
     request_connect_back,
     serve_connect_back,
 )
-from spegel_gossip.membership.gossip.joining import FindSeeds, Joiner, MemberCache, SeedFailure
+from spegel_gossip.membership.gossip.joining import Joiner, MemberCache, SeedFailure
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.membership.gossip.roster import DiscoveryRoster
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH, Streams
@@ -86,16 +86,12 @@ class Gossip:
         server: PeerServer,
         client: PeerClient,
         member_cache: MemberCache,
-        find_seeds: FindSeeds,
         on_event: OnEvent,
         clock: Callable[[], float],
-        known_seeds: Callable[[], Sequence[Address]] = tuple,
-        discovers_all_nodes: bool = False,
     ) -> None:
         """Register the datagram and HTTP handlers. Nothing is sent before `run` is called.
 
-        `find_seeds` is called periodically and must not raise. `on_event` receives every event in order and
-        must not block. `clock` returns Unix seconds.
+        `on_event` receives every event in order and must not block. `clock` returns Unix seconds.
         """
         room = min(config.max_datagram_bytes, datagrams.max_body)
         self._engine = Swim(record, replace(config, max_datagram_bytes=room), rng)
@@ -104,14 +100,6 @@ class Gossip:
         self._datagrams = datagrams
         self._client = client
         self._member_cache = member_cache
-        self.joiner = Joiner(
-            self,
-            member_cache,
-            rng,
-            find_seeds=find_seeds,
-            known_seeds=known_seeds,
-            discovers_all_nodes=discovers_all_nodes,
-        )
         self._on_event = on_event
         self._clock = clock
         self._event_log = EventLog()
@@ -138,13 +126,14 @@ class Gossip:
 
     async def run(
         self,
+        joiner: Joiner,
         supervise: Supervise = unsupervised,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run the membership protocol until cancelled.
 
-        `task_status` is signalled once seed discovery begins.
+        `task_status` is signalled once `joiner` begins to look up the seeds.
         """
         with ExitStack() as stack:
             collector = GossipCollector(self.status)
@@ -162,7 +151,7 @@ class Gossip:
                 nursery.start_soon(supervise, "tcp-watch", self._tcp_watch.run)
                 nursery.start_soon(supervise, "distances", self.distances.run)
                 nursery.start_soon(supervise, "inbound-check", self._inbound.run, self._rng)
-                nursery.start_soon(supervise, "joiner", self.joiner.run)
+                nursery.start_soon(supervise, "joiner", joiner.run)
                 task_status.started()
                 await self._run_timer()
 
@@ -170,8 +159,8 @@ class Gossip:
         self._engine.join(seeds, trio.current_time(), is_urgent=is_urgent)
         self._flush()
 
-    def report_isolation(self) -> None:
-        self._event_log.seeds_unreachable(self.seed_failures())
+    def report_isolation(self, seeds: Sequence[Address]) -> None:
+        self._event_log.seeds_unreachable(self.seed_failures(seeds))
 
     async def leave(self) -> None:
         """Announce our departure, waiting at most `LEAVE_TIMEOUT`. `run` must still be running."""
@@ -216,15 +205,13 @@ class Gossip:
         """Whether this node has found a peer: another member is live, or a seed has responded."""
         return self._engine.has_company
 
-    @property
-    def is_only_seed(self) -> bool:
-        """Whether the latest seed discovery found this node's own address and no other."""
-        return bool(self.joiner.seeds) and all(map(self._engine.is_own, self.joiner.seeds))
+    def is_own(self, address: Address) -> bool:
+        return self._engine.is_own(address)
 
-    def seed_failures(self) -> list[SeedFailure]:
-        """Return the current seeds that could not be reached, with the reasons."""
+    def seed_failures(self, seeds: Sequence[Address]) -> list[SeedFailure]:
+        """Return those of `seeds` that could not be reached, with the reasons."""
         failures = self._streams.seed_failures
-        return [failures[seed] for seed in self.joiner.seeds if seed in failures]
+        return [failures[seed] for seed in seeds if seed in failures]
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:

@@ -156,15 +156,14 @@ class Membership(Protocol):
         """The number of live members, including this node."""
 
     @property
-    def is_only_seed(self) -> bool: ...
-
-    @property
     def is_exchanging(self) -> bool:
         """Whether a request to a seed or member is in progress."""
 
     def join(self, seeds: Sequence[Address], *, is_urgent: bool) -> None: ...
 
-    def report_isolation(self) -> None: ...
+    def is_own(self, address: Address) -> bool: ...
+
+    def report_isolation(self, seeds: Sequence[Address]) -> None: ...
 
 
 class Joiner:
@@ -180,7 +179,10 @@ class Joiner:
         known_seeds: Callable[[], Sequence[Address]],
         discovers_all_nodes: bool,
     ) -> None:
-        """`known_seeds` returns addresses that need no lookup. They are used only while the node is alone."""
+        """`find_seeds` is called periodically and must not raise.
+
+        `known_seeds` returns addresses that need no lookup. They are used only while the node is alone.
+        """
         self._membership = membership
         self._cache = cache
         self._rng = rng
@@ -219,11 +221,16 @@ class Joiner:
             return
         self._hurry(URGENT_INTERVAL)
         self._wake.set()
-        if trio.current_time() >= self._started_at + NEW_NODE_PERIOD or self._membership.is_only_seed:
+        if trio.current_time() >= self._started_at + NEW_NODE_PERIOD or self.is_only_seed:
             return
         with trio.move_on_after(URGENT_INTERVAL):
             while self._is_attempting and self._is_alone:  # noqa: ASYNC110 - several tasks end an attempt
                 await trio.sleep(POLL_INTERVAL)
+
+    @property
+    def is_only_seed(self) -> bool:
+        """Whether the latest lookup found this node's own address and no other."""
+        return bool(self.seeds) and all(map(self._membership.is_own, self.seeds))
 
     @property
     def _is_alone(self) -> bool:
@@ -260,7 +267,7 @@ class Joiner:
 
     def _join_alone(self, cached: Sequence[Address]) -> None:
         if trio.current_time() >= self._started_at + WARNING_DELAY:
-            self._membership.report_isolation()
+            self._membership.report_isolation(self.seeds)
         self._membership.join([*self.seeds, *self._known_seeds(), *cached], is_urgent=self._is_urgent)
 
     def _interval(self) -> float:

@@ -9,6 +9,7 @@ facts      a cluster-wide key-value store for image and registry metadata
 fact_sharing  copies facts to the nodes that hold the images
 renewal_schedule  shares when the registry should next see a download of each manifest
 tags       advertises and timestamps tags
+shared_content  applies the filters to the local blobs and tags
 indexer    records which digests each repository references
 private_blobs  saves which digests belong to filtered repositories
 views      collects data for diagnostic commands

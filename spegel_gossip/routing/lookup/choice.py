@@ -25,17 +25,32 @@ class HolderChoice:
         rng: random.Random,
         fails_over_tcp: Callable[[str], bool],
         distance: Callable[[str], float] = lambda _name: 0.0,
+        on_unreachable: Callable[[str], None] = lambda _name: None,
     ) -> None:
-        self._zone, self._rng, self._fails_over_tcp, self._distance = zone, rng, fails_over_tcp, distance
-        self.failed_at: BoundedTable[str, float] = BoundedTable(MAX_SKIPPED)
+        """`distance` returns the round-trip time to a member, in seconds."""
+        self.distance = distance
+        self._zone = zone
+        self._rng = rng
+        self._fails_over_tcp = fails_over_tcp
+        self._on_unreachable = on_unreachable
+        self._failed_at: BoundedTable[str, float] = BoundedTable(MAX_SKIPPED)
+
+    def record_failure(self, name: str, now: float) -> None:
+        """Skip a member for a while, because a transfer from it failed to connect or stalled."""
+        self.forget_failure(name)
+        self._on_unreachable(name)
+        self._failed_at[name] = now
+
+    def forget_failure(self, name: str) -> None:
+        self._failed_at.pop(name, None)
 
     def is_usable(self, name: str, now: float) -> bool:
-        return now >= self.failed_at.get(name, -math.inf) + SKIP_INTERVAL and not self._fails_over_tcp(name)
+        return now >= self._failed_at.get(name, -math.inf) + SKIP_INTERVAL and not self._fails_over_tcp(name)
 
     def order(self, peers: Iterable[Peer], now: float) -> tuple[Peer, ...]:
         """Return the usable peers: the nearest site's first, then this zone's, and otherwise at random."""
 
         def rank(peer: Peer) -> tuple[float, bool, float]:
-            return self._distance(peer.name) // SITE_RADIUS, peer.zone != self._zone, self._rng.random()
+            return self.distance(peer.name) // SITE_RADIUS, peer.zone != self._zone, self._rng.random()
 
         return tuple(sorted((peer for peer in peers if self.is_usable(peer.name, now)), key=rank))

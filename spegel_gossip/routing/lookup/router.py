@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import structlog
@@ -46,9 +45,8 @@ from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.driver import DirectoryDriver
 from spegel_gossip.routing.lookup.fact_sharing import FactSharing
 from spegel_gossip.routing.lookup.facts import FactTable
-from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.routing.lookup.private_blobs import PrivateBlobs
 from spegel_gossip.routing.lookup.queries import DirectoryClient
+from spegel_gossip.routing.lookup.shared_content import SharedContent
 from spegel_gossip.routing.lookup.tags import TagAdvertiser, read_saved_tags
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
 from spegel_gossip.routing.lookup.views import Survey, digest_of, survey
@@ -85,14 +83,10 @@ class Lookup:
         server: PeerServer,
         set_note: Callable[[str, bytes], None],
         is_udp_blocked: Callable[[str], bool],
-        on_unreachable: Callable[[str], None] = lambda _member: None,
-        fails_over_tcp: Callable[[str], bool] = lambda _member: False,
-        distance: Callable[[str], float] = lambda _member: 0.0,
-        may_advertise: Callable[[TagName], bool],
+        choice: HolderChoice,
+        shared: SharedContent,
         purge_of: PurgeOf,
         rng: random.Random,
-        indexer: ImageIndexer | None = None,
-        advertises_reached_only: bool = False,
         state_dir: Path | None = None,
         spread_interval: float = SPREAD_INTERVAL,
     ) -> None:
@@ -105,20 +99,15 @@ class Lookup:
             server: receives messages over HTTP
             set_note: sets the payload that is piggybacked on SWIM pings to a member
             is_udp_blocked: returns whether a member is reachable over TCP only
-            on_unreachable: called when a transfer from a member fails to connect or stalls
-            fails_over_tcp: returns whether a member is reachable over UDP only
-            distance: returns the round-trip time to a member, in seconds
-            may_advertise: returns whether the configured filters allow a tag
+            choice: orders the holders of a blob
+            shared: decides which local content is advertised
             purge_of: returns the purge in effect for a tag; report each new one to `on_purged`
             rng: the random generator; seed it for reproducible runs
-            indexer: tracks which repositories reference a blob, for filters and `--repository-scope`
-            advertises_reached_only: whether a blob must belong to an image that the filters allow
             state_dir: where facts are saved across restarts, if anywhere
             spread_interval: see `SPREAD_INTERVAL`
         """
-        self._advertises_reached_only = advertises_reached_only
-        self._indexer = indexer
-        self._may_advertise = may_advertise
+        self._choice = choice
+        self._shared = shared
         self._purge_of = purge_of
         self.directory = Directory(
             record.name,
@@ -136,12 +125,8 @@ class Lookup:
             is_udp_blocked=is_udp_blocked,
             wake_driver=lambda: self._driver.wake(),
         )
-        self._on_unreachable = on_unreachable
-        self.distance = distance
-        self._choice = HolderChoice(
-            zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp, distance=distance
-        )
-        self._finder = DirectoryClient(self.directory, self._transport, rng, distance)
+        self.distance = choice.distance
+        self._finder = DirectoryClient(self.directory, self._transport, rng, choice.distance)
         self._driver: DirectoryDriver = DirectoryDriver(
             self.directory, self._transport, self._finder, set_note
         )
@@ -159,15 +144,7 @@ class Lookup:
         )
         self._tags: TagAdvertiser = TagAdvertiser(self.directory, self.facts)
         self.saved_tags = read_saved_tags(state_dir)
-        self._sizes: dict[Digest, int] = {}
-        """The stored blobs, if filters decide which of them are advertised."""
-        self._private: PrivateBlobs | None = None
-        if indexer is not None and advertises_reached_only:
-            self._private = PrivateBlobs(
-                indexer.reach, state_dir, stored=self._sizes, is_filtered=indexer.is_filtered
-            )
-            indexer.reach.on_reached = self._reached
-            indexer.reach.on_excluded = partial(self._excluded, self._private)
+        shared.report_to(self)
         datagrams.handle(DatagramKind.DIRECTORY, self._driver.receive_datagram)
         server.route(BATCH_PATH, self._driver.serve_batch, method="POST")
 
@@ -195,10 +172,10 @@ class Lookup:
         return None if at_ms is None else at_ms / 1000
 
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
-        self._choice.failed_at.pop(name, None)
-        if not is_reachable:
-            self._on_unreachable(name)
-            self._choice.failed_at[name] = trio.current_time()
+        if is_reachable:
+            self._choice.forget_failure(name)
+        else:
+            self._choice.record_failure(name, trio.current_time())
 
     # For the swarm.
 
@@ -211,8 +188,7 @@ class Lookup:
 
     def is_shared(self, digest: Digest) -> bool:
         """Return whether the filters let this node advertise and serve a blob."""
-        indexer = self._indexer if self._advertises_reached_only else None
-        return indexer is None or indexer.reach.is_reached(digest)
+        return self._shared.allows_blob(digest)
 
     def can_reach(self, name: str) -> bool:
         """Return whether the named peer is alive and has no recent connection failures."""
@@ -225,7 +201,7 @@ class Lookup:
         now = trio.current_time()
         match event:
             case MemberJoined(member):
-                self._choice.failed_at.pop(member.name, None)
+                self._choice.forget_failure(member.name)
                 self._sharing.member_joined(member.name)
                 self._member_alive(member, now)
             case MemberUpdated(member) | MemberRefuted(member) | MemberSuspected(member, _):
@@ -257,21 +233,27 @@ class Lookup:
                 # These change no record. Do not wake the driver up to 50 times a second per ingest.
                 return
             case BlobAdded(digest, size):
-                self._blob_added(digest, size, now)
+                self._shared.blob_added(digest, size)
+                self._advertise_if_shared(digest, size, now)
                 self._driver.flush()  # The advertisement's timer wakes the driver.
                 return
             case BlobRemoved(digest):
-                if self._private is not None:
-                    self._sizes.pop(digest, None)
-                    self._private.blob_removed(digest)
+                self._shared.blob_removed(digest)
                 self.directory.withdraw(pack_key(digest), now)
             case TagChanged():
                 self._tag_changed(event)
             case TagRemoved(name):
                 self._tags.removed(name)
             case ImageChanged():
-                if self._indexer is not None:
-                    self._indexer.enqueue(event)
+                self._shared.image_changed(event)
+        self._driver.wake()
+
+    def on_shared(self, digest: Digest, size: int) -> None:
+        self._advertise_if_shared(digest, size, trio.current_time())
+        self._driver.wake()
+
+    def on_withheld(self, digest: Digest) -> None:
+        self.directory.withdraw(pack_key(digest), trio.current_time())
         self._driver.wake()
 
     def on_purged(self, tag: str) -> None:
@@ -315,10 +297,7 @@ class Lookup:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(supervise, "facts-file", self.facts.state_file.run)
             nursery.start_soon(supervise, "fact-sharing", self._sharing.run)
-            if self._indexer is not None:
-                nursery.start_soon(self._indexer.run)
-            if self._private is not None:
-                nursery.start_soon(supervise, "facts-file", self._private.state_file.run)
+            self._shared.start(nursery, supervise)
             await self._driver.run(task_status=task_status)
 
     # Helpers.
@@ -335,27 +314,13 @@ class Lookup:
         self._transport.put(Peer(record.name, record.zone, record.addresses))
         self.directory.member_alive(record.name, record.boot, record.zone, now)
 
-    def _blob_added(self, digest: Digest, size: int, now: float) -> None:
-        if self._private is not None:
-            self._sizes[digest] = size
+    def _advertise_if_shared(self, digest: Digest, size: int, now: float) -> None:
         if self.is_shared(digest):
             self.directory.put(pack_key(digest), now, size=size)
 
-    def _reached(self, digest: Digest) -> None:
-        if (size := self._sizes.get(digest)) is not None:
-            self._blob_added(digest, size, trio.current_time())
-            self._driver.wake()
-
-    def _excluded(self, private: PrivateBlobs, digest: Digest) -> None:
-        private.added()
-        if digest in self._sizes:
-            self.directory.withdraw(pack_key(digest), trio.current_time())
-            self._driver.wake()
-
     def _tag_changed(self, event: TagChanged) -> None:
-        if not self._may_advertise(event.name):
+        if not self._shared.allows_tag(event.name):
             return
-        if self._indexer is not None:
-            name = Reference(event.name.registry, event.name.repository, event.name.tag, None)
-            self._indexer.enqueue(ImageChanged(name, event.target.digest, event.updated_at))
+        name = Reference(event.name.registry, event.name.repository, event.name.tag, None)
+        self._shared.image_changed(ImageChanged(name, event.target.digest, event.updated_at))
         self._tags.changed(event.name, event.target)

@@ -5,8 +5,8 @@ import pytest
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.node.assembly import open_layout
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.node.storage import open_layout
 
 
 async def test_a_missing_layout_is_created(tmp_path: Path) -> None:

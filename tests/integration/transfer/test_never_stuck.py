@@ -1,4 +1,3 @@
-import math
 import random
 from dataclasses import replace
 
@@ -33,7 +32,10 @@ class ChoosingRouter(TableRouter):
         return replace(found, holders=self._choice.order(found.holders, trio.current_time()))
 
     def report_holder(self, name: str, *, is_reachable: bool) -> None:
-        self._choice.failed_at[name] = -math.inf if is_reachable else trio.current_time()
+        if is_reachable:
+            self._choice.forget_failure(name)
+        else:
+            self._choice.record_failure(name, trio.current_time())
 
 
 @pytest.fixture

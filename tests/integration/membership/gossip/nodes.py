@@ -13,7 +13,7 @@ import trio
 
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.membership.gossip.driver import Gossip
-from spegel_gossip.membership.gossip.joining import MemberCache
+from spegel_gossip.membership.gossip.joining import Joiner, MemberCache, SeedFailure
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams
@@ -43,6 +43,7 @@ class GossipNode:
     name: str
     address: Address
     gossip: Gossip
+    joiner: Joiner
     member_cache: MemberCache
     client: PeerClient
     credentials: Credentials
@@ -73,6 +74,9 @@ class GossipNode:
             for event in self.events
             if isinstance(event, wanted)
         ]
+
+    def seed_failures(self) -> list[SeedFailure]:
+        return self.gossip.seed_failures(self.joiner.seeds)
 
     def live(self) -> set[str]:
         return {member.name for member in self.gossip.members() if member.is_live}
@@ -151,20 +155,23 @@ class Nodes:
             return [*seeds, *(Address(host, address.port) for host in seed_hosts)]
 
         told: list[Callable[[MembershipEvent], None]] = []
+        rng = random.Random(self._made)
         gossip = Gossip(
             record,
             config,
-            random.Random(self._made),
+            rng,
             credentials=credentials,
             datagrams=datagrams,
             server=server,
             client=client,
             member_cache=member_cache,
-            find_seeds=find_seeds,
             on_event=lambda event: told[0](event),
             clock=clock,
         )
-        node = GossipNode(name, address, gossip, member_cache, client, credentials)
+        joiner = Joiner(
+            gossip, member_cache, rng, find_seeds=find_seeds, known_seeds=tuple, discovers_all_nodes=False
+        )
+        node = GossipNode(name, address, gossip, joiner, member_cache, client, credentials)
         told.append(node.record)
 
         async def run(*, task_status: trio.TaskStatus[None]) -> None:
@@ -174,7 +181,7 @@ class Nodes:
                         if not is_deaf:
                             await nursery.start(datagrams.run)
                         await nursery.start(server.run)
-                        await nursery.start(gossip.run)
+                        await nursery.start(gossip.run, joiner)
                         task_status.started()
             finally:
                 client.close()

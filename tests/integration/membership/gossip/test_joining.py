@@ -74,15 +74,14 @@ class JoiningNode:
     def live_count(self):
         return self._engine.n + self.further_members
 
-    @property
-    def is_only_seed(self):
-        return self.joiner.seeds == (OWN,)
+    def is_own(self, address):
+        return address == OWN
 
     @property
     def is_exchanging(self):
         return bool(self._exchanges)
 
-    def report_isolation(self):
+    def report_isolation(self, seeds):
         pass
 
     def join(self, seeds, *, is_urgent):

@@ -123,7 +123,7 @@ async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> 
     # A headless service lists the node itself, perhaps at an address it does not advertise.
     a = await nodes.start("a", seed_hosts=[host])
 
-    await until_true(lambda: a.gossip.is_only_seed)
+    await until_true(lambda: a.joiner.is_only_seed)
 
     assert a.live() == {"a"}
     assert not a.gossip.has_reached_seed
@@ -145,8 +145,8 @@ async def test_mismatched_nodes_do_not_join_and_both_report_why(
     assert outsider.live() == {"s"}
     assert not outsider.gossip.has_reached_seed
     assert b.live() == {"a", "b"}
-    await until_true(outsider.gossip.seed_failures)
-    [failure] = outsider.gossip.seed_failures()
+    await until_true(outsider.seed_failures)
+    [failure] = outsider.seed_failures()
     assert failure.seed == str(a.address)
     assert f"cluster {word}" in failure.reason
     [finding] = [one for one in a.gossip.findings() if one.check is Check.CLUSTER_KEY]

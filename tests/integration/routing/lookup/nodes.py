@@ -28,8 +28,10 @@ from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.routing.lookup.shared_content import SharedContent
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, MemberJoined, NoteReceived
 from spegel_gossip.swim.introspection import MemberDetail
@@ -155,6 +157,7 @@ class Nodes:
             clock=ClusterClock(clock, tuple),
             rng=random.Random(name),
         )
+        rng = random.Random(name)
         lookup: Lookup = Lookup(
             record,
             datagrams=datagrams,
@@ -162,11 +165,15 @@ class Nodes:
             server=server,
             set_note=notes.__setitem__,
             is_udp_blocked=blocked.__contains__,
-            may_advertise=lambda tag: tag not in hidden,
+            choice=HolderChoice(zone=zone, rng=rng, fails_over_tcp=lambda _name: False),
+            shared=SharedContent(
+                allows_tag=lambda tag: tag not in hidden,
+                indexer=indexer,
+                has_filters=indexer is not None,
+                state_dir=state_dir,
+            ),
             purge_of=declarations.purge_of,
-            rng=random.Random(name),
-            indexer=indexer,
-            advertises_reached_only=indexer is not None,
+            rng=rng,
             state_dir=state_dir,
             spread_interval=0.05,
         )

@@ -38,7 +38,7 @@ def test_everybody_is_named_once(choice: HolderChoice) -> None:
 
 
 def test_an_unreachable_holder_is_skipped_for_a_while(choice: HolderChoice) -> None:
-    choice.failed_at["a"] = 5.0
+    choice.record_failure("a", 5.0)
     assert choice.order([A, B], 5.0 + SKIP_INTERVAL - 0.1) == (B,)
     assert choice.order([A], 5.0 + SKIP_INTERVAL) == (A,)
 

@@ -1,0 +1,126 @@
+"""Builds the mirror that containerd talks to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from ipaddress import ip_address
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.pull_proof import PullProof
+from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.content import ContentFinder
+from spegel_gossip.endpoint.decline import Decliner
+from spegel_gossip.endpoint.hooks import PullPreparation
+from spegel_gossip.endpoint.host_port import HostPortGuard
+from spegel_gossip.endpoint.mirror import Mirror
+from spegel_gossip.endpoint.renewals import Renewals
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.membership.clock import ClusterClock
+from spegel_gossip.membership.gossip.joining import Joiner
+from spegel_gossip.net.routes import default_gateways
+from spegel_gossip.node.resolution import (
+    ResolutionParts,
+)
+from spegel_gossip.node.routing import RoutingParts, needs_reach
+from spegel_gossip.node.storage import (
+    StorageParts,
+    settle_downloads,
+)
+from spegel_gossip.stores.containerd.copies.copier import ImageCopier
+from spegel_gossip.stores.containerd.disk.pulls import PullSpace
+from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.swarm import Swarm
+
+
+def make_mirror(
+    config: NodeConfig,
+    storage: StorageParts,
+    routing: RoutingParts,
+    resolution: ResolutionParts,
+    *,
+    fetcher: PeerBlobFetcher,
+    swarm: Swarm,
+    ledger: Ledger,
+    renewals: Renewals,
+    preparation: PullPreparation,
+    proof: PullProof | None,
+    clock: ClusterClock,
+) -> Mirror:
+    resolver = resolution.resolver
+    has_containerd = storage.containerd is not None
+    store_client = Client.RUNTIME if has_containerd else Client.OTHER
+    content = ContentFinder(
+        store=storage.store,
+        router=routing.lookup,
+        fetcher=fetcher,
+        filters=config.content_filter,
+        config=resolution.rules,
+        reach=routing.reach if needs_reach(config) else None,
+        resolver=resolver,
+        renewals=renewals if config.renew_manifests and has_containerd else None,
+        store_client=store_client,
+        wall_clock=clock.now,
+    )
+    decliner = Decliner(
+        resolution.path.next_host,
+        resolver.upstreams.is_slow_to_fail,
+        storage.store,
+        download_slots=resolution.path.download_slots,
+        on_download=swarm.engine.slots.declined,
+    )
+    tester = None if resolution.opinion is None else resolution.opinion.tester
+    return Mirror(
+        content,
+        default_registry=config.default_registry,
+        decliner=decliner,
+        preparation=preparation,
+        interceptors=[one for one in (proof, tester) if one is not None],
+        ledgers={store_client: ledger},
+        checks_login=resolver.checks_login,
+        is_paused=routing.declarations.is_paused,
+    )
+
+
+def make_preparation(
+    joiner: Joiner, resolver: Resolver, pull_space: PullSpace | None, copier: ImageCopier | None
+) -> PullPreparation:
+    if pull_space is None or copier is None:
+        return PullPreparation(find_peers=joiner.before_pull)
+    return PullPreparation(
+        find_peers=joiner.before_pull,
+        settle_downloads=partial(settle_downloads, pull_space.keeper.store, resolver),
+        take_over_copy=copier.let_pull_take_over,
+        protect_blob=pull_space.protect,
+    )
+
+
+def make_pull_proof(
+    config: NodeConfig,
+    containerd: ContainerdStore | None,
+    resolution: ResolutionParts,
+    is_paused: Callable[[], bool],
+) -> PullProof | None:
+    if containerd is None:
+        return None
+    platform = resolution.resolver.catalog.platform
+    return PullProof(config, containerd, resolution.path.prober.probe, is_paused, platform)
+
+
+def make_host_port_guard(
+    config: NodeConfig, containerd: ContainerdStore | None, is_paused: Callable[[], bool]
+) -> HostPortGuard | None:
+    if not config.is_behind_host_port:
+        return None
+    addresses = default_gateways()
+    if config.host_address is not None:
+        addresses.append(ip_address(config.host_address))
+    return HostPortGuard(
+        config.mirror,
+        node_addresses=addresses,
+        other_clients=config.registry_clients,
+        puller=None if containerd is None else containerd.puller,
+        is_paused=is_paused,
+    )
