@@ -183,7 +183,7 @@ def _add_key(ctx: click.Context, file: IO[bytes], json: bool) -> None:
     from kubectl_spegel_gossip import session
 
     target, key = target_of(ctx), file.read(MAX_KEY_BYTES)
-    arguments = ["keyring", "add", *["--json"] * json, "-"]
+    arguments = ["keyring", "add", *session.switches(json=json), "-"]
     ctx.exit(session.run(target.kubectl, target.one_mirror(), arguments, stdin=key).code)
 
 
@@ -237,7 +237,7 @@ def _prefetch(
     selected, mirrors = (None, target.mirrors) if selector is None else select_nodes(target, selector)
     values = {"--nodes": nodes, "--selected-nodes": selected, "--at-once": at_once, "--stdin-secret": secret}
     flags = [f"{flag}={value}" for flag, value in values.items() if value is not None]
-    arguments = ["prefetch", *flags, *["--force"] * force, *["--json"] * as_json, "--", argument]
+    arguments = ["prefetch", *flags, *session.switches(force=force, json=as_json), "--", argument]
     ctx.exit(session.run(target.kubectl, mirrors, arguments, stdin=logins).code)
 
 

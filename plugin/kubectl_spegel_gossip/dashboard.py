@@ -20,7 +20,7 @@ import click
 
 from kubectl_spegel_gossip.in_pod import FIRST_CONNECTION, Connections, in_background
 from kubectl_spegel_gossip.output import print_line
-from kubectl_spegel_gossip.session import Session, open_session
+from kubectl_spegel_gossip.session import Session, SessionError, open_session
 from kubectl_spegel_gossip.target import Target
 
 POLL_INTERVAL: Final = 0.02
@@ -44,7 +44,9 @@ def dashboard(target: Target, *, port: int | None, default_port: int, opens: boo
             except click.ClickException as exc:
                 if not has_started:
                     raise
-                if reported != (reported := exc.message.rpartition(": ")[0]):
+                problem = exc.summary if isinstance(exc, SessionError) else exc.message
+                if problem != reported:
+                    reported = problem
                     print_line(f"warning: {reported}; reconnecting", err=True)
             time.sleep(RETRY_INTERVAL)
             target = target.again()

@@ -251,14 +251,15 @@ def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, nod
         )
     if mirror.absence:
         return mirror.absence, f"see `{PROGRAM} doctor`"
+    duration = f"at most {took}" if pull.is_estimate else took
     if mirror.is_forbidden:
         size = f"{format_bytes(pull.size)} " if pull.size else ""
-        reason = f"downloading and unpacking {size}took {'at most ' * pull.is_estimate}{took}"
+        reason = f"downloading and unpacking {size}took {duration}"
         if pull.state is PullState.PULLING:
             reason = "it is being downloaded or unpacked, or waits behind other pulls on the node"
         return reason, "ask an administrator to run this command, which shows where the time went"
     if _is_forgotten(pull, mirror):
-        return f"downloading and unpacking took {'at most ' * pull.is_estimate}{took}", _PULL_EARLIER
+        return f"downloading and unpacking took {duration}", _PULL_EARLIER
     if longest != unpacking and (bypass := _bypass(pull, mirror, record)):
         return f"it had to come from the registry, because {bypass['why']}", bypass["remedy"]
     if found := _mirror_reasons(mirror):

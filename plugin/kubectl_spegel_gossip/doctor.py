@@ -63,8 +63,8 @@ def doctor(
     """Return the exit code."""
     if cluster and (image is not None or bundle is not None):
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
-    flags = ["--pull"] * pull
-    arguments = [*flags, *([] if image is None else ["--", image])]
+    flags = session.switches(pull=pull)
+    arguments = flags if image is None else [*flags, "--", image]
     if bundle is not None:
         return _write_bundle(target, bundle, arguments, as_json=as_json)
     _require_release(target, as_json=as_json)
@@ -260,7 +260,8 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
     else:
         # The report's last line is a verdict that knows nothing of the pods.
         report = outcome.stdout.rstrip().rpartition(b"\n")[0]
-        session.write(sys.stdout.buffer, session.local_hints(report) + b"\n\n" * bool(report))
+        if report:
+            session.write(sys.stdout.buffer, session.local_hints(report) + b"\n\n")
         has_failed |= outcome.code != 0
     _print_findings(added)
     _print_problems(pods.problems)
@@ -268,7 +269,8 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
     count = f"{len(pods.problems):,} of {format_count(pods.nodes, 'node')}"
     verdict, colour = ("unhealthy", "red") if has_failed else ("working, with warnings", "yellow")
     subjects = [f"{name} needs attention" for name in dict.fromkeys(_SUBJECTS[one["check"]] for one in added)]
-    subjects += [f"the mirror's pod needs attention on {count}"] * bool(pods.problems)
+    if pods.problems:
+        subjects.append(f"the mirror's pod needs attention on {count}")
     print_line(f"{verdict}: {', and '.join(subjects)}", colour=colour)
     return int(has_failed)
 
@@ -313,7 +315,7 @@ def _check_node(target: Target, arguments: Sequence[str], *, as_json: bool) -> i
         report, _ = session.query(kubectl, mirrors, "doctor", *arguments)
         _print_json_with(report, added)
         return 1 if _has_failure([*report["findings"], *added]) else 0
-    code = session.run(kubectl, mirrors, ["doctor", *["--json"] * as_json, *arguments]).code
+    code = session.run(kubectl, mirrors, ["doctor", *session.switches(json=as_json), *arguments]).code
     _print_findings(added)
     return 1 if _has_failure(added) else code
 
@@ -371,7 +373,7 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str], *, as_jso
     outcome = session.run(
         target.kubectl,
         target.mirrors,
-        ["doctor", "--bundle=-", *["--json"] * as_json, *arguments],
+        ["doctor", "--bundle=-", *session.switches(json=as_json), *arguments],
         capture=[STDOUT, STDERR],
         terminals=[STDERR] if report_stream.isatty() and not as_json else [],
     )

@@ -46,6 +46,10 @@ Sink = Callable[[bytes], object]
 class SessionError(click.ClickException):
     """The mirror's pod did not answer, or the connection to it broke."""
 
+    def __init__(self, summary: str, *, remedy: str = "") -> None:
+        super().__init__(f"{summary}: {remedy}" if remedy else summary)
+        self.summary = summary
+
 
 class Session:
     """A connection to `in_pod` in a mirror's pod."""
@@ -110,8 +114,8 @@ class Session:
     def _failure(self, cause: str) -> SessionError:
         problem = "lost the connection to" if self.began_at else "cannot reach"
         return SessionError(
-            f"{problem} the mirror on node {self.mirror.node} ({cause}): try again, or check it with "
-            f"`{PROGRAM} doctor`"
+            f"{problem} the mirror on node {self.mirror.node} ({cause})",
+            remedy=f"try again, or check it with `{PROGRAM} doctor`",
         )
 
     def interrupt(self) -> None:
@@ -202,6 +206,11 @@ def run(
     return Outcome(
         code, bytes(captured[STDOUT]), bytes(captured[STDERR]), session.mirror.node, session.began_at
     )
+
+
+def switches(**is_set: bool) -> list[str]:
+    """Return the flags that are set, such as `--json` for `json=True`."""
+    return [f"--{name}" for name, value in is_set.items() if value]
 
 
 def query(kubectl: Kubectl, mirrors: Sequence[Mirror], command: str, *arguments: str) -> tuple[Json, float]:

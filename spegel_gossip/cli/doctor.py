@@ -7,6 +7,7 @@ import os
 import platform
 import re
 import sys
+from collections import Counter
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import redirect_stdout
 from functools import partial
@@ -21,6 +22,7 @@ from spegel_gossip.cli.output import json_option, print_finding, print_json, pri
 from spegel_gossip.cli.settings import load_settings, read_settings_file, setting_options
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get, admin_post
+from spegel_gossip.diagnostics.admin.settings import RunningSettings
 from spegel_gossip.diagnostics.admin.shapes import FindingShape, FindingsShape, finding_shape
 from spegel_gossip.diagnostics.cluster.shapes import HealthShape, ProblemShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
@@ -138,11 +140,14 @@ def _add_to_health(health: HealthShape, finding: FindingShape) -> None:
 
     check, level = finding["check"], finding["level"]
     if all(known["check"] != check for known in health["checks"]):
-        ok, warn, fail = (int(level == one) for one in Level)
-        health["checks"].append({"check": check, "ok": ok, "warn": warn, "fail": fail})
+        counts = Counter([level])
+        health["checks"].append(
+            {"check": check, "ok": counts[Level.OK], "warn": counts[Level.WARN], "fail": counts[Level.FAIL]}
+        )
     if level == Level.OK:
         return
-    health["level"] = max(Level(health["level"]), Level(level), key=list(Level).index)
+    if health["level"] != Level.FAIL:
+        health["level"] = level
     problem: ProblemShape = {
         "check": check,
         "level": level,
@@ -192,7 +197,7 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
             f"pod {named[1]}`; to ask Docker Hub for this image, add its tag: {image}:latest",
         )
         return
-    settings = admin_get(socket, "/settings")
+    settings = RunningSettings(admin_get(socket, "/settings"))
 
     def check(method: str) -> RegistryReport:
         from spegel_gossip.diagnostics.doctor.upstream import check_registry
@@ -206,16 +211,17 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
     if "similar" in explained:
         yield Check.IMAGE.warn(f"no node has {explained['image']}", suggestion(explained["similar"]))
     yield from found
-    missing, limit = missing_bytes(explained), settings.get("upload_limit", "None")
-    if limit != "None" and not missing and all(finding.level is Level.OK for finding in found):
+    missing = missing_bytes(explained)
+    limit = settings.upload_limit
+    if limit is not None and not missing and all(finding.level is Level.OK for finding in found):
         # Show the upload limit, because `doctor` on a slow peer tells the operator to check this node.
         yield Finding(
             check=Check.IMAGE,
             level=Level.OK,
-            summary=f"uploads from this node are limited to {int(limit) / MB:.1f} MB/s in total",
+            summary=f"uploads from this node are limited to {limit / MB:.1f} MB/s in total",
             remedy="raise --upload-limit if peers pull slowly from this node",
         )
-    full = full_disk(Path(settings["containerd_root"]), missing)
+    full = full_disk(settings.containerd_root, missing)
     if full is not None and full.remedy not in known_remedies:
         yield full
 

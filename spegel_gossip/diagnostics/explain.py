@@ -307,7 +307,12 @@ class Explainer:
         if parts.config.swarm and (advice := report.advice) and advice.why:
             sources = report.survey.names(advice.sources)
             if all(map(parts.lookup.can_reach, sources)):
-                source = "peer" if sources else "wait" if advice.must_wait else "upstream"
+                if sources:
+                    source = "peer"
+                elif advice.must_wait:
+                    source = "wait"
+                else:
+                    source = "upstream"
                 return {
                     "source": source,
                     "members": sources,

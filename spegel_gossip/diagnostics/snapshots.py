@@ -291,7 +291,12 @@ class Snapshots:
             download = parts.ledger.downloads.get(blob)
             source = None if download is None else download.latest_source
             is_relayed = download is not None and download.is_relayed
-            origin = "node" if is_relayed else "registry" if source == REGISTRY else "waiting"
+            if is_relayed:
+                origin = "node"
+            elif source == REGISTRY:
+                origin = "registry"
+            else:
+                origin = "waiting"
             yield _transfer(
                 str(blob), origin, source if is_relayed and source else "", own, status.offset, status.total
             )

@@ -193,7 +193,9 @@ class _Pull:
         self.loses_headers = loses_headers(head) or bool(host.headers or host.client_files or host.rewrites)
         if self.loses_headers and failure.contact > Contact.NONE:
             self.end(Result.NOT_REDIRECTED)
-        self.redirects += head.method == ("GET" if is_alone else "HEAD")
+        redirected_method = "GET" if is_alone else "HEAD"
+        if head.method == redirected_method:
+            self.redirects += 1
         # containerd repeats a request after a challenge. Alone, it also does so after a quick failure, and
         # its DNS lookup can give up while the probe's still waits.
         may_be_lookup = failure.is_pending and failure.step is ResolveStep.CONNECTION

@@ -1,6 +1,7 @@
 """The Unix socket through which CLI commands reach the running node.
 
-server  the node's side
-client  the CLI's side
-shapes  the JSON documents, which `--json` prints
+server    the node's side
+client    the CLI's side
+shapes    the JSON documents, which `--json` prints
+settings  the running node's settings as typed values
 """

@@ -39,7 +39,8 @@ class _Copies:
     def add(self, image: ReportedImage, node: str, zone: str) -> None:
         self.tags.add(image.tag)
         self.size = max(self.size, image.size)
-        self.warm += image.is_warm
+        if image.is_warm:
+            self.warm += 1
         self.lacks_login &= image.lacks_login
         if not image.is_complete or node == self.last_holder:
             return

@@ -50,7 +50,12 @@ def _image(pulls: list[PullRecord]) -> str:
 def _progress(ledger: Ledger, image: str, pull: PullRecord, now: float) -> PullProgress:
     links = tuple(_links(ledger, pull, now))
     remaining = ledger.remaining_bytes(pull) + sum(download.unnamed for download in pull.blobs)
-    state = "done" if not remaining else "pulling" if pull.is_active(now) else "stalled"
+    if not remaining:
+        state = "done"
+    elif pull.is_active(now):
+        state = "pulling"
+    else:
+        state = "stalled"
     downloaded_at = now if remaining else pull.downloaded_at
     return PullProgress(
         image,

@@ -79,6 +79,9 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
 
     shown = sorted(sorted(pulls, key=attention)[:MAX_ROWS], key=natural_order)
     holders = [name for name, _ in sent.most_common() if name not in pulls and name != REGISTRY]
+    senders = holders[:MAX_SENDERS_SHOWN]
+    if REGISTRY in sent:
+        senders.insert(0, REGISTRY)
     states = Counter(pull.state for pull in pulls.values())
     return {
         "image": image,
@@ -88,7 +91,7 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
         "seconds": _duration([pull for pull in pulls.values() if pull.state != "warm"]),
         "upstream": sent[REGISTRY],
         "peers": sent.total() - sent[REGISTRY],
-        "tree": [row(name) for name in [REGISTRY] * (REGISTRY in sent) + holders[:MAX_SENDERS_SHOWN] + shown],
+        "tree": [row(name) for name in senders + shown],
         "more": len(pulls) - len(shown),
     }
 

@@ -246,9 +246,9 @@ def _unpacking_remedy(explained: ExplainShape) -> str:
         program = "igzip" if release >= WITH_IGZIP else "unpigz"
         remedies.append(f"for gzip layers, install {program} on the node and restart containerd")
         if release >= WITH_CONCURRENT_UNPACKS:
-            condition = ", which needs discard_unpacked_layers = false" * explained.get(
-                "discards_layers", False
-            )
+            condition = ""
+            if explained.get("discards_layers"):
+                condition = ", which needs discard_unpacked_layers = false"
             remedies.append(f"raise containerd's max_concurrent_unpacks{condition}")
         remedies.append("set --warm-updates or --warm to unpack images before pods need them")
     return "; ".join(remedies)

@@ -127,7 +127,9 @@ def bind_error(address: Address, kind: socket.SocketKind = socket.SOCK_STREAM) -
 def _listening_at(port: int) -> str:
     """Return the name and PID of the process that listens on a port, or "" if none is found."""
     sockets = {sock.name for sock in sockets_at(port) if not sock.is_connected}
-    for descriptor in Path("/proc").glob("[0-9]*/fd/*") if sockets else ():
+    if not sockets:
+        return ""
+    for descriptor in Path("/proc").glob("[0-9]*/fd/*"):
         with suppress(OSError):
             if str(descriptor.readlink()) in sockets:
                 process = descriptor.parents[1]

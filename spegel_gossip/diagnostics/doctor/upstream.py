@@ -6,14 +6,13 @@ recovers that error.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from spegel_gossip.config.values import Store
+from spegel_gossip.diagnostics.admin.settings import RunningSettings
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer, is_trusted_by_containerd
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
 from spegel_gossip.endpoint.resolve.report import BLOCKED_REMEDY
@@ -23,12 +22,10 @@ from spegel_gossip.probes.all_hosts import RegistryProber
 from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
-from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import ContainerdLink
-from spegel_gossip.swim.address import Address
 
 TIMEOUT: Final = 15.0
 
@@ -41,23 +38,20 @@ _CHECK_PATH: Final = "check the registry and the network path to it"
 
 
 def check_registry(
-    name: Reference, settings: Mapping[str, str], method: str, *, had_api_root: bool
+    name: Reference, settings: RunningSettings, method: str, *, had_api_root: bool
 ) -> RegistryReport:
     """Request an image from its registry with `HEAD` or `GET`, and report the result. This call blocks.
 
     `settings` are those of the running node, which locate containerd's hosts.toml files and proxy settings.
     `had_api_root` is from its `explain`, because one probe cannot tell a lost route from static files.
     """
-    containerd = Path(settings["containerd_address"])
-    own = "registry_listen" if settings["mirror_address"] == "None" else "mirror_address"
-    host, _, port = settings[own].rpartition(":")
-    mirror = Address(host.strip("[]"), int(port))
-    directories = ConfigPath.parse(settings["hosts_dir"]).directories
-    is_cri = (settings["store"], settings["containerd_namespace"]) == (Store.CONTAINERD, CRI_NAMESPACE)
+    containerd = settings.containerd_address
+    directories = settings.hosts_dir.directories
+    is_cri = settings.containerd_namespace == CRI_NAMESPACE
     configuration = read_once(containerd, directories) if is_cri else None
     path = PullPath(
         hosts_dirs=directories,
-        mirror=mirror,
+        mirror=settings.mirror,
         containerd_address=containerd,
         configuration=lambda: configuration,
     )

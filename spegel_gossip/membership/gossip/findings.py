@@ -25,6 +25,12 @@ The warning expires because nodes are often removed from a cluster without annou
 """
 
 MAX_TCP_FINDINGS = 8
+_FAULT_ORDER = (
+    TcpFault.NO_CONNECTION,
+    TcpFault.NO_RESPONSE,
+    TcpFault.LARGE_PACKETS_LOST,
+    TcpFault.WRONG_SERVER,
+)
 
 POOR_HEALTH = 3
 """The SWIM local health score above which `doctor` warns. It rises when pings get no timely reply."""
@@ -74,9 +80,7 @@ def _tcp_findings(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) 
         yield Check.PEER_TCP.ok(_ok_summary(live, "respond over TCP"))
     udp_silent = {detail.member.name for detail in live if detail.missed_acks}
     by_symptom: dict[str, list[TcpFailure]] = {}
-    for failure in sorted(
-        failures, key=lambda failure: (list(TcpFault).index(failure.fault), failure.member)
-    ):
+    for failure in sorted(failures, key=lambda failure: (_FAULT_ORDER.index(failure.fault), failure.member)):
         by_symptom.setdefault(failure.symptom, []).append(failure)
     for symptom, failing in islice(by_symptom.items(), MAX_TCP_FINDINGS):
         yield _tcp_failure(failing, symptom, [one.member for one in failing if one.member in udp_silent])

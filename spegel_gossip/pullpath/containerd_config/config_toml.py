@@ -449,7 +449,8 @@ def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table]
     its own `version` and gets its own pair.
     """
     own_format = 3 if release < _WITH_FORMAT_4 else 4
-    for group in [files] if release < _WITH_FORMAT_4 else [[file] for file in files]:
+    groups = [files] if release < _WITH_FORMAT_4 else [[file] for file in files]
+    for group in groups:
         version = next((number for _, document in group[::-1] if (number := _version(document)) >= 2), 3)
         new = [(path, NEW_PLUGIN, _table(document, "plugins", NEW_PLUGIN)) for path, document in group]
         old = [

@@ -129,7 +129,8 @@ def add_mirror(
     before, after = text[:offset], text[offset:]
     if before and not before.endswith("\n"):
         before += "\n"
-        created = CreatedFor.LINE_END_AND_TABLE if created is CreatedFor.TABLE else created
+        if created is CreatedFor.TABLE:
+            created = CreatedFor.LINE_END_AND_TABLE
     body = _body(
         text, existing, desired, certificates, is_file_ours=created in {CreatedFor.FILE, CreatedFor.FOLDER}
     )
@@ -195,7 +196,9 @@ def lists_mirror(content: bytes, mirror: str) -> bool:
 
 def may_list_mirror(content: bytes, mirror: str) -> bool:
     """Return whether a possibly invalid hosts.toml contains `mirror`, or a marker if `mirror` is empty."""
-    return any(text.encode() in content for text in ([mirror] if mirror else [_BEGIN, _END]))
+    if mirror:
+        return mirror.encode() in content
+    return _BEGIN.encode() in content or _END.encode() in content
 
 
 def is_written_by_spegel(content: bytes) -> bool:

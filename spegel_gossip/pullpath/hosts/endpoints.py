@@ -113,7 +113,8 @@ def hosts_from_mirrors(mirrors: Mapping[str, Sequence[str]], mirror: Address, re
             scheme = "http" if is_loopback(urlsplit(f"//{entry}").hostname or "") else "https"
             url = urlsplit(entry if "://" in entry else f"{scheme}://{entry}")
             endpoint = _endpoint(url.geturl(), {"override_path": bool(url.path)}, Path())
-            server = endpoint if url.netloc == registry else server
+            if url.netloc == registry:
+                server = endpoint
             hosts.append(
                 _Host(replace(endpoint, is_cache=endpoint != server), _is_mirror(endpoint.url, mirror))
             )
@@ -243,6 +244,7 @@ def _endpoint(url: str, table: Mapping[str, Any], folder: Path) -> RegistryEndpo
 
 def _client_files(client: str | Sequence[str | Sequence[str]], folder: Path) -> Iterator[tuple[str, str]]:
     """Parse `client`: one file, or a list of files and of `[certificate, key]` pairs."""
-    for entry in [client] if isinstance(client, str) else client:
+    entries = [client] if isinstance(client, str) else client
+    for entry in entries:
         certificate, key, *_ = (entry, "") if isinstance(entry, str) else (*entry, "")
         yield _file(folder, certificate), key and _file(folder, key)
