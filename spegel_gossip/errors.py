@@ -9,12 +9,30 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 _CREDENTIALS = re.compile(r"\A(\w+://)?.*@(?!sha\d+:)", re.DOTALL)
 
 
+@dataclass(frozen=True, slots=True)
+class Explanation:
+    """What is wrong, and what to do about it. `doctor` prints the two apart, and everything else together."""
+
+    summary: str
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.summary}: {self.remedy}" if self.remedy else self.summary
+
+
 class SpegelGossipError(Exception):
-    """Base class of all expected errors."""
+    """Base class of all expected errors. One that `doctor` can report gives its `remedy` separately."""
+
+    def __init__(self, *args: object, remedy: str = "") -> None:
+        super().__init__(*args)
+        self.explanation = Explanation(super().__str__(), remedy)
+        if remedy:
+            self.args = (str(self.explanation),)
 
 
 class ConfigError(SpegelGossipError):

@@ -174,7 +174,7 @@ def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -
 
     config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
     if (problem := diagnose_socket(config.address)) is not None:
-        raise SpegelGossipError(problem)
+        raise SpegelGossipError(problem.summary, remedy=problem.remedy)
     with closing(ContainerdService(config)) as service:
         if state_dir is not None and (pull := PullJournal(state_dir).pull) is not None:
             delete_pulled_names(service, pull)

@@ -22,10 +22,10 @@ from spegel_gossip.cli.output import json_option, print_finding, print_json, pri
 from spegel_gossip.cli.settings import load_settings, read_settings_file, setting_options
 from spegel_gossip.config import SETTINGS
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get, admin_post
-from spegel_gossip.diagnostics.admin.settings import RunningSettings
 from spegel_gossip.diagnostics.admin.shapes import FindingShape, FindingsShape, finding_shape
 from spegel_gossip.diagnostics.cluster.shapes import HealthShape, ProblemShape
-from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.diagnostics.doctor.settings import RunningSettings
+from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import Check, Finding, Level, format_count, in_order
 
@@ -176,7 +176,9 @@ def _examine(socket: Path, image: str | None, load: _LoadSettings) -> FindingsSh
     except NodeNotRunningError as exc:
         findings = in_order(_check_host(exc, load))
     except AdminError as exc:
-        findings = [_error_finding(Check.NODE, exc)]
+        from spegel_gossip.diagnostics.doctor.machine import finding_from
+
+        findings = [finding_from(Check.NODE, exc.explanation)]
     else:
         return response
     return {"node": "", "findings": [finding_shape(finding) for finding in findings]}
@@ -227,22 +229,16 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
 
 
 def _check_host(error: NodeNotRunningError, load: _LoadSettings) -> list[Finding]:
-    from spegel_gossip.diagnostics.doctor.machine import examine
+    from spegel_gossip.diagnostics.doctor.machine import examine, finding_from
 
     not_running = Check.NODE.fail(
-        f"the mirror is not running: {str(error).partition(': ')[0]}",
+        f"the mirror is not running: {error.explanation.summary}",
         "start the mirror; if it exited, see the other failed checks and the end of its log",
     )
     try:
         return [not_running, *examine(load())]
     except ConfigError as exc:
-        return [not_running, _error_finding(Check.SETTINGS, exc)]
-
-
-def _error_finding(check: Check, error: SpegelGossipError) -> Finding:
-    from spegel_gossip.diagnostics.doctor.machine import finding_from_error
-
-    return finding_from_error(check, str(error))
+        return [not_running, finding_from(Check.SETTINGS, exc.explanation)]
 
 
 def _print(findings: Sequence[FindingShape]) -> None:

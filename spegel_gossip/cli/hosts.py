@@ -103,9 +103,7 @@ def show(as_json: bool, **flags: object) -> None:
     config, _ = _ask_containerd(load_settings(flags))
     entries = show_hosts(config)
     if as_json:
-        print_json(
-            {"hosts_dir": str(config.hosts_dir), "entries": [dataclasses.asdict(entry) for entry in entries]}
-        )
+        print_json({"hosts_dir": str(config.hosts_dir), "entries": [_json_of(entry) for entry in entries]})
         return
     is_list = len({entry.directory for entry in entries}) > 1
     print_table(
@@ -219,6 +217,12 @@ def _print_changes(config: HostsConfig, changes: list[Change]) -> None:
         print_line(f"{'removed' if change.is_removed else 'wrote'} {change.file}")
     if not changes:
         print_line(f"nothing to change in {config.hosts_dir}")
+
+
+def _json_of(entry: HostsEntry) -> dict[str, object]:
+    fields = dataclasses.asdict(entry)
+    del fields["obstacle"]  # The note has its text.
+    return fields
 
 
 def _registry(entry: HostsEntry) -> str:

@@ -200,21 +200,22 @@ def _read_file(path: Path) -> dict[str, object]:
             raw = file.read(MAX_CONFIG_BYTES + 1)
     except OSError as exc:
         raise ConfigError(
-            f"--config: cannot read {path} ({exc.strerror}): check the path and its permissions"
+            f"--config: cannot read {path} ({exc.strerror})", remedy="check the path and its permissions"
         ) from exc
     if len(raw) > MAX_CONFIG_BYTES:
         raise ConfigError(
-            f"--config: {path} is larger than {MAX_CONFIG_BYTES} bytes: check that it is the settings file"
+            f"--config: {path} is larger than {MAX_CONFIG_BYTES} bytes",
+            remedy="check that it is the settings file",
         )
     try:
         table = parse_toml(decode_text(raw, name=str(path)), name=str(path))
     except TextFileError as exc:
-        raise ConfigError(f"--config: {exc}") from exc
+        raise ConfigError(f"--config: {exc.explanation.summary}", remedy=exc.explanation.remedy) from exc
     known = {setting.flag for setting in SETTINGS.values()}
     for key in table:
         if key not in known:
             raise ConfigError(
-                f"--config: {path} has the unknown key {key[:80]!r}: {_suggest_key(key, known)}"
+                f"--config: {path} has the unknown key {key[:80]!r}", remedy=_suggest_key(key, known)
             )
     return table
 

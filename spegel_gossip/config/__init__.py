@@ -557,19 +557,23 @@ class NodeConfig:
         _check_min_copies(self.min_copies, self.store)
         if self.warms_images and self.store is not Store.CONTAINERD:
             raise ConfigError(
-                "--warm-on, --warm and --warm-updates need --store containerd: remove them on this node"
+                "--warm-on, --warm and --warm-updates need --store containerd",
+                remedy="remove them on this node",
             )
         if self.warm_updates_matches and not self.warm_updates:
-            raise ConfigError("--warm-updates-match only limits --warm-updates: set both, or use --warm")
+            raise ConfigError(
+                "--warm-updates-match only limits --warm-updates", remedy="set both, or use --warm"
+            )
         if self.cluster_key_file is None and not self.plaintext:
             raise ConfigError(
-                "--cluster-key-file is missing: generate a key with `spegel-gossip keyring new` and use the "
-                "same file on every node, or set --plaintext to trust anyone who can reach the peer port"
+                "--cluster-key-file is missing",
+                remedy="generate a key with `spegel-gossip keyring new` and use the same file on every "
+                "node, or set --plaintext to trust anyone who can reach the peer port",
             )
         if self.registry_clients and not self.is_behind_host_port:
             raise ConfigError(
-                "--registry-client applies only in the pod network: remove it, and limit the clients of "
-                "--registry-listen with a firewall"
+                "--registry-client applies only in the pod network",
+                remedy="remove it, and limit the clients of --registry-listen with a firewall",
             )
         _check_discovery(self.seed_source, self.seed_dns, self.kubernetes_service)
         _check_ports(
@@ -596,8 +600,8 @@ class NodeConfig:
         certificate, key, authority = files
         if certificate is None or key is None or authority is None:
             raise ConfigError(
-                "--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be used together: set all three, "
-                "or none"
+                "--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be used together",
+                remedy="set all three, or none",
             )
         # Imported late: it loads trio and structlog, which are slow to import.
         from spegel_gossip.net.wire.tls import TlsFiles
@@ -724,26 +728,31 @@ def _selects(pattern: re.Pattern[str], name: Reference) -> bool:
 def _check_min_copies(count: int, store: Store) -> None:
     if count > MAX_COUNTED_COPIES:
         raise ConfigError(
-            f"--min-copies is limited to {MAX_COUNTED_COPIES}: use `prefetch` to put an image on every node"
+            f"--min-copies is limited to {MAX_COUNTED_COPIES}",
+            remedy="use `prefetch` to put an image on every node",
         )
     if count > 1 and store is not Store.CONTAINERD:
-        raise ConfigError("--min-copies needs --store containerd: remove --min-copies on this node")
+        raise ConfigError("--min-copies needs --store containerd", remedy="remove --min-copies on this node")
 
 
 def _check_discovery(source: Discovery, seed_dns: str | None, service: str | None) -> None:
     """Raise `ConfigError` if the discovery method lacks a setting that it needs, or would ignore one."""
     if source is Discovery.DNS and seed_dns is None:
-        raise ConfigError("--discovery dns needs --seed-dns: pass a DNS name that resolves to the nodes")
+        raise ConfigError(
+            "--discovery dns needs --seed-dns", remedy="pass a DNS name that resolves to the nodes"
+        )
     if source is Discovery.KUBERNETES and service is None:
         raise ConfigError(
-            "--discovery kubernetes needs --kubernetes-service: pass the Service that selects the mirror's "
-            "pods"
+            "--discovery kubernetes needs --kubernetes-service",
+            remedy="pass the Service that selects the mirror's pods",
         )
     # Kubernetes discovery may be combined with DNS, for redundancy.
     if source is Discovery.STATIC and seed_dns is not None:
-        raise ConfigError("--seed-dns contradicts --discovery static: leave one of them out")
+        raise ConfigError("--seed-dns contradicts --discovery static", remedy="leave one of them out")
     if source is not Discovery.KUBERNETES and service is not None:
-        raise ConfigError(f"--kubernetes-service contradicts --discovery {source}: leave one of them out")
+        raise ConfigError(
+            f"--kubernetes-service contradicts --discovery {source}", remedy="leave one of them out"
+        )
 
 
 def _check_ports(listeners: Mapping[str, Address]) -> None:
@@ -751,4 +760,6 @@ def _check_ports(listeners: Mapping[str, Address]) -> None:
     for (other_flag, other), (flag, address) in itertools.combinations(listeners.items(), 2):
         is_wildcard = bool(_WILDCARD_HOSTS & {address.host, other.host})
         if address.port == other.port and (is_wildcard or address.host == other.host):
-            raise ConfigError(f"{flag} {address} conflicts with {other_flag} {other}: choose another port")
+            raise ConfigError(
+                f"{flag} {address} conflicts with {other_flag} {other}", remedy="choose another port"
+            )

@@ -51,7 +51,8 @@ def _make_state_dir(path: Path) -> None:
         if exc.errno in {errno.ENOSPC, errno.EDQUOT}:
             return  # The node runs without its state, and creates the directory once there is room.
         raise ConfigError(
-            f"--state-dir: cannot create {path} ({exc.strerror}): use a directory that this user can write to"
+            f"--state-dir: cannot create {path} ({exc.strerror})",
+            remedy="use a directory that this user can write to",
         ) from exc
 
 
@@ -67,11 +68,11 @@ def _check_dir(flag: str, path: Path, wanted: int) -> None:
     is_present = _exists(flag, path)
     if not is_dir(path):
         problem = "is not a directory" if is_present else "does not exist"
-        raise ConfigError(f"{flag}: {path} {problem}: create or mount it, or use another directory")
+        raise ConfigError(f"{flag}: {path} {problem}", remedy="create or mount it, or use another directory")
     if not os.access(path, wanted):
         what = "written to" if wanted & os.W_OK else "entered"
         remedy = permission_remedy("change its permissions or its mount, or use another directory")
-        raise ConfigError(f"{flag}: {path} cannot be {what} by this user: {remedy}")
+        raise ConfigError(f"{flag}: {path} cannot be {what} by this user", remedy=remedy)
 
 
 def _exists(flag: str, path: Path) -> bool:
@@ -80,4 +81,4 @@ def _exists(flag: str, path: Path) -> bool:
     except OSError as exc:
         # A parent directory is not searchable, typically because it belongs to root.
         remedy = permission_remedy("run as a user with permission, or use another directory")
-        raise ConfigError(f"{flag}: cannot access {path} ({exc.strerror}): {remedy}") from exc
+        raise ConfigError(f"{flag}: cannot access {path} ({exc.strerror})", remedy=remedy) from exc

@@ -98,14 +98,14 @@ class SeedAddress:
         else:
             host, port_text = _split_port(text)
             if text.endswith(":"):
-                raise ConfigError(f"{text!r} has an empty port: {_SEED_FORM}")
+                raise ConfigError(f"{text!r} has an empty port", remedy=_SEED_FORM)
         if ":" in host or host.replace(".", "").isdigit():
             try:
                 host = str(ipaddress.ip_address(host))
             except ValueError as exc:
-                raise ConfigError(f"{host!r} is not an IP address: {_SEED_FORM}") from exc
+                raise ConfigError(f"{host!r} is not an IP address", remedy=_SEED_FORM) from exc
         elif _HOST.fullmatch(host.removesuffix(".")) is None:
-            raise ConfigError(f"{text!r} is neither a host name nor an address: {_SEED_FORM}")
+            raise ConfigError(f"{text!r} is neither a host name nor an address", remedy=_SEED_FORM)
         return cls(host, _port(port_text) if port_text else None)
 
     def __str__(self) -> str:
@@ -128,7 +128,7 @@ def _port(text: str) -> int:
     if not (
         text.isascii() and text.isdigit() and len(text) <= len(str(MAX_PORT)) and 0 < int(text) <= MAX_PORT
     ):
-        raise ConfigError(f"{text!r} is not a port: use a number from 1 to {MAX_PORT}")
+        raise ConfigError(f"{text!r} is not a port", remedy=f"use a number from 1 to {MAX_PORT}")
     return int(text)
 
 
@@ -144,13 +144,15 @@ def parse_listen_address(text: str) -> Address:
     host, port = _split_port(text)
     if not host or not port or (text.count(":") > 1 and not text.startswith("[")):
         raise ConfigError(
-            f"{text!r} is not ADDRESS:PORT: write for example 127.0.0.1:29500, or [::]:29500 for all "
-            "interfaces"
+            f"{text!r} is not ADDRESS:PORT",
+            remedy="write for example 127.0.0.1:29500, or [::]:29500 for all interfaces",
         )
     try:
         return Address.make(str(_ip(host)), _port(port))
     except ValueError as exc:
-        raise ConfigError(f"{host!r} is not an IP address: write for example 127.0.0.1:{port}") from exc
+        raise ConfigError(
+            f"{host!r} is not an IP address", remedy=f"write for example 127.0.0.1:{port}"
+        ) from exc
 
 
 def parse_advertise_address(text: str) -> str:
@@ -159,11 +161,11 @@ def parse_advertise_address(text: str) -> str:
         address = _ip(text)
     except ValueError as exc:
         raise ConfigError(
-            f"{text!r} is not an IP address: specify this node's address without a port, or omit the "
-            "setting to detect it"
+            f"{text!r} is not an IP address",
+            remedy="specify this node's address without a port, or omit the setting to detect it",
         ) from exc
     if address.is_unspecified or address.is_multicast or (address.version == 6 and address.is_link_local):
-        raise ConfigError(f"{text} cannot be reached by other nodes: use this node's own address")
+        raise ConfigError(f"{text} cannot be reached by other nodes", remedy="use this node's own address")
     return str(address)
 
 
@@ -171,7 +173,7 @@ def parse_host_address(text: str) -> str:
     try:
         return str(_ip(text))
     except ValueError as exc:
-        raise ConfigError(f"{text!r} is not an IP address: specify the pod's status.hostIP") from exc
+        raise ConfigError(f"{text!r} is not an IP address", remedy="specify the pod's status.hostIP") from exc
 
 
 def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
@@ -179,14 +181,14 @@ def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
         return ipaddress.ip_network(text)
     except ValueError as exc:
         raise ConfigError(
-            f"{text!r} is not an IP address or a network: write for example 10.0.0.7 or 10.42.0.0/16"
+            f"{text!r} is not an IP address or a network", remedy="write for example 10.0.0.7 or 10.42.0.0/16"
         ) from exc
 
 
 def _matching(pattern: re.Pattern[str], rule: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if pattern.fullmatch(text) is None:
-            raise ConfigError(f"{text!r} is not valid: use {rule}")
+            raise ConfigError(f"{text!r} is not valid", remedy=f"use {rule}")
         return text
 
     return parse
@@ -213,13 +215,13 @@ def parse_seed_hint(text: str) -> str:
     try:
         return str(_ip(text))
     except ValueError as exc:
-        raise ConfigError(f"{text!r} is not an IP address: use --seed for a name or a port") from exc
+        raise ConfigError(f"{text!r} is not an IP address", remedy="use --seed for a name or a port") from exc
 
 
 def parse_seed_dns(text: str) -> str:
     if _HOST.fullmatch(_SRV_PREFIX.sub("", text.removesuffix("."))) is None:
         raise ConfigError(
-            f"{text!r} is not a DNS name: use a name that resolves to the nodes, without a port"
+            f"{text!r} is not a DNS name", remedy="use a name that resolves to the nodes, without a port"
         )
     return text
 
@@ -227,7 +229,8 @@ def parse_seed_dns(text: str) -> str:
 def parse_kubernetes_service(text: str) -> str:
     if _SERVICE.fullmatch(text) is None:
         raise ConfigError(
-            f"{text!r} is not a Service name: write NAME, or NAMESPACE/NAME if it is in another namespace"
+            f"{text!r} is not a Service name",
+            remedy="write NAME, or NAMESPACE/NAME if it is in another namespace",
         )
     return text
 
@@ -238,7 +241,7 @@ def parse_default_registry(text: str) -> str:
         return normalize_registry(text)
     except InvalidReferenceError as exc:
         raise ConfigError(
-            f"{redact_url(text)!r} is not a registry: use a host name such as {DOCKER_HUB}"
+            f"{redact_url(text)!r} is not a registry", remedy=f"use a host name such as {DOCKER_HUB}"
         ) from exc
 
 
@@ -247,7 +250,7 @@ def parse_outage_duration(text: str) -> float:
     seconds = parse_duration(text)
     if seconds is None or not 1 <= seconds <= MAX_OUTAGE_DAYS * 86_400:
         raise ConfigError(
-            f"{text[:80]!r} is not a duration from 1s to {MAX_OUTAGE_DAYS}d: write it as 30m or 2h"
+            f"{text[:80]!r} is not a duration from 1s to {MAX_OUTAGE_DAYS}d", remedy="write it as 30m or 2h"
         )
     return seconds
 
@@ -256,7 +259,8 @@ def parse_path(text: str) -> Path:
     """Return an absolute path, so that nothing later depends on the working directory."""
     if not text or "\0" in text:
         raise ConfigError(
-            "the path is empty or contains a NUL character: specify a valid path, or omit the setting"
+            "the path is empty or contains a NUL character",
+            remedy="specify a valid path, or omit the setting",
         )
     return Path(text).absolute()
 
@@ -266,7 +270,8 @@ def parse_socket_path(text: str) -> Path:
     path = parse_path(text.removeprefix("unix://"))
     if len(os.fsencode(path)) > MAX_SOCKET_PATH:
         raise ConfigError(
-            f"{path} exceeds the {MAX_SOCKET_PATH} bytes allowed for a Unix socket: use a shorter path"
+            f"{path} exceeds the {MAX_SOCKET_PATH} bytes allowed for a Unix socket",
+            remedy="use a shorter path",
         )
     return path
 
@@ -280,7 +285,9 @@ def one_of(choices: type[StrEnum], **synonyms: StrEnum) -> Callable[[str], StrEn
             return synonyms.get(word) or choices(word)
         except ValueError as exc:
             valid = " or ".join(choice.value for choice in choices)
-            raise ConfigError(f"{text[:80]!r} is an unknown value for this setting: use {valid}") from exc
+            raise ConfigError(
+                f"{text[:80]!r} is an unknown value for this setting", remedy=f"use {valid}"
+            ) from exc
 
     return parse
 
@@ -307,8 +314,8 @@ def named(where: str, parse: Callable[[Any], T], raw: object) -> T:
     except ConfigError as exc:
         # Some parsers in other packages already include the flag.
         flag = where.partition(" ")[0]
-        problem = str(exc).removeprefix(flag).lstrip(": ")
-        raise ConfigError(f"{where}: {problem}") from exc
+        problem = exc.explanation.summary.removeprefix(flag).lstrip(": ")
+        raise ConfigError(f"{where}: {problem}", remedy=exc.explanation.remedy) from exc
 
 
 def each(parse: Callable[[str], T]) -> Callable[[Sequence[str]], tuple[T, ...]]:
@@ -335,7 +342,7 @@ def parse_size(text: str) -> int:
         return size
     else:
         reason = "it must be at least one byte"
-    raise ConfigError(f"{text[:80]!r} is not a size, because {reason}: write it as 64MiB or 1.5GiB")
+    raise ConfigError(f"{text[:80]!r} is not a size, because {reason}", remedy="write it as 64MiB or 1.5GiB")
 
 
 def size_warning(text: str) -> str | None:
@@ -382,20 +389,20 @@ def parse_free_space(text: str) -> FreeSpaceFloor:
         return FreeSpaceFloor(percent=float(percent[1]))
     if (size := _SIZE.fullmatch(text)) and size["unit"]:
         return FreeSpaceFloor(size=parse_size(text))
-    raise ConfigError(f"{text[:80]!r} is neither a percentage nor a size: write it as 25% or 20GiB")
+    raise ConfigError(f"{text[:80]!r} is neither a percentage nor a size", remedy="write it as 25% or 20GiB")
 
 
 def parse_interval(text: str) -> float:
     """Parse a positive duration into seconds."""
     if not (seconds := parse_duration(text.strip())):
-        raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 1.5h or 7d")
+        raise ConfigError(f"{text[:80]!r} is not a positive duration", remedy="write it as 30s, 1.5h or 7d")
     return seconds
 
 
 def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
     """Compile the regular expressions of `--min-copies-match` or `--warm`, which select images."""
     if not all(texts):
-        raise ConfigError("the regular expression is empty: write . to select all images")
+        raise ConfigError("the regular expression is empty", remedy="write . to select all images")
     return ContentFilter.make(texts).patterns
 
 
@@ -413,7 +420,7 @@ def parse_labelled_patterns(texts: Sequence[str]) -> tuple[LabelledPattern, ...]
         selector, colon, pattern = text.partition(":")
         labels = [_NODE_LABEL.fullmatch(one) for one in selector.split(",")]
         if not (colon and all(labels)):
-            raise ConfigError(f"{text[:80]!r} is not LABELS:REGEX: write it as pool=gpu:/ml/model$")
+            raise ConfigError(f"{text[:80]!r} is not LABELS:REGEX", remedy="write it as pool=gpu:/ml/model$")
         pairs = frozenset((one[1], one[2]) for one in labels if one)
         found.append(LabelledPattern(pairs, parse_image_patterns([pattern])[0]))
     return tuple(found)

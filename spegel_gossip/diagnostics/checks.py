@@ -209,7 +209,7 @@ class NodeChecks:
             load_keyring(path)
         except ConfigError as exc:
             yield Check.SETTINGS.fail(
-                f"this node would fail to start if it were restarted: {str(exc).partition('; ')[0]}",
+                f"this node would fail to start if it were restarted: {exc.explanation.summary}",
                 "restore the key file from another node or from the Secret; a new key would isolate this "
                 "node",
             )
@@ -219,11 +219,11 @@ class NodeChecks:
     def _content(self) -> Finding:
         kind = "containerd" if self._config.store is Store.CONTAINERD else "the image layout"
         availability = self._store.availability()
-        if not availability.reason:
+        if availability.problem is None:
             name = f"{kind} {availability.version}".strip()
             return Check.CONTAINERD.ok(f"{name} responds, and its content is readable")
         level = Level.WARN if availability.is_connected and availability.is_readable else Level.FAIL
-        return machine.finding_from_error(Check.CONTAINERD, availability.reason, level=level)
+        return machine.finding_from(Check.CONTAINERD, availability.problem, level=level)
 
     def _node(self) -> Finding:
         age = trio.current_time() - self._stalled_at

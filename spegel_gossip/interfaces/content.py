@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.errors import Explanation, SpegelGossipError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
@@ -58,11 +58,15 @@ class Availability:
     is_readable: bool
     """Whether stored blobs can be served. They can be read from disk even while containerd is down."""
 
-    reason: str = ""
-    """A description of the store's problem and how to fix it. Empty if the store is healthy."""
+    problem: Explanation | None = None
 
     version: str = ""
     """The version of containerd. Empty if it is unknown, or if the store is an image layout."""
+
+    @property
+    def reason(self) -> str:
+        """The problem and its remedy as one text, which is empty if the store is healthy."""
+        return "" if self.problem is None else str(self.problem)
 
 
 @dataclass(frozen=True, slots=True)

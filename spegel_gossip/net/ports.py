@@ -7,6 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from spegel_gossip.errors import Explanation
+
 _TABLES: Final = ("tcp", "tcp6", "udp", "udp6")
 
 _SETTINGS: Final = Path("/proc/sys/net/ipv4")
@@ -57,20 +59,23 @@ def how_to_reserve(ports: Iterable[int]) -> str:
     return f"run `sysctl -w net.ipv4.ip_local_reserved_ports={value}` on the node, and add that to sysctl.d"
 
 
-def explain_taken(port: int) -> str:
-    """Return the cause and the remedy for a port that is in use by a client, or "" if a server has it."""
+def explain_taken(port: int) -> Explanation | None:
+    """Return the cause and the remedy for a port that is in use by a client, or None if a server has it."""
     holders = list(sockets_at(port))
     unconnected = [one for one in holders if not one.is_connected]
     is_ephemeral = bool(ephemeral_among([port]))
     # A UDP client that has not connected its socket looks like a server.
     if any(one.is_tcp or not is_ephemeral for one in unconnected) or not (holders or is_ephemeral):
-        return ""
+        return None
     holder = "another program's UDP socket" if unconnected else "an outgoing connection"
     release = f"close it or wait until it ends (see `ss -tuanp sport = :{port}`)"
     if unconnected:
         release += ", or choose another port"
     if is_ephemeral:
-        return (
-            f"{holder} holds the port, which is in ip_local_port_range; {how_to_reserve([port])}; {release}"
+        return Explanation(
+            f"{holder} holds the port, which is in ip_local_port_range",
+            f"{how_to_reserve([port])}; {release}",
         )
-    return f"{holder} holds the port; {release}, because ip_local_reserved_ports affects only new connections"
+    return Explanation(
+        f"{holder} holds the port", f"{release}, because ip_local_reserved_ports affects only new connections"
+    )

@@ -44,7 +44,7 @@ def listen(flag: str, address: Address) -> socket.socket:
     except OSError as exc:
         remedy = _REMEDIES.get(exc.errno or 0, "choose another address")
         if exc.errno == errno.EADDRINUSE:
-            remedy = explain_taken(address.port) or remedy
+            remedy = str(explain_taken(address.port) or remedy)
         why = os.strerror(exc.errno or 0)
         raise ConfigError(f"{flag}: cannot listen on {address} ({why}); {remedy}") from exc
     listener.setblocking(False)

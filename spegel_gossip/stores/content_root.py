@@ -87,8 +87,8 @@ class ContentRoot:
         except FileNotFoundError as exc:
             if not is_dir(self.blobs):
                 raise ContentStoreUnavailableError(
-                    f"the blob directory {self.blobs} no longer exists: check that its volume is mounted, "
-                    "and restart the mirror"
+                    f"the blob directory {self.blobs} no longer exists",
+                    remedy="check that its volume is mounted, and restart the mirror",
                 ) from exc
             raise BlobVanishedError(digest, "the blob's file no longer exists") from exc
         except OSError as exc:

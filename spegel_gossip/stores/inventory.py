@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import (
     Availability,
     AvailabilityChanged,
@@ -225,7 +226,9 @@ class InventoriedStore(ABC):
 
     def __init__(self, reason: str) -> None:
         """Create an empty store that reports itself as unavailable, with `reason`, until it connects."""
-        self._inventory = Inventory(Availability(is_connected=False, is_readable=False, reason=reason))
+        self._inventory = Inventory(
+            Availability(is_connected=False, is_readable=False, problem=Explanation(reason))
+        )
 
     def availability(self) -> Availability:
         return self._inventory.availability

@@ -68,14 +68,16 @@ def decode_text(raw: bytes, *, name: str = "the file") -> str:
     """
     mark, encoding = byte_order_mark(raw)
     if not mark and b"\0" in raw[:2]:
-        raise TextFileError(f"{name} is UTF-16 without a byte-order mark: save it as UTF-8")
+        raise TextFileError(f"{name} is UTF-16 without a byte-order mark", remedy="save it as UTF-8")
     try:
         text = raw[len(mark) :].decode(encoding)
     except UnicodeDecodeError as exc:
         if encoding != "utf-8":
-            raise TextFileError(f"{name} is not valid {encoding[:6].upper()}: save it as UTF-8") from exc
+            raise TextFileError(
+                f"{name} is not valid {encoding[:6].upper()}", remedy="save it as UTF-8"
+            ) from exc
         line = raw.count(b"\n", 0, exc.start + len(mark)) + 1
-        raise TextFileError(f"{name} is not UTF-8 from line {line} on: save it as UTF-8") from exc
+        raise TextFileError(f"{name} is not UTF-8 from line {line} on", remedy="save it as UTF-8") from exc
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -95,7 +97,7 @@ def parse_toml(text: str, *, name: str = "the file") -> dict[str, Any]:
         reason = re.sub(
             r"""(["'])((?:\\.|[^\\])*?)\1""", lambda key: key[1] + redact_url(key[2]) + key[1], str(exc)
         )
-        raise TextFileError(f"{name} is not TOML ({reason}): correct it") from exc
+        raise TextFileError(f"{name} is not TOML ({reason})", remedy="correct it") from exc
 
 
 def lowercase_keys(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -112,7 +114,9 @@ def _check_limits(text: str, name: str) -> None:
     if (stray := _NOT_ASCII.search(bare)) is not None:
         character = unicodedata.name(stray[0], ascii(stray[0])).lower()
         line = bare.count("\n", 0, stray.start()) + 1
-        raise TextFileError(f"{name} has a {character} outside of quotes in line {line}: retype it in ASCII")
+        raise TextFileError(
+            f"{name} has a {character} outside of quotes in line {line}", remedy="retype it in ASCII"
+        )
     depth, line = 0, 1
     for found in _WORD.finditer(bare):
         word, mark = found[1].strip(), found[2]
@@ -122,12 +126,13 @@ def _check_limits(text: str, name: str) -> None:
             depth -= 1
         if depth > MAX_TOML_DEPTH or word.count(".") >= MAX_TOML_DEPTH:
             raise TextFileError(
-                f"{name} is nested more than {MAX_TOML_DEPTH} levels deep in line {line}: reduce the nesting"
+                f"{name} is nested more than {MAX_TOML_DEPTH} levels deep in line {line}",
+                remedy="reduce the nesting",
             )
         if len(word) > MAX_WORD:
             raise TextFileError(
-                f"{name} has an unquoted key or value of {len(word)} characters in line {line}: "
-                "shorten or quote it"
+                f"{name} has an unquoted key or value of {len(word)} characters in line {line}",
+                remedy="shorten or quote it",
             )
         if mark == "\n":
             line += 1

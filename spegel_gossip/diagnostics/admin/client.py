@@ -79,18 +79,20 @@ def _exchange(path: Path, method: str, target: str, content: bytes | None, timeo
         response = connection.getresponse()
         body = response.read(MAX_RESPONSE_BYTES + 1)
     except FileNotFoundError as exc:
-        raise NodeNotRunningError(f"{path} does not exist: {_REMEDY}") from exc
+        raise NodeNotRunningError(f"{path} does not exist", remedy=_REMEDY) from exc
     except ConnectionRefusedError as exc:
-        raise NodeNotRunningError(f"no process is listening at {path}: {_REMEDY}") from exc
+        raise NodeNotRunningError(f"no process is listening at {path}", remedy=_REMEDY) from exc
     except PermissionError as exc:
-        raise AdminError(f"permission denied for {path}: run as root, or as the node's user") from exc
+        raise AdminError(
+            f"permission denied for {path}", remedy="run as root, or as the node's user"
+        ) from exc
     except TimeoutError as exc:
         raise AdminError(
-            f"the node at {path} did not respond within {timeout:.0f} s: check whether its process is "
-            "stopped or starved of CPU, and see its log"
+            f"the node at {path} did not respond within {timeout:.0f} s",
+            remedy="check whether its process is stopped or starved of CPU, and see its log",
         ) from exc
     except (OSError, http.client.HTTPException) as exc:
-        raise AdminError(f"the connection to the node at {path} failed ({exc}): {_REMEDY}") from exc
+        raise AdminError(f"the connection to the node at {path} failed ({exc})", remedy=_REMEDY) from exc
     finally:
         connection.close()
     return _value(path, response.status, body)
@@ -101,8 +103,8 @@ def _value(path: Path, status: int, body: bytes) -> Any:  # noqa: ANN401 - JSON
         value = json.loads(body[:MAX_RESPONSE_BYTES])
     except ValueError as exc:
         raise AdminError(
-            f"the server at {path} is not a spegel-gossip node: its response is not JSON; check "
-            "--admin-socket"
+            f"the server at {path} is not a spegel-gossip node: its response is not JSON",
+            remedy="check --admin-socket",
         ) from exc
     if status == http.client.OK:
         return value

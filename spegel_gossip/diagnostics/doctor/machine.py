@@ -15,7 +15,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import docker
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.net.ports import ephemeral_among, explain_taken, how_to_reserve, sockets_at
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
@@ -98,8 +98,8 @@ def _ports(config: NodeConfig) -> Finding:
             case errno.EACCES:
                 remedy = f"run as root, or set {flag} to a port above 1023"
             case errno.EADDRINUSE if cause := explain_taken(address.port):
-                holder, _, remedy = cause.partition("; ")
-                summary += f": {holder}"
+                remedy = cause.remedy
+                summary += f": {cause.summary}"
             case _:
                 program = _listening_at(address.port)
                 summary = f"{flag} {address} is taken by {program or 'another program'}"
@@ -153,7 +153,7 @@ def containerd(
 
     error = diagnose_socket(config.address)
     if error is not None:
-        yield finding_from_error(Check.CONTAINERD, error)
+        yield finding_from(Check.CONTAINERD, error)
         return
     service = ContainerdService(config)
     try:
@@ -175,20 +175,14 @@ def containerd(
             configuration = read_configuration(service, config.address, hosts_dirs)
             yield from check_configuration(configuration, hosts_dirs, keeps_layers=keeps_layers)
     except ContentStoreUnavailableError as exc:
-        yield finding_from_error(Check.CONTAINERD, str(exc))
+        yield finding_from(Check.CONTAINERD, exc.explanation)
     finally:
         service.close()
 
 
-def finding_from_error(check: Check, reason: str, *, level: Level = Level.FAIL) -> Finding:
-    """Convert an error message of the form `problem: remedy` to a health check result."""
-    summary, _, remedy = reason.rpartition(": ")
-    return Finding(
-        check=check,
-        level=level,
-        summary=summary or reason,
-        remedy=remedy if summary else "see the node's log",
-    )
+def finding_from(check: Check, problem: Explanation, *, level: Level = Level.FAIL) -> Finding:
+    fallback = "correct the setting" if check is Check.SETTINGS else "see the node's log"
+    return Finding(check=check, level=level, summary=problem.summary, remedy=problem.remedy or fallback)
 
 
 def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
@@ -200,12 +194,12 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
     try:
         config = NodeConfig(**values)
     except ConfigError as exc:
-        yield finding_from_error(Check.SETTINGS, str(exc))
+        yield finding_from(Check.SETTINGS, exc.explanation)
         return
     try:
         check_paths(config, create_state_dir=False)
     except ConfigError as exc:
-        yield finding_from_error(Check.SETTINGS, str(exc))
+        yield finding_from(Check.SETTINGS, exc.explanation)
     yield _ports(config)
     yield from unreserved_ports(config)
     if exists(config.state_dir):

@@ -12,9 +12,9 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.diagnostics.admin.settings import RunningSettings
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer, is_trusted_by_containerd
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
+from spegel_gossip.diagnostics.doctor.settings import RunningSettings
 from spegel_gossip.endpoint.resolve.report import BLOCKED_REMEDY
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import Reference

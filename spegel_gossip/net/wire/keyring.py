@@ -69,11 +69,11 @@ def parse_keyring(text: str, *, source: str) -> Keyring:
         if (word := _key_of(line))
     ]
     if not keys:
-        raise ConfigError(f"--cluster-key-file: {source} holds no key; {_RESTORE}")
+        raise ConfigError(f"--cluster-key-file: {source} holds no key", remedy=_RESTORE)
     if len(keys) > MAX_KEYS:
         raise ConfigError(
-            f"--cluster-key-file: {source} holds {len(keys)} keys; remove old ones until at most {MAX_KEYS} "
-            "are left"
+            f"--cluster-key-file: {source} holds {len(keys)} keys",
+            remedy=f"remove old ones until at most {MAX_KEYS} are left",
         )
     return Keyring(tuple(dict.fromkeys(keys)))
 
@@ -88,20 +88,23 @@ def load_keyring(path: Path) -> Keyring:
         with path.open("rb") as file:
             raw = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError as exc:
-        raise ConfigError(f"--cluster-key-file: {path} does not exist; {_RESTORE}") from exc
+        raise ConfigError(f"--cluster-key-file: {path} does not exist", remedy=_RESTORE) from exc
     except OSError as exc:
         raise ConfigError(
-            f"--cluster-key-file: cannot read {path} ({exc.strerror}); check the path and its permissions"
+            f"--cluster-key-file: cannot read {path} ({exc.strerror})",
+            remedy="check the path and its permissions",
         ) from exc
     if len(raw) > MAX_FILE_BYTES:
         raise ConfigError(
-            f"--cluster-key-file: {path} is larger than {MAX_FILE_BYTES} bytes; check that the path points "
-            "to a key file"
+            f"--cluster-key-file: {path} is larger than {MAX_FILE_BYTES} bytes",
+            remedy="check that the path points to a key file",
         )
     try:
         text = decode_text(raw, name=str(path))
     except TextFileError as exc:
-        raise ConfigError(f"--cluster-key-file: {exc}") from exc
+        raise ConfigError(
+            f"--cluster-key-file: {exc.explanation.summary}", remedy=exc.explanation.remedy
+        ) from exc
     return parse_keyring(text, source=str(path))
 
 
@@ -110,10 +113,11 @@ def _parse_key(word: str, *, where: str) -> bytes:
         key = base64.b64decode(word, validate=True)
     except ValueError as exc:
         # Do not quote the line: it may be a key with a typo.
-        raise ConfigError(f"--cluster-key-file: {where} is not base64; {_RESTORE}") from exc
+        raise ConfigError(f"--cluster-key-file: {where} is not base64", remedy=_RESTORE) from exc
     if len(key) != KEY_BYTES:
         raise ConfigError(
-            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}; {_RESTORE}"
+            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}",
+            remedy=_RESTORE,
         )
     return key
 

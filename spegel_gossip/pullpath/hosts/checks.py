@@ -124,8 +124,7 @@ def file_created_by_mirror(directories: Sequence[Path], registry: str) -> str:
 
 
 def _reason_and_remedy(file: Path, error: UneditableFileError) -> tuple[str, str]:
-    reason, _, remedy = str(error).rpartition(": ")
-    return f"{file} {reason.removeprefix('the file ')}", remedy
+    return f"{file} {error.explanation.summary.removeprefix('the file ')}", error.explanation.remedy
 
 
 def _effective_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:

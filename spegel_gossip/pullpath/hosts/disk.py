@@ -15,7 +15,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.errors import ConfigError, Explanation, SpegelGossipError
 from spegel_gossip.pullpath.hosts.document import is_created_by_mirror
 from spegel_gossip.pullpath.hosts.plan import (
     MAX_EDITED_BYTES,
@@ -65,8 +65,8 @@ def read_folders(*directories: Path) -> dict[Path, Folder]:
         folders = [path for path in sorted(directory.iterdir()) if is_dir(path) and not _is_temporary(path)]
         if len(folders) > MAX_FOLDERS:
             raise ConfigError(
-                f"--hosts-dir: {directory} has {len(folders)} folders, more than {MAX_FOLDERS}: give the "
-                "directory that is set as containerd's config_path"
+                f"--hosts-dir: {directory} has {len(folders)} folders, more than {MAX_FOLDERS}",
+                remedy="give the directory that is set as containerd's config_path",
             )
         seen |= {folder: _read_folder(folder) for folder in folders}
     return seen
@@ -111,19 +111,28 @@ def _is_temporary(entry: Path) -> bool:
 def _read_folder(folder: Path) -> Folder:
     if is_symlink(folder):
         # The target is either another folder here, which is handled separately, or outside our scope.
-        return Folder(skip_reason="the folder is a symlink: add the mirror to its hosts.toml by hand")
+        return Folder(
+            skip_reason=Explanation(
+                "the folder is a symlink", remedy="add the mirror to its hosts.toml by hand"
+            )
+        )
     try:
         names = sorted(entry.name for entry in folder.iterdir() if is_file(entry))
         content = _read(folder)
     except OSError as exc:
         return Folder(
-            skip_reason=f"the folder cannot be read ({(exc.strerror or str(exc)).lower()}): grant read access"
+            skip_reason=Explanation(
+                f"the folder cannot be read ({(exc.strerror or str(exc)).lower()})",
+                remedy="grant read access",
+            )
         )
     if content is not None and len(content) > MAX_READ_BYTES:
         return Folder(skip_reason=TOO_LARGE)
     if content is None and os.path.lexists(folder / HOSTS_FILE):
         # Do not replace an operator's symlink with a regular file.
-        return Folder(skip_reason=f"{HOSTS_FILE} is not a regular file: add the mirror by hand")
+        return Folder(
+            skip_reason=Explanation(f"{HOSTS_FILE} is not a regular file", remedy="add the mirror by hand")
+        )
     return Folder(content, certificate_settings(names))
 
 

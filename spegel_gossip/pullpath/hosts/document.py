@@ -140,8 +140,8 @@ def add_mirror(
             return updated.encode()
     # A table cannot be inserted before an inline table or dotted keys.
     raise UneditableFileError(
-        "the mirror cannot be added because the file defines its hosts as inline tables or dotted keys: "
-        "write each as [host.'URL']"
+        "the mirror cannot be added because the file defines its hosts as inline tables or dotted keys",
+        remedy="write each as [host.'URL']",
     )
 
 
@@ -252,7 +252,7 @@ def _without_host(text: str, url: str) -> str:
         text = text[: found.start()] + below[_first_table(below) :]
     if url in _hosts_in(_parsed(text)):
         raise UneditableFileError(
-            "the mirror's table cannot be removed from hosts.toml automatically: remove it by hand"
+            "the mirror's table cannot be removed from hosts.toml automatically", remedy="remove it by hand"
         )
     return text
 
@@ -294,7 +294,8 @@ def _server(existing: dict[str, Any], registry: RegistryUrl | None) -> str:
     """Return the value for a missing `server` key. An empty string selects containerd's default."""
     if any(key.lower() == "server" for key in existing):
         raise UneditableFileError(
-            "the file spells `server` with capitals, which only some containerds read: write it in lower case"
+            "the file spells `server` with capitals, which only some containerds read",
+            remedy="write it in lower case",
         )
     # On loopback, containerd's default also accepts HTTP and any certificate, which no URL expresses.
     if registry is None or (
@@ -313,12 +314,13 @@ def _text(content: bytes) -> str:
     mark, encoding = byte_order_mark(content)
     if encoding != "utf-8" or b"\0" in content:
         raise UneditableFileError(
-            "the file is UTF-16 or a similar encoding, which containerd cannot read: save it as UTF-8"
+            "the file is UTF-16 or a similar encoding, which containerd cannot read",
+            remedy="save it as UTF-8",
         )
     if mark:
         raise UneditableFileError(
-            "the file begins with a byte-order mark, which containerd 2.x does not read: save it as UTF-8 "
-            "without the mark"
+            "the file begins with a byte-order mark, which containerd 2.x does not read",
+            remedy="save it as UTF-8 without the mark",
         )
     return _decoded(content, "utf-8")
 
@@ -328,7 +330,7 @@ def _decoded(content: bytes, encoding: str) -> str:
         return content.decode(encoding)
     except UnicodeDecodeError as exc:
         raise UneditableFileError(
-            "the file is not UTF-8, so containerd cannot read it: save it as UTF-8"
+            "the file is not UTF-8, so containerd cannot read it", remedy="save it as UTF-8"
         ) from exc
 
 
@@ -336,14 +338,14 @@ def _parsed(text: str) -> dict[str, Any]:
     try:
         return parse_toml(text)
     except TextFileError as exc:
-        raise UneditableFileError(str(exc)) from exc
+        raise UneditableFileError(exc.explanation.summary, remedy=exc.explanation.remedy) from exc
 
 
 def _hosts_in(document: dict[str, Any]) -> dict[str, Any]:
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
         raise UneditableFileError(
-            "the file has a `host` that is not a table, which containerd rejects: write each host as "
-            "[host.'URL']"
+            "the file has a `host` that is not a table, which containerd rejects",
+            remedy="write each host as [host.'URL']",
         )
     return hosts

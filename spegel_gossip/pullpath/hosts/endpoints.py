@@ -132,7 +132,8 @@ def parse_hosts_file(content: bytes) -> dict[str, Any]:
     for host, table in [("the server", document), *document.get("host", {}).items()]:
         for mistake, remedy in _mistakes(table):
             raise UneditableFileError(
-                f"the file has {mistake} for {redact_url(host)}, so containerd ignores the file: {remedy}"
+                f"the file has {mistake} for {redact_url(host)}, so containerd ignores the file",
+                remedy=remedy,
             )
     return document
 

@@ -13,7 +13,7 @@ from itertools import dropwhile
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
 from spegel_gossip.pullpath.hosts.document import WantedMirror, is_first_host, mirror_url
@@ -21,13 +21,13 @@ from spegel_gossip.pullpath.hosts.plan import (
     FileStep,
     Folder,
     HostsEntry,
-    HostsState,
     RemoveFile,
     describe,
     hides,
     is_preexisting,
     plan_remove,
     plan_write,
+    skipped_entry,
     unremovable_folders,
     wanted_folders,
 )
@@ -154,24 +154,21 @@ def _existing(config_path: ConfigPath) -> list[Path]:
 def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
     seen = read_folders(*directories)
     wanted, withheld = _wanted(config, directories, seen)
-    entries = [
-        HostsEntry(path.name, HostsState.FOREIGN, is_wanted=True, note=note, directory=str(path.parent))
-        for path, note in withheld.items()
-    ]
+    entries = [skipped_entry(path, reason) for path, reason in withheld.items()]
     return entries + describe(config.mirror_url, wanted, directories, seen)
 
 
 def _wanted(
     config: HostsConfig, directories: Sequence[Path], seen: Mapping[Path, Folder]
-) -> tuple[dict[Path, WantedMirror], dict[Path, str]]:
+) -> tuple[dict[Path, WantedMirror], dict[Path, Explanation]]:
     """Return the folders that should list the mirror, and those that must not be created, with the reason."""
     read = [directory for directory in config.search_path if directory in directories] or directories
     wanted = wanted_folders(config.mirror_url, config.registries, read, seen)
     if _may_drop_connections(config):
         wanted = {path: replace(mirror, has_dial_timeout=True) for path, mirror in wanted.items()}
+    remedy = f"give --hosts-dir {ConfigPath(config.search_path)} (in the chart, containerdRegistryConfigPath)"
     withheld = {
-        path: f"skipped, so containerd bypasses the mirror: it {harm}: give --hosts-dir "
-        f"{ConfigPath(config.search_path)} (in the chart, containerdRegistryConfigPath)"
+        path: Explanation(f"it {harm}", remedy)
         for path in wanted
         if not (path in seen and is_preexisting(seen[path]))
         for later in dropwhile(path.parent.__ne__, config.search_path)
@@ -260,4 +257,6 @@ def _as_config_error(hosts_dir: Path) -> Iterator[None]:
             errno.EPERM: "run as root, or give this user write access",
             errno.ENOSPC: "free up space on that disk",
         }.get(exc.errno or 0, "give another directory")
-        raise ConfigError(f"--hosts-dir: {where}: {(exc.strerror or str(exc)).lower()}: {remedy}") from exc
+        raise ConfigError(
+            f"--hosts-dir: {where}: {(exc.strerror or str(exc)).lower()}", remedy=remedy
+        ) from exc

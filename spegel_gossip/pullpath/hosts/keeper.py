@@ -14,7 +14,7 @@ import structlog
 import trio
 from prometheus_client import Counter, Gauge
 
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.pullpath.hosts.files import (
     Change,
     HostsConfig,
@@ -108,7 +108,7 @@ class HostsKeeper:
         self._waiting: dict[Path, float] = {}
         self._requested, self._updated = trio.Event(), trio.Event()
         self._has_started = False
-        self._write_error = ""
+        self._write_error: Explanation | None = None
         self._entries: Sequence[HostsEntry] = ()
         self._logged: object = None
         self._watch_error = ""
@@ -243,11 +243,11 @@ class HostsKeeper:
             changes = await self._edit_files()
         except ConfigError as exc:
             FAILURES.inc()
-            if self._write_error != str(exc):
-                self._write_error = str(exc)
-                log.warning("hosts.toml cannot be written", reason=self._write_error)
+            if self._write_error != exc.explanation:
+                self._write_error = exc.explanation
+                log.warning("hosts.toml cannot be written", reason=str(exc))
             return []
-        self._write_error = ""
+        self._write_error = None
         for change in changes:
             kind = "removed" if change.is_removed else "written"
             CHANGES.labels(kind).inc()
@@ -268,8 +268,7 @@ class HostsKeeper:
         blocked = self._blocked()
         contested = [str(file) for file, one in self._repairs.items() if one.count >= CONFLICT_REPAIRS]
         if self._write_error:
-            summary, _, remedy = self._write_error.rpartition(": ")
-            yield Check.HOSTS_WRITTEN.fail(summary, remedy)
+            yield Check.HOSTS_WRITTEN.fail(self._write_error.summary, self._write_error.remedy)
         elif self._is_behind_firewall:  # The check hosts-read has the remedy.
             yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while a firewall blocks it")
         elif not self._is_listed:
@@ -280,11 +279,10 @@ class HostsKeeper:
                 "stop that program, or have it list the mirror as the first host; the warning ends within "
                 "two minutes",
             )
-        elif blocked:
+        elif blocked and (obstacle := blocked[0].obstacle):
             others = f" (and {len(blocked) - 1} more: see `spegel-gossip hosts show`)" if blocked[1:] else ""
-            reason, _, remedy = blocked[0].note.rpartition(": ")
             yield Check.HOSTS_WRITTEN.warn(
-                f"{blocked[0].directory}/{blocked[0].folder} is {reason}{others}", remedy
+                f"{blocked[0].directory}/{blocked[0].folder} is {obstacle.summary}{others}", obstacle.remedy
             )
         elif self._watch_error:
             yield Check.HOSTS_WRITTEN.warn(

@@ -13,6 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
+from spegel_gossip.errors import Explanation
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import normalize_registry
 from spegel_gossip.pullpath.hosts.document import (
@@ -36,7 +37,9 @@ SPEGEL_BACKUP: Final = "_backup"
 MAX_EDITED_BYTES: Final = 256 * 1024
 """Size limit for hosts.toml. A larger file is edited only if it already lists the mirror."""
 
-TOO_LARGE: Final = f"hosts.toml is larger than {MAX_EDITED_BYTES // 1024} KiB: shorten the file"
+TOO_LARGE: Final = Explanation(
+    f"hosts.toml is larger than {MAX_EDITED_BYTES // 1024} KiB", remedy="shorten the file"
+)
 
 _PORTABLE: Final = re.compile(r"(?P<host>.+)_(?P<port>[0-9]{1,5})_")
 
@@ -54,8 +57,8 @@ class Folder:
     containerd uses these certificates automatically if the folder has no hosts.toml.
     """
 
-    skip_reason: str = ""
-    """The reason why the folder's `hosts.toml` cannot be edited, or an empty string if it can."""
+    skip_reason: Explanation | None = None
+    """The reason why the folder's `hosts.toml` cannot be edited, or None if it can."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,21 @@ class HostsEntry:
     note: str
     directory: str
     """The entry of containerd's `config_path` under which this registry's hosts.toml is located."""
+
+    obstacle: Explanation | None = None
+    """Why a wanted folder is skipped. The `note` says the same in one text."""
+
+
+def skipped_entry(path: Path, reason: Explanation) -> HostsEntry:
+    obstacle = Explanation(f"skipped, so containerd bypasses the mirror: {reason.summary}", reason.remedy)
+    return HostsEntry(
+        path.name,
+        HostsState.FOREIGN,
+        is_wanted=True,
+        note=str(obstacle),
+        directory=str(path.parent),
+        obstacle=obstacle,
+    )
 
 
 def wanted_folders(
@@ -188,8 +206,8 @@ def plan_write(
     for path, desired in wanted.items():
         folder = seen.get(path)
         previous = None if folder is None else folder.content
-        content, _ = _desired_content(desired, folder)
-        if content is not None and content != previous:
+        content = _desired_content(desired, folder)
+        if isinstance(content, bytes) and content != previous:
             steps.append(WriteFile(path, content, previous))
     unwanted = {path: folder for path, folder in seen.items() if path not in wanted}
     return steps + plan_remove(mirror, unwanted)
@@ -233,45 +251,45 @@ def describe(
 
     The mirrored registries come first.
     """
-    states = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
+    entries = [_describe_wanted(path, desired, seen.get(path)) for path, desired in wanted.items()]
     for path, folder in seen.items():
         if path in wanted:
             continue
         reason = _unwanted_reason(path, directories, seen)
         if plan_remove(mirror, {path: folder}):
-            states[path] = False, HostsState.OUTDATED, f"{reason}: run `hosts write` to remove the mirror"
+            state, note = HostsState.OUTDATED, f"{reason}: run `hosts write` to remove the mirror"
         else:
-            states[path] = False, HostsState.FOREIGN, _foreign_note(path.name, reason)
-    return [
-        HostsEntry(path.name, state, is_wanted, note, str(path.parent))
-        for path, (is_wanted, state, note) in states.items()
-    ]
+            state, note = HostsState.FOREIGN, _foreign_note(path.name, reason)
+        entries.append(HostsEntry(path.name, state, is_wanted=False, note=note, directory=str(path.parent)))
+    return entries
 
 
-def _desired_content(desired: WantedMirror, folder: Folder | None) -> tuple[bytes | None, str]:
-    """Return `(content, "")` with a folder's new hosts.toml, or `(None, reason)` if it cannot be edited."""
+def _desired_content(desired: WantedMirror, folder: Folder | None) -> bytes | Explanation:
+    """Return a folder's new hosts.toml, or why it cannot be edited."""
     if folder is None:
-        return add_mirror(None, desired, {}, is_new_folder=True), ""
+        return add_mirror(None, desired, {}, is_new_folder=True)
     if folder.skip_reason:
-        return None, folder.skip_reason
+        return folder.skip_reason
     content = folder.content or b""
     try:
         if len(content) > MAX_EDITED_BYTES and remove_mirror(content, desired.mirror)[1] is None:
-            return None, TOO_LARGE
-        return add_mirror(folder.content, desired, folder.certificates, is_new_folder=False), ""
+            return TOO_LARGE
+        return add_mirror(folder.content, desired, folder.certificates, is_new_folder=False)
     except UneditableFileError as exc:
-        return None, str(exc)
+        return exc.explanation
 
 
-def _describe_wanted(desired: WantedMirror, folder: Folder | None) -> tuple[HostsState, str]:
-    content, reason = _desired_content(desired, folder)
-    if content is None:
-        return HostsState.FOREIGN, f"skipped, so containerd bypasses the mirror: {reason}"
+def _describe_wanted(path: Path, desired: WantedMirror, folder: Folder | None) -> HostsEntry:
+    content = _desired_content(desired, folder)
+    if isinstance(content, Explanation):
+        return skipped_entry(path, content)
     if folder is None or folder.content is None:
-        return HostsState.MISSING, "run `hosts write` to add the mirror"
-    if folder.content != content:
-        return HostsState.OUTDATED, "run `hosts write` to update the file"
-    return HostsState.CURRENT, _current_note(folder.content, desired.mirror)
+        state, note = HostsState.MISSING, "run `hosts write` to add the mirror"
+    elif folder.content != content:
+        state, note = HostsState.OUTDATED, "run `hosts write` to update the file"
+    else:
+        state, note = HostsState.CURRENT, _current_note(folder.content, desired.mirror)
+    return HostsEntry(path.name, state, is_wanted=True, note=note, directory=str(path.parent))
 
 
 def _current_note(content: bytes, mirror: str) -> str:

@@ -32,7 +32,9 @@ class ConfigPath:
         """
         found = dict.fromkeys(Path(part).absolute() for part in text.split(":") if part)
         if not found or "\0" in text:
-            raise ConfigError("the path is empty: give containerd's config_path, or leave the setting out")
+            raise ConfigError(
+                "the path is empty", remedy="give containerd's config_path, or leave the setting out"
+            )
         return cls(tuple(found))
 
     @property
@@ -62,17 +64,18 @@ class RegistryUrl:
             parts = urlsplit(text if "://" in text else f"https://{text}")
             if parts.scheme not in {"http", "https"}:
                 raise ConfigError(
-                    f"the registry URL {shown!r} is neither http nor https: use a URL such as https://ghcr.io"
+                    f"the registry URL {shown!r} is neither http nor https",
+                    remedy="use a URL such as https://ghcr.io",
                 )
             if parts.path not in {"", "/"} or parts.query or parts.fragment or "@" in parts.netloc:
                 raise ConfigError(
-                    f"the registry URL {shown!r} must not have a path, query or credentials: use a URL such "
-                    "as https://ghcr.io"
+                    f"the registry URL {shown!r} must not have a path, query or credentials",
+                    remedy="use a URL such as https://ghcr.io",
                 )
             return cls(parts.scheme, normalize_registry(parts.netloc))
         except (ValueError, InvalidReferenceError) as exc:
             raise ConfigError(
-                f"{shown!r} is not the URL of a registry: use a URL such as https://ghcr.io"
+                f"{shown!r} is not the URL of a registry", remedy="use a URL such as https://ghcr.io"
             ) from exc
 
     @property

@@ -24,6 +24,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import BlobAdded, ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -488,10 +489,10 @@ def _translate_error(exc: Exception) -> ContentStoreUnavailableError:
         metrics.RPC_ERRORS.labels(code="CLOSED" if code is None else code.name).inc()
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return ContentStoreUnavailableError(
-            "containerd is not responding and may be overloaded or hung: check its log"
+            "containerd is not responding and may be overloaded or hung", remedy="check its log"
         )
     details = exc.details() if isinstance(exc, grpc.Call) else str(exc)
-    return ContentStoreUnavailableError(f"a call to containerd failed ({details}): check its log")
+    return ContentStoreUnavailableError(f"a call to containerd failed ({details})", remedy="check its log")
 
 
 def pull_sources_in(labels: Mapping[str, str]) -> set[str]:
@@ -561,7 +562,7 @@ class ContainerdLink:
         """
         reason = diagnose_socket(self.config.address)
         if reason is not None:
-            raise ContentStoreUnavailableError(reason)
+            raise ContentStoreUnavailableError(reason.summary, remedy=reason.remedy)
         service = ContainerdService(self.config)
         try:
             self.version = await self.run(service.version)
@@ -602,12 +603,12 @@ class ContainerdLink:
             return await run_in_thread(function, *args, limiter=self._limiter, abandon_on_cancel=True)
         except OSError as exc:
             raise ContentStoreUnavailableError(
-                f"containerd's content cannot be read ({exc}): check the disk"
+                f"containerd's content cannot be read ({exc})", remedy="check the disk"
             ) from exc
 
 
-def diagnose_socket(address: Path) -> str | None:
-    """Return an error message with advice if containerd's socket rejects a connection, or else None.
+def diagnose_socket(address: Path) -> Explanation | None:
+    """Return the cause and its remedy if containerd's socket rejects a connection, or else None.
 
     grpc only reports "failed to connect", without the cause.
     """
@@ -616,13 +617,21 @@ def diagnose_socket(address: Path) -> str | None:
             probe.connect(str(address))
     except FileNotFoundError:
         if not is_dir(address.parent):
-            return f"{address.parent} does not exist: start containerd, or in a pod mount that directory"
-        return f"{address} does not exist: start containerd, or correct --containerd-address"
+            return Explanation(
+                f"{address.parent} does not exist",
+                remedy="start containerd, or in a pod mount that directory",
+            )
+        return Explanation(
+            f"{address} does not exist", remedy="start containerd, or correct --containerd-address"
+        )
     except PermissionError:
         remedy = permission_remedy("run as root, or give this user access to the socket")
-        return f"permission denied on {address}: {remedy}"
+        return Explanation(f"permission denied on {address}", remedy=remedy)
     except ConnectionRefusedError:
-        return f"{address} refuses connections: start containerd, or check its log if it is already starting"
+        return Explanation(
+            f"{address} refuses connections",
+            remedy="start containerd, or check its log if it is already starting",
+        )
     except OSError as exc:
-        return f"cannot connect to {address} ({exc}): check containerd's log"
+        return Explanation(f"cannot connect to {address} ({exc})", remedy="check containerd's log")
     return None

@@ -18,6 +18,7 @@ from functools import partial
 import structlog
 import trio
 
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability, BlobAdded, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
@@ -169,7 +170,7 @@ class ContainerdWatcher:
                     if socket_problem := diagnose_socket(self._config.address):
                         retry = min(retry, self._config.socket_poll_interval)
                     # grpc's message for a lost socket does not help an operator.
-                    self._on_disconnected(socket_problem or str(exc))
+                    self._on_disconnected(socket_problem or exc.explanation)
                 await trio.sleep(retry)
                 retry = min(2 * retry, self._config.max_retry_interval)
         finally:
@@ -380,20 +381,21 @@ class ContainerdWatcher:
         return await self.link.call(lambda service: call(ContentReader(service, root)))
 
     def _on_reconciled(self, result: Listing, *, corrections: int) -> None:
-        reason = ""
+        problem = None
         if self._config.namespace not in result.namespaces:
             # The first pull creates the namespace, so its absence is only suspicious if others exist.
             if result.namespaces:
-                reason = (
+                problem = Explanation(
                     f"containerd has no namespace {self._config.namespace!r} (it has: "
-                    f"{', '.join(result.namespaces)}): pull an image to create the namespace, "
-                    "or correct --containerd-namespace"
+                    f"{', '.join(result.namespaces)})",
+                    remedy="pull an image to create the namespace, or correct --containerd-namespace",
                 )
             self.queue.reconcile(after=NAMESPACE_POLL_INTERVAL)
         elif result.root is None:
-            reason = (
+            problem = Explanation(
                 f"containerd's content cannot be read under {result.actual_root}, so blobs are read through "
-                "its socket, which is slower: mount the directory, or correct --containerd-root"
+                "its socket, which is slower",
+                remedy="mount the directory, or correct --containerd-root",
             )
         if self._is_connected:
             metrics.RECONCILE_CORRECTIONS.inc(corrections)
@@ -404,13 +406,14 @@ class ContainerdWatcher:
                 address=str(self._config.address),
                 blobs=len(self._inventory.blobs),
                 tags=len(self._inventory.tags),
-                reason=reason,
+                reason=str(problem or ""),
             )
         self._inventory.set_availability(
-            Availability(is_connected=True, is_readable=True, reason=reason, version=self.link.version)
+            Availability(is_connected=True, is_readable=True, problem=problem, version=self.link.version)
         )
 
-    def _on_disconnected(self, reason: str) -> None:
+    def _on_disconnected(self, problem: Explanation) -> None:
+        reason = str(problem)
         self.link.close(reason)
         self._first_attempt = 0
         for digest in self.queue.clear():
@@ -423,7 +426,7 @@ class ContainerdWatcher:
         if before.is_connected or before.reason != reason:
             log.warning("containerd is unavailable; retrying", reason=reason, is_readable=is_readable)
         self._inventory.set_availability(
-            Availability(is_connected=False, is_readable=is_readable, reason=reason)
+            Availability(is_connected=False, is_readable=is_readable, problem=problem)
         )
 
 
@@ -431,7 +434,8 @@ def _require_threads() -> None:
     """Check before subscribing, because a gRPC channel hangs for good if it cannot start its thread."""
     if not has_spare_threads():
         raise ContentStoreUnavailableError(
-            "the mirror cannot start the threads that follow containerd: raise its limit on process IDs"
+            "the mirror cannot start the threads that follow containerd",
+            remedy="raise its limit on process IDs",
         )
 
 

@@ -76,7 +76,7 @@ class LayoutDirectory:
         """
         if is_file(self.path):
             raise ContentStoreUnavailableError(
-                f"the image layout path {self.path} is a file: specify a directory"
+                f"the image layout path {self.path} is a file", remedy="specify a directory"
             )
         try:
             self.path.mkdir(exist_ok=True)
@@ -84,11 +84,12 @@ class LayoutDirectory:
                 self._create()
         except FileNotFoundError as exc:
             raise ContentStoreUnavailableError(
-                f"cannot create an image layout at {self.path}: create {self.path.parent} first"
+                f"cannot create an image layout at {self.path}", remedy=f"create {self.path.parent} first"
             ) from exc
         except OSError as exc:
             raise ContentStoreUnavailableError(
-                f"cannot create an image layout at {self.path} ({exc.strerror or exc}): use another directory"
+                f"cannot create an image layout at {self.path} ({exc.strerror or exc})",
+                remedy="use another directory",
             ) from exc
 
     def _create(self) -> None:
@@ -100,7 +101,8 @@ class LayoutDirectory:
                 others.remove(self.content.blobs.name)
             if others:
                 raise ContentStoreUnavailableError(
-                    f"{self.path} contains {others[0]!r} and is not an image layout: use an empty directory"
+                    f"{self.path} contains {others[0]!r} and is not an image layout",
+                    remedy="use an empty directory",
                 )
             self._replace(_MARKER_FILE, json.dumps({"imageLayoutVersion": LAYOUT_VERSION}).encode() + b"\n")
         self.check()
@@ -117,7 +119,7 @@ class LayoutDirectory:
             version = json.loads((self.path / _MARKER_FILE).read_bytes())["imageLayoutVersion"]
         except (OSError, ValueError, KeyError, TypeError) as exc:
             raise ContentStoreUnavailableError(
-                f"{self.path} is not an image layout: {_MARKER_FILE} cannot be read ({exc})"
+                f"{self.path} is not an image layout", remedy=f"{_MARKER_FILE} cannot be read ({exc})"
             ) from exc
         if version != LAYOUT_VERSION:
             raise ContentStoreUnavailableError(
@@ -128,7 +130,7 @@ class LayoutDirectory:
         """Raise `ContentStoreUnavailableError` if `blobs/` is missing, as after an unmount."""
         if not is_dir(self.content.blobs):
             raise ContentStoreUnavailableError(
-                f"the blob directory {self.content.blobs} does not exist: create or mount it"
+                f"the blob directory {self.content.blobs} does not exist", remedy="create or mount it"
             )
 
     def read_index(self) -> ImageIndex:
@@ -144,7 +146,7 @@ class LayoutDirectory:
         except (OSError, InvalidIndexError) as exc:
             reason = getattr(exc, "strerror", None) or exc
             raise ContentStoreUnavailableError(
-                f"{path} cannot be read ({reason}): is {self.path} an OCI image layout?"
+                f"{path} cannot be read ({reason})", remedy=f"is {self.path} an OCI image layout?"
             ) from exc
 
     def change_index(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
@@ -326,7 +328,7 @@ async def in_thread(work: Callable[[], T], where: str | Path = "the image layout
         return await run_in_thread(work)
     except OSError as exc:
         raise ContentStoreUnavailableError(
-            f"cannot access {exc.filename or where}: {exc.strerror or exc}: check the disk"
+            f"cannot access {exc.filename or where}: {exc.strerror or exc}", remedy="check the disk"
         ) from exc
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability, ContentStoreError, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
@@ -215,7 +216,7 @@ class LayoutWatcher:
             index = await in_thread(self._layout.read_index)
             records = await in_thread(lambda: self._layout.records(index))
         except ContentStoreUnavailableError as exc:
-            self._index_unreadable(str(exc))
+            self._index_unreadable(exc.explanation)
             return
         if not self._is_index_read:
             # A name without a registry is ambiguous, so it is not advertised.
@@ -236,17 +237,17 @@ class LayoutWatcher:
             self.reconcile()
         self._inventory.set_availability(Availability(is_connected=True, is_readable=True))
 
-    def _index_unreadable(self, reason: str) -> None:
+    def _index_unreadable(self, problem: Explanation) -> None:
         self._index_signature = None
         is_first, self._has_index_failed = not self._has_index_failed, True
         if is_first and self._is_index_read:
             # Some programs rewrite the file in place. Wait for the next poll.
             return
         if self._inventory.availability.is_connected:
-            log.warning("cannot read the image layout's index; retrying", reason=reason)
+            log.warning("cannot read the image layout's index; retrying", reason=str(problem))
         is_readable = self._layout.content.is_readable()
         self._inventory.set_availability(
-            Availability(is_connected=False, is_readable=is_readable, reason=reason)
+            Availability(is_connected=False, is_readable=is_readable, problem=problem)
         )
 
     async def _load(self, records: list[ImageRecord]) -> None:

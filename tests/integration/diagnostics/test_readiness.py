@@ -8,6 +8,7 @@ from trio.testing import MockClock
 
 from fakes.memory_store import MemoryStore
 from spegel_gossip.diagnostics.checks import PUBLISH_TIMEOUT, SEED_TIMEOUT, Readiness
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.node.first_join import FirstJoin
@@ -19,8 +20,10 @@ FAILURES = [
     SeedFailure("10.0.0.2:29501", "it has another cluster key", "give both the same"),
     SeedFailure("--seed node-9", "node-9 does not resolve", "correct it"),
 ]
-AWAY = Availability(is_connected=False, is_readable=True, reason="containerd is away: start it")
-UNREADABLE = Availability(is_connected=False, is_readable=False, reason="nothing can be read: mount it")
+AWAY = Availability(is_connected=False, is_readable=True, problem=Explanation("containerd is away: start it"))
+UNREADABLE = Availability(
+    is_connected=False, is_readable=False, problem=Explanation("nothing can be read: mount it")
+)
 
 
 def readiness(

@@ -8,13 +8,16 @@ from fakes.blob_sources import Ending, ScriptedSource
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher
 from fakes.memory_store import MemoryStore
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci.digest import Digest
 
 BLOB = random.Random(7).randbytes(300_000)
 DIGEST = Digest.of(BLOB)
 PATH = f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io"
-UNAVAILABLE = Availability(is_connected=False, is_readable=False, reason="containerd.sock refused")
+UNAVAILABLE = Availability(
+    is_connected=False, is_readable=False, problem=Explanation("containerd.sock refused")
+)
 
 
 @pytest.fixture(params=["here", "at a peer"])

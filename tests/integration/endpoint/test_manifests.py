@@ -11,6 +11,7 @@ from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
 from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
@@ -213,7 +214,9 @@ class TestWhichObservationOfATagWins:
     async def test_the_cluster_digest_is_used_if_the_store_fails(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
     ) -> None:
-        store.set_availability(Availability(is_connected=False, is_readable=False, reason="gone"))
+        store.set_availability(
+            Availability(is_connected=False, is_readable=False, problem=Explanation("gone"))
+        )
         router.add_tag(NGINX, fetcher.add_blob(IMAGE), observed_at=NOW)
 
         assert (await client.ask(BY_TAG)).body == IMAGE

@@ -57,7 +57,7 @@ def test_socket_errors_include_a_remedy(tmp_path: Path) -> None:
     for address, remedy in expected.items():
         reason = diagnose_socket(address)
         assert reason is not None
-        assert remedy in reason
+        assert remedy in str(reason)
 
 
 @needs_root
@@ -72,7 +72,7 @@ def test_missing_permission_is_reported(tmp_path: Path) -> None:
             reason = diagnose_socket(address)
 
     assert reason is not None
-    assert "permission denied" in reason
+    assert "permission denied" in reason.summary
 
 
 @needs_root
@@ -87,7 +87,7 @@ def test_descriptor_exhaustion_is_reported(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(socket, "socket", without_descriptors)
     reason = diagnose_socket(tmp_path / "sock")
     assert reason is not None
-    assert "Too many open files" in reason
+    assert "Too many open files" in reason.summary
 
 
 async def test_a_disk_error_makes_the_store_unavailable(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import trio
 from fakes.memory_store import MemoryIngest, MemoryStore
 from integration.stores.conformance import StoreConformance, Witness, content_of, root_of
 from lab import images
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -55,7 +56,9 @@ class MemoryBench:
         return MemoryIngestInHand(self.store.begin_ingest(digest, total=total))
 
     async def lose(self) -> None:
-        self.store.set_availability(Availability(is_connected=False, is_readable=True, reason="a test"))
+        self.store.set_availability(
+            Availability(is_connected=False, is_readable=True, problem=Explanation("a test"))
+        )
 
     async def regain(self) -> None:
         self.store.set_availability(Availability(is_connected=True, is_readable=True))

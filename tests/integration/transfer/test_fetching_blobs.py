@@ -8,6 +8,7 @@ from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from integration.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.interfaces.routing import (
     AllHoldersFailedError,
@@ -185,7 +186,7 @@ async def test_a_holder_whose_store_is_down_is_passed_over_without_a_report(
     fetcher: PeerBlobFetcher, router: TableRouter, serve_store: ServeStore, consume: Consume, blob: Blob
 ) -> None:
     store = MemoryStore()
-    store.set_availability(Availability(is_connected=False, is_readable=False, reason="gone"))
+    store.set_availability(Availability(is_connected=False, is_readable=False, problem=Explanation("gone")))
     router.name_holders([await serve_store("down", store), await serve_store("a", holding(blob(SIZE)))])
 
     _, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))

@@ -6,6 +6,7 @@ import trio
 from fakes.blob_sources import MemoryReader
 from fakes.memory_store import MemoryStore
 from integration.transfer.bench import Blob, ServeStore
+from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import (
     Availability,
     ContentNotFoundError,
@@ -139,7 +140,9 @@ async def test_an_unavailable_store_is_not_reported_as_a_miss(
     client: PeerClient, serve_store: ServeStore, blob: Blob
 ) -> None:
     store = MemoryStore()
-    store.set_availability(Availability(is_connected=False, is_readable=False, reason="containerd is down"))
+    store.set_availability(
+        Availability(is_connected=False, is_readable=False, problem=Explanation("containerd is down"))
+    )
     peer = await serve_store("a", store)
 
     status, headers, _ = await ask(client, peer, f"/blobs/{Digest.of(blob(1))}")

@@ -1,5 +1,7 @@
 import pytest
 
+from spegel_gossip.diagnostics.doctor.machine import finding_from
+from spegel_gossip.errors import ConfigError
 from spegel_gossip.util.findings import Check, Diagnosis, Finding, Level, format_names
 
 
@@ -28,3 +30,12 @@ def test_a_problem_without_a_remedy_is_rejected() -> None:
 )
 def test_a_long_list_of_names_is_abbreviated(count: int, text: str) -> None:
     assert format_names([f"n{number}" for number in range(1, count + 1)]) == text
+
+
+def test_an_errors_remedy_stays_whole_whatever_its_punctuation():
+    error = ConfigError("--seed: 'a: b' is no host", remedy="write it like this: node-1")
+
+    found = finding_from(Check.SETTINGS, error.explanation)
+
+    assert (found.summary, found.remedy) == ("--seed: 'a: b' is no host", "write it like this: node-1")
+    assert str(error) == f"{found.summary}: {found.remedy}"

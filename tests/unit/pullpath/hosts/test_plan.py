@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.pullpath.hosts.document import WantedMirror, add_mirror
 from spegel_gossip.pullpath.hosts.plan import (
     Folder,
@@ -29,7 +29,7 @@ MERGED = add_mirror(THEIRS, WISH, {}, is_new_folder=False)
 OURS = Folder(NEW_FOLDER)
 FOREIGN = Folder(THEIRS)
 BROKEN = Folder(b"[host")
-LINK = Folder(skip_reason="hosts.toml is not a regular file")
+LINK = Folder(skip_reason=Explanation("hosts.toml is not a regular file"))
 DIRECTORY = Path("/etc/containerd/certs.d")
 
 
