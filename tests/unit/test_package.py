@@ -1,6 +1,7 @@
 """Checks the package's version and the runtime versions that it requires."""
 
 import re
+import sys
 from pathlib import Path
 
 import spegel_gossip
@@ -17,8 +18,11 @@ def version_in(file: str, pattern: str) -> tuple[int, ...]:
 
 def test_the_containerd_stubs_load_beside_older_runtimes() -> None:
     """Generated code refuses runtimes that are older than its tools."""
-    assert version_in("types_pb2.py", "Protobuf Python Version: ") < (7,)
-    assert version_in("content_pb2_grpc.py", "GRPC_GENERATED_VERSION = '") < (1, 76)
+    # No older tools are built for Python 3.15.
+    protobuf, grpcio = ((8,), (1, 85)) if sys.version_info >= (3, 15) else ((7,), (1, 76))
+
+    assert version_in("types_pb2.py", "Protobuf Python Version: ") < protobuf
+    assert version_in("content_pb2_grpc.py", "GRPC_GENERATED_VERSION = '") < grpcio
 
 
 def test_chart_and_changelog_name_this_release() -> None:
