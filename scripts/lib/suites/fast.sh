@@ -2,4 +2,4 @@
 #
 #   scripts/test fast [PYTEST OPTIONS]     -m "" adds the cases marked `slow` or `matrix`
 ensure_venv
-exec "$venv/bin/pytest" -q -n 3 -m "not slow and not matrix" tests/unit tests/property tests/integration "$@"
+exec "$venv/bin/pytest" -q -rfEs -n 3 -m "not slow and not matrix" tests/unit tests/property tests/integration "$@"
