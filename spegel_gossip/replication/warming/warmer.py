@@ -13,7 +13,6 @@ displaces no warm image: the copy gets its name from a pull that has finished, o
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -196,7 +195,8 @@ class Warmer:
         self._chosen_for = None
 
     async def on_content(self, event: ContentEvent) -> None:
-        self._is_stale |= not isinstance(event, PartialChanged)
+        if not isinstance(event, PartialChanged):
+            self._is_stale = True
 
     def findings(self) -> Iterator[Finding]:
         if self.store.obstacle is not None:
@@ -317,9 +317,10 @@ class Warmer:
         used, ready = {image.manifest for image in self._used_images()}, self._ready()
         wanted = {image.manifest for image in successors}
         self._used &= {image.root.digest for image in self._used_images()}
-        unready: dict[str, int] = defaultdict(int)
+        unready = {series_of(image.name): 0 for image in successors}
         for image in successors:
-            unready[series_of(image.name)] += image.manifest.digest not in ready
+            if image.manifest.digest not in ready:
+                unready[series_of(image.name)] += 1
         for image in sorted(self.warm_images(), key=lambda image: -image.updated_at):
             series = series_of(image.name)
             if image.manifest in used:

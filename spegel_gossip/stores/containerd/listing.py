@@ -76,7 +76,7 @@ def choose_root(
     one of the `listed` blobs, and in doubt show a new download. If there are no blobs, it need not exist.
     """
     exported = service.content_root()
-    paths = dict.fromkeys([*([Path(exported)] if exported else []), configured / CONTENT_PLUGIN])
+    paths = dict.fromkeys(Path(one) for one in (exported, configured / CONTENT_PLUGIN) if one)
     sample = list(islice(listed, ROOT_SAMPLE))
     for root in map(ContentRoot, paths):
         if not sample and not is_in_pod():

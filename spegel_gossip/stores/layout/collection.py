@@ -85,7 +85,9 @@ def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Diges
     """
     kept: list[Digest] = []
     removed: list[str] = []
-    for path in sorted(layout.content.ingests.iterdir()) if is_dir(layout.content.ingests) else ():
+    if not is_dir(layout.content.ingests):
+        return kept, removed
+    for path in sorted(layout.content.ingests.iterdir()):
         digest = Digest.parse_or_none(path.name.replace("-", ":", 1))
         digests = [] if digest is None else [digest]
         try:

@@ -147,7 +147,8 @@ class ImageCopier:
                             manifests = await self._read_manifests(image)
                             labels = await self._copy_parts(job, manifests[image.manifest], plan)
                             check()
-                            image = image if confirm is None else await confirm()
+                            if confirm is not None:
+                                image = await confirm()
                             nursery.cancel_scope.cancel()
                     await self.prepare(image)
                     await self._record(image, kind, manifests, labels)
@@ -215,10 +216,13 @@ class ImageCopier:
 
     async def _copy_parts(self, job: _Job, manifest: bytes, plan: Plan | None) -> Mapping[str, str]:
         """Store the config and the layers, and return the labels that protect any snapshots."""
-        download, (config, *blobs) = partial(self._download, job), job.image.parts
+        download = partial(self._download, job)
+        config, *blobs = job.image.parts
         await download(config)
-        content = None if plan is None else await local_document(self._store, config.digest)
-        layers = None if plan is None else await plan(manifest, parse_image_config_untrusted(content or b""))
+        layers = None
+        if plan is not None:
+            content = await local_document(self._store, config.digest)
+            layers = await plan(manifest, parse_image_config_untrusted(content or b""))
         if layers is None:
             await map_concurrently(download, blobs, limit=MAX_DOWNLOADS)
             return {}

@@ -75,9 +75,10 @@ def decode_spare(record_name: str, label: str) -> ImageRecord | None:
     try:
         name, digest, size, media_type, updated_at, *appended = json.loads(label)
         root = Descriptor(Digest.parse(str(digest)), int(size), str(media_type))
+        entries = appended[0] if appended else []
         hidden = tuple(
             HiddenManifest(Digest.parse(str(manifest)), int(length), Digest.parse(str(wrapper)))
-            for manifest, length, wrapper, *_ in (appended[0] if appended else ())
+            for manifest, length, wrapper, *_ in entries
         )
         return ImageRecord(record_name, root, float(updated_at), spare_of=str(name), hidden=hidden)
     except (ValueError, TypeError, OverflowError, RecursionError, SpegelGossipError):

@@ -100,7 +100,8 @@ class SnapshotService(ContainerdService):
         root = roots.get("overlayfs", containerd_root / f"{_PLUGIN_TYPE}.overlayfs")
         if self.cri_config() is not None:
             disks = self._call(self.cri_images.ImageFsInfo, cri_pb2.ImageFsInfoRequest()).image_filesystems
-            root = Path(disks[0].fs_id.mountpoint) if disks else root
+            if disks:
+                root = Path(disks[0].fs_id.mountpoint)
         names = (name for name, one in roots.items() if one == root)
         places = [root]
         if root.is_relative_to(containerd_root):

@@ -242,10 +242,8 @@ class ContainerdSpares:
     def _sized(self, ranked: Iterable[tuple[Image, Rank, float]]) -> list[StoredCopy]:
         """Return what each image takes, or will take. Of an unfinished copy, return what it has written."""
         own = {blob.digest for one in self.images.values() if one.is_used for blob in one.image.parts}
-        kept, may_discard = (
-            {one.digest for one in self._keeper.labels.kept},
-            self._keeper.labels.may_discard(),
-        )
+        kept = {one.digest for one in self._keeper.labels.kept}
+        may_discard = self._keeper.labels.may_discard()
         copies = []
         for image, rank, dispensability in ranked:
             # A warm image does not fetch the layers that are unpacked. A packed one restores their blobs.
@@ -260,10 +258,9 @@ class ContainerdSpares:
                 blobs = {
                     one.digest: self._copier.progress([one]) for one in image.blobs if one.digest in blobs
                 }
-                snapshots, inodes = (
-                    {key: size * (key in self._store.blobs()) for key, size in snapshots.items()},
-                    {},
-                )
+                stored = self._store.blobs()
+                snapshots = {key: size if key in stored else 0 for key, size in snapshots.items()}
+                inodes = {}
             copies.append(
                 StoredCopy(
                     key=image.key,

@@ -110,7 +110,8 @@ def plan_layers(manifest: bytes, diff_ids: Sequence[Digest]) -> list[Layer]:
             raise ContentStoreError("only a pull can unpack a layer that maps user or group IDs")
         if not all(map(str.isascii, (*labels, *labels.values()))):
             raise ContentStoreError("only a pull can unpack a layer whose annotations are not ASCII")
-        diff_id, chain_id, parent = diff_ids[position], chain[position], "".join(chain[:position][-1:])
+        diff_id, chain_id = diff_ids[position], chain[position]
+        parent = chain[position - 1] if position else ""
         labels |= {"containerd.io/snapshot.ref": chain_id, f"{_INHERITED}diff-id": str(diff_id)}
         if parent:
             labels[f"{_INHERITED}parent-chain-id"] = parent
@@ -177,7 +178,9 @@ class Unpacker:
                     await job.unpack(layer)
             finally:
                 del self._jobs[lease]
-        return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": one.chain_id for one in layers[-1:]}
+        if not layers:
+            return {}
+        return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": layers[-1].chain_id}
 
     async def wait_for_current_layer(self, leases: Collection[str]) -> bool:
         """Wait for the layer that each of these jobs is unpacking, and delay its next one.
@@ -186,9 +189,12 @@ class Unpacker:
         """
         jobs = [job for lease, job in self._jobs.items() if lease in leases]
         with trio.move_on_after(TAKEOVER_INTERVAL):
-            while sum(job.must_be_awaited() for job in jobs):  # noqa: ASYNC110 - the deadlines move
+            while True:
+                for job in jobs:
+                    job.note_pull()
+                if all(trio.current_time() >= job.awaited_until for job in jobs):
+                    return True
                 await trio.sleep(POLL_INTERVAL / 4)
-            return True
         return False
 
 
@@ -214,12 +220,11 @@ class _Unpacking:
     awaited_until: float = -math.inf
     """Until when a pull of this image should wait for the current layer."""
 
-    def must_be_awaited(self) -> bool:
-        """Record that a pull of this image is about to unpack, and return whether it should wait."""
+    def note_pull(self) -> None:
+        """Record that a pull of this image is about to unpack."""
         now = trio.current_time()
         self.resume_at = now + QUIET_INTERVAL
         self.awaited_until = min(self.awaited_until, now + TAKEOVER_TIMEOUT)
-        return now < self.awaited_until
 
     @property
     def _is_awaited(self) -> bool:

@@ -190,8 +190,9 @@ class DiskKeeper:
             absent = [layer for layer in manifest.layers if layer.digest not in self.store.blobs()]
             state = replace(self.measure(), layers=self.labels.kept)
             limit = refusing_limit(state, sum(layer.size for layer in absent))
-            for layer in absent if is_pulled and limit is Limit.LAYER_BUDGET else ():
-                self.losses[layer.digest] = trio.current_time(), Limit.LAYER_BUDGET
+            if is_pulled and limit is Limit.LAYER_BUDGET:
+                for layer in absent:
+                    self.losses[layer.digest] = trio.current_time(), Limit.LAYER_BUDGET
             layers = [] if limit else [layer.digest for layer in manifest.layers]
             await self.labels.label(record, layers, is_pulled=is_pulled)
             self.note_change()

@@ -112,9 +112,13 @@ class LayerLabels:
 
     async def expected_manifests(self) -> set[Digest]:
         """Return the manifests that were pulled since the install, and whose images containers use."""
-        records = await self.store.link.call(ContainerdService.manifests) if self.is_enabled else ()
+        if not self.is_enabled:
+            return set()
+        records = await self.store.link.call(ContainerdService.manifests)
         seen = {one.digest for one in records if SEEN_LABEL in one.labels}
-        return seen and seen & (await read_image_use(self.store)).used_manifests
+        if not seen:
+            return set()
+        return seen & (await read_image_use(self.store)).used_manifests
 
     async def _release(self, is_released: Callable[[Digest, str], bool]) -> None:
         await self.store.link.call(partial(release, is_released=is_released))

@@ -71,7 +71,9 @@ class PullSpace:
         """Do the same when a blob starts downloading, which also covers pulls that bypass the mirror."""
         if isinstance(event, PartialChanged):
             offset = event.status.offset
-            if offset > 0 if event.digest in self._vetoed else offset == 0:
+            has_begun = offset == 0 and event.digest not in self._vetoed
+            has_continued = offset > 0 and event.digest in self._vetoed
+            if has_begun or has_continued:
                 self._request(event.digest)
 
     async def run(self) -> NoReturn:
@@ -120,8 +122,9 @@ class PullSpace:
             is_new = manifest.config is not None and manifest.config.digest in requested
             if not requested.isdisjoint(part.digest for part in manifest.children):
                 await self.keeper.keep_layers(record, manifest, is_pulled=is_new)
-            for layer in manifest.layers if is_new else ():
-                self._handled.pop(layer.digest, None)
+            if is_new:
+                for layer in manifest.layers:
+                    self._handled.pop(layer.digest, None)
             attributed = {layer.digest for layers in pulls.values() for layer in layers}
             pulls[record.digest] = remaining_layers([manifest], active - attributed)
         await self._reserve(pulls, manifests)
@@ -171,5 +174,6 @@ class PullSpace:
 
     def _space_for(self, layers: Collection[Descriptor]) -> int:
         stored, partials = self._store.blobs(), self._store.partials()
-        size = sum(unpacked_size(layer) + layer.size * (layer.digest not in stored) for layer in layers)
+        size = sum(unpacked_size(layer) for layer in layers)
+        size += sum(layer.size for layer in layers if layer.digest not in stored)
         return size - sum(partials[layer.digest].offset for layer in layers if layer.digest in partials)

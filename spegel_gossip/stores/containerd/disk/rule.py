@@ -129,7 +129,8 @@ class DiskState:
 
     @property
     def disks(self) -> list[DiskSpace]:
-        return [one for one in (self.content, self.snapshots if self.has_two_disks else None) if one]
+        disks = [self.content, self.snapshots] if self.has_two_disks else [self.content]
+        return [one for one in disks if one is not None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +157,8 @@ def choose_deletions(
     owners = Counter(part for one in costs.values() for part in one)
     before, after = _totals(costs[one] for one in stored), _totals(costs.values())
     room = _room(state, before, may_yield=not added)
-    room[Limit.CONTENT_DISK] -= pull if state.content else 0
+    if state.content is not None:
+        room[Limit.CONTENT_DISK] -= pull
     room[Limit.SNAPSHOT_DISK] -= pull
     relevant = set(_totals(costs[one] for one in added) if added else Limit)
     for limit in Limit:
@@ -210,7 +212,9 @@ def headroom(state: DiskState, disk: DiskSpace, *, may_yield: bool = True) -> in
     floor = state.limits.floor
     if state.has_unpinned_import:
         return min(floor.headroom(disk), IMPORT_FLOOR.headroom(disk))
-    return (SOFT_FLOOR if may_yield and floor.is_soft and state.has_unused_images else floor).headroom(disk)
+    if may_yield and floor.is_soft and state.has_unused_images:
+        return SOFT_FLOOR.headroom(disk)
+    return floor.headroom(disk)
 
 
 def rank_of(layer: KeptLayer, state: DiskState) -> Rank:
