@@ -89,6 +89,7 @@ TASKS: Final = {
     "spare-receiver": Task("downloads spare copies"),
     "spare-replicator": Task("places spare copies"),
     "spare-cleanup": Task("removes unwanted spare copies"),
+    "pull-announcer": Task("announces first pulls for warming"),
     "warm-announcer": Task("announces new images for warming"),
     "node-labels": Task("reads the Node's labels for warming"),
     "warmer": Task("warms images"),

@@ -75,8 +75,8 @@ class Warming:
         parts, latest = self._parts, self._latest
         parts.peer_server.route(LATEST_PATH, latest.serve)
         parts.peer_server.route(BEGUN_PATH, latest.serve_begun, method="POST")
-        tasks.subscribe("warm-announcer", self._begun.on_content)
-        tasks.start_soon("warm-announcer", self._begun.run)
+        tasks.subscribe("pull-announcer", self._begun.on_content)
+        tasks.start_soon("pull-announcer", self._begun.run)
         tasks.subscribe("warm-announcer", latest.on_content)
         tasks.start_soon("warm-announcer", latest.run_announcer)
         if (warmer := self._warmer) is not None:

@@ -18,8 +18,6 @@ SIMULATED = [
 ]
 """The simulation has no TLS, processes, mounts or API server. The ledger only has a listener."""
 
-ON_EVERY_CHANGE = {"registry", "store", "status", "admin", "retention", "tcp-watch", "facts-file"}
-
 
 def roll_out(failing, monkeypatch):
     """Return the verdict, and how often the `failing` task was started."""
@@ -50,10 +48,7 @@ def roll_out(failing, monkeypatch):
     return verdict, len(starts)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name in ON_EVERY_CHANGE else pytest.mark.matrix) for name in SIMULATED],
-)
+@pytest.mark.parametrize("name", SIMULATED)
 def test_pulls_end_as_without_a_mirror_when_a_task_fails(name, monkeypatch):
     verdict, starts = roll_out(name, monkeypatch)
 
