@@ -10,6 +10,7 @@ from spegel_gossip.pullpath.containerd_config.config_toml import (
     NEW_PLUGIN,
     PluginTable,
     find_file,
+    redirect_to_drop_in,
     redirect_to_template,
 )
 
@@ -106,3 +107,19 @@ class TestGeneratedFiles:
         for name in ("/config.toml", "/absent.toml"):
             target = PluginTable(plugin=NEW_PLUGIN, file=name)
             assert redirect_to_template(target, tmp_path) == target
+
+
+@pytest.mark.parametrize(
+    ("header", "edited"),
+    [("# k0s_managed=true", "/etc/k0s/containerd.d/registry.toml"), ("# mine", "/etc/k0s/containerd.toml")],
+)
+def test_a_file_that_k0s_generates_is_changed_through_a_drop_in(
+    tmp_path: Path, header: str, edited: str
+) -> None:
+    main = Path("/etc/k0s/containerd.toml")
+    (tmp_path / "etc/k0s").mkdir(parents=True)
+    (tmp_path / "etc/k0s/containerd.toml").write_text(header)
+
+    target = redirect_to_drop_in(PluginTable(plugin=NEW_PLUGIN, file=str(main)), (2, 2), main, tmp_path)
+
+    assert target.file == edited
