@@ -172,7 +172,8 @@ def choose_deletions(
         if rank >= below or all(room[limit] + freed[limit] >= 0 for limit in relevant):
             break
         shortage = -min(room[limit] + freed[limit] for limit in _LAYER_LIMITS)
-        for one in [*_ordered_copies(state, rank), *_ordered_layers(state, rank, shortage)]:
+        ordered: list[Holding] = [*_ordered_copies(state, rank), *_ordered_layers(state, rank, shortage)]
+        for one in ordered:
             if isinstance(one, KeptLayer) and one.digest in staying:
                 continue
             limits = (limit for limit, *_ in costs[one] if limit in relevant)
