@@ -8,13 +8,14 @@ import os
 import re
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
 from fakes import page_cache
 from lab import images, kubelet, pacing
 from lab.containerd import BOTH
+from lab.containerd_proxy import ContainerdProxy
 from lab.images import MIB, Blob
 from lab.process import CommandError, run, wait_until
 from lab.warming import (
@@ -151,14 +152,26 @@ def files_after_a_power_loss(node, crashed):
 @pytest.mark.parametrize("file_system", ["ext4", *(rarely(one) for one in MKFS if one != "ext4")])
 def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten(lab, tmp_path, file_system):
     a, b = boot(lab)
-    with own_disk(b, tmp_path, file_system) as disk:
-        lab.start_nodes(WARM)
+    address, crashes = b.directory / "proxy.sock", []
+
+    def cut_power_before_the_snapshot_is_named(method, requests, _context):
+        if method.endswith("Snapshots/Commit"):  # containerd's later flushes would hide a missing one.
+            crashes.append(disk.cut_power())
+        return requests
+
+    with (
+        own_disk(b, tmp_path, file_system) as disk,
+        closing(ContainerdProxy(address, b.containerd.socket, cut_power_before_the_snapshot_is_named)),
+    ):
+        lab.start_nodes(WARM, nodes=[a])
+        b.start(WARM, f"--containerd-address={address}", seeds=[a.address])
+        b.wait_members("a", "b")
         is_unwritten = write_as_another_program(b)
         flushes_before = disk.flushes()
         pull(lab, a, image := image_with_files("file", 1000, 5000, is_gzipped=True))
         wait_warm(b, image)
-        crashed = disk.cut_power()
-        assert disk.flushes() - flushes_before < 250  # Most are for containerd's database.
+        (crashed,) = crashes
+        assert disk.flushes() - flushes_before < 300  # containerd and btrfs cause most of them.
         pull(lab, b, image)
         if file_system != "btrfs":  # It writes all data by itself when this many files are created.
             assert is_unwritten()
