@@ -28,7 +28,7 @@ from spegel_gossip.util.resources import run_in_thread
 T = TypeVar("T")
 
 WRITEBACK_INTERVAL: Final = 0.5
-"""Seconds between passes that write an unfinished layer to disk, for every thousand files that it has."""
+"""Seconds between the starts of two passes over an unfinished layer, for every thousand of its files."""
 
 IDLE_UNWRITTEN_BYTES: Final = 8 << 20
 """The unwritten data, beyond the snapshot's own, that does not put off a flush of the whole file system."""
@@ -69,9 +69,11 @@ class SnapshotFlush:
         if (directory := self.snapshotter.directory_of(self.mounts)) is None:
             return
         is_last_pass = False
+        began_at = trio.current_time()
         while not is_last_pass:
-            with trio.move_on_after(WRITEBACK_INTERVAL * max(1, self._written.files / 1000)):
+            with trio.move_on_at(began_at + WRITEBACK_INTERVAL * max(1, self._written.files / 1000)):
                 await extracted.wait()
+            began_at = trio.current_time()
             is_last_pass = extracted.is_set()
             self._written = await _on_disk(writeback.write_tree, directory)
 
