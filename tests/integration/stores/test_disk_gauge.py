@@ -17,7 +17,7 @@ class FileSystem:
         monkeypatch.setattr(
             os, "statvfs", lambda _: os.statvfs_result((1, 1, 1000, 0, self.free, 0, 0, 0, 0, 0))
         )
-        monkeypatch.setattr(gauge, "_file_system", lambda _device: kind)
+        monkeypatch.setattr(gauge, "file_system_type", lambda _device: kind)
         self.gauge = DiskGauge(lambda: directory)
 
     def delete(self, size, *, shown):
