@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from simulation.dice import Dice
 from simulation.mishaps import Mishaps
-from simulation.rollouts import BusyHerd, Rollout, SlowHolder, SlowLeaseHolder, ThinUplink
+from simulation.rollouts import BusyHerd, NextImage, Rollout, SlowHolder, SlowLeaseHolder, ThinUplink
 from simulation.scenario import Site
 
 RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 14: ThinUplink, 16: SlowLeaseHolder}
@@ -15,8 +15,12 @@ SITES_CHANCE = 0.25
 
 
 def draw(seed, sites_chance=SITES_CHANCE):
-    """An even seed is a rollout, and an odd one is a series of mishaps. Sites change nothing else."""
-    scenario = (Mishaps if seed % 2 else RARE_ROLLOUTS.get(seed % 20, Rollout))(seed).scenario()
+    """An even seed is two rollouts, and an odd one is a series of mishaps. Sites change nothing else."""
+    if seed % 2:
+        scenario = Mishaps(seed).scenario()
+    else:
+        rollout = RARE_ROLLOUTS.get(seed % 20, Rollout)(seed)
+        scenario = NextImage(f"next {seed}").add_to(rollout.scenario())
     return Geography(f"sites {seed}").spread(scenario, sites_chance)
 
 

@@ -8,6 +8,7 @@ import math
 from dataclasses import replace
 
 from simulation.dice import Dice
+from simulation.faults import slow_nodes
 from simulation.network import MBIT
 from simulation.scenario import (
     MB,
@@ -192,7 +193,10 @@ class SlowLeaseHolder(Dice):
         at = 4.5 + self._pick(0.25, 1)
         pulls = [Pull(at if number else 4.5, number, image.name) for number in range(count)]
         return Scenario(
-            (replace(node, **{self._pick("down", "down", "up"): rate}), *[node] * (count - 1)),
+            (
+                replace(node, **{self._pick("down", "down", "up", "route", "disk"): rate}),
+                *[node] * (count - 1),
+            ),
             (*SAMPLES, image),
             (*self._pick(measuring_pulls(), []), *pulls),
             (Registry(rate=self._pick(500, 2000)),),
@@ -222,6 +226,34 @@ class ThinUplink(Dice):
             age=2,
             seed=self._seed,
         )
+
+
+class NextImage(Dice):
+    """After a rollout, its nodes pull a smaller image, which shows what they have learned."""
+
+    def add_to(self, scenario):
+        first, slow = scenario.images[-1], slow_nodes(scenario)
+        pulls = [one for one in scenario.all(Pull) if one.name == first.name]
+        at = math.ceil(max(one.at for one in pulls) + _seconds_for(first, scenario))
+        # Real bytes move, so only a slow node is worth the CPU time of a larger image.
+        size = min(first.size, self._pick(12, 24) * MB if slow else 5 * MB)
+        shape = self._pick([MB] * 4, *SHAPES.values())
+        image = Image("registry.test/next:v1", layers("next", *_scaled(shape, size / sum(shape))))
+        leader, head_start = self._pick(*slow or [0]), self._pick(0, 0.25, 0.25, 1)
+        herd = [
+            Pull(at if node == leader else at + head_start, node, image.name, retries=1)
+            for node in sorted({*first.held_by, *(one.node for one in pulls)})
+        ]
+        return replace(scenario, images=(*scenario.images, image), events=(*scenario.events, *herd))
+
+
+def _seconds_for(image, scenario):
+    """Return a time in which most rollouts of an image end. The others overlap with the next one."""
+    (registry,) = scenario.registries
+    rates = [registry.rate / len(scenario.nodes), registry.per_connection]
+    for node in scenario.nodes:
+        rates += [node.down, node.route, node.disk / 3, node.unpack / 2]
+    return 10 + 1.2 * image.size / (min(filter(None, rates)) * MBIT)
 
 
 def _scaled(sizes, scale):
