@@ -7,7 +7,7 @@ from simulation.oracle import judge
 from simulation.scenario import Pull
 
 
-def play(name):
+def judge_cleanly(name):
     """Return the verdict on a scenario, which must break no rule."""
     verdict = judge(getattr(distances, name))
     assert verdict.findings + verdict.exceptions == []
@@ -22,7 +22,7 @@ def copies_between_sites(verdict):
     return verdict.mirrored.bytes_between_sites / verdict.scenario.images[-1].size
 
 
-def rare(*values):
+def matrix_case(*values):
     return pytest.param(*values, marks=pytest.mark.matrix)
 
 
@@ -31,14 +31,14 @@ def rare(*values):
     [
         ("far_zones", 2),
         ("neighbour_unknown_to_near_owners", 0),
-        rare("restarted_region", 1),
-        rare("single_far_node", 1),
-        rare("far_sites_without_zones", 3),
-        rare("rolling_through_far_sites", 2),
+        matrix_case("restarted_region", 1),
+        matrix_case("single_far_node", 1),
+        matrix_case("far_sites_without_zones", 3),
+        matrix_case("rolling_through_far_sites", 2),
     ],
 )
 def test_a_far_region_gets_its_own_copy_at_once(name, regions_without_it):
-    verdict = play(name)
+    verdict = judge_cleanly(name)
 
     assert copies_from_registry(verdict) == regions_without_it
     events = enumerate(verdict.scenario.events)
@@ -47,29 +47,29 @@ def test_a_far_region_gets_its_own_copy_at_once(name, regions_without_it):
         assert with_mirror <= without_mirror + 1
 
 
-@pytest.mark.parametrize("name", [rare("near_zones"), "farther_registry"])
+@pytest.mark.parametrize("name", [matrix_case("near_zones"), "farther_registry"])
 def test_sites_that_are_not_much_farther_than_the_registry_share_a_copy(name):
-    verdict = play(name)
+    verdict = judge_cleanly(name)
 
     assert copies_from_registry(verdict) == 1
     assert copies_between_sites(verdict) == pytest.approx(1, abs=0.1)
 
 
 def test_a_neighbour_goes_before_a_holder_behind_a_tunnel():
-    verdict = play("neighbour_and_tunnel")
+    verdict = judge_cleanly("neighbour_and_tunnel")
 
     assert copies_from_registry(verdict) == 0
     assert copies_between_sites(verdict) == pytest.approx(0, abs=0.02)
 
 
-@pytest.mark.parametrize("name", ["slow_neighbour", rare("dead_neighbour")])
+@pytest.mark.parametrize("name", ["slow_neighbour", matrix_case("dead_neighbour")])
 def test_the_farther_holder_replaces_a_neighbour_that_fails(name):
-    assert copies_from_registry(play(name)) == 0
+    assert copies_from_registry(judge_cleanly(name)) == 0
 
 
-@pytest.mark.parametrize(("name", "failed_attempts"), [rare("outage", 0), ("outage_of_blobs", 1)])
+@pytest.mark.parametrize(("name", "failed_attempts"), [matrix_case("outage", 0), ("outage_of_blobs", 1)])
 def test_a_far_holder_serves_in_an_outage(name, failed_attempts):
-    pulls = play(name).mirrored.pulls
+    pulls = judge_cleanly(name).mirrored.pulls
 
     *failed, last = pulls[max(pulls)]  # the attempts of the far node, which pulls last
 

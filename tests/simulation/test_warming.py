@@ -38,21 +38,19 @@ WARMING = replace(NODE, settings=WARM)
 FIRST = Pull(0, 0, APP.name)
 
 
-def cluster(*events, nodes=(WARMING,) * 3, images=(APP,), age=2, **options):
+def warming_scenario(*events, nodes=(WARMING,) * 3, images=(APP,), age=2, **options):
     return Scenario(nodes, images, events, age=age, **options)
 
 
-def measured(scenario):
+def with_measured_registry(scenario):
     """Let nodes 0 and 1 measure the registry first, so that no later pull has to try it."""
     events = (replace(one, at=one.at + START) for one in scenario.events)
     pulls = (Pull(0, node, one.name) for node, one in enumerate(SAMPLES))
     return replace(scenario, images=(*scenario.images, *SAMPLES), events=(*events, *pulls))
 
 
-def judged(scenario):
-    verdict = judge_warming(scenario)
+def assert_no_findings(verdict):
     assert verdict.findings + verdict.exceptions == []
-    return verdict
 
 
 def copies_on(verdict, node):
@@ -63,7 +61,7 @@ def digest_of(image):
     return Catalog().build(image).root["digest"]
 
 
-def rarely(*values, **options):
+def matrix_case(*values, **options):
     return pytest.param(*values, marks=pytest.mark.matrix, **options)
 
 
@@ -76,16 +74,17 @@ ONE_LAYER = replace(APP, layers=layers("app", 5 * MB))
 
 @pytest.mark.parametrize(
     ("image", "times"),
-    [(APP, (0, 8.7, 10, 11.2)), rarely(ONE_LAYER, (0, 0, 10, 10))],
+    [(APP, (0, 8.7, 10, 11.2)), matrix_case(ONE_LAYER, (0, 0, 10, 10))],
     ids=["one by one", "two waves"],
 )
 def test_a_rollout_waits_for_little_more_than_one_pull(image, times):
     """Each wave starts about a second after the previous one has ended."""
     pulls = [Pull(at, node, APP.name) for node, at in enumerate(times)]
-    scenario = measured(cluster(*pulls, nodes=(WARMING,) * 4, images=(image,)))
+    scenario = warming_scenario(*pulls, nodes=(WARMING,) * 4, images=(image,))
 
-    verdict = judged(scenario)
+    verdict = judge_warming(with_measured_registry(scenario))
 
+    assert_no_findings(verdict)
     without, first = verdict.seconds(0)
     waits = [max(verdict.seconds(node)[1] for node in range(4) if times[node] == at) for at in set(times)]
     assert sum(waits) <= 1.5 * without
@@ -94,11 +93,23 @@ def test_a_rollout_waits_for_little_more_than_one_pull(image, times):
 
 
 @pytest.mark.parametrize(
-    "at", [rarely(0.5), rarely(1.5), 2.5, rarely(3.5), rarely(5), rarely(6), rarely(7.5)]
+    "at",
+    [
+        matrix_case(0.5),
+        matrix_case(1.5),
+        2.5,
+        matrix_case(3.5),
+        matrix_case(5),
+        matrix_case(6),
+        matrix_case(7.5),
+    ],
 )
 def test_a_pull_takes_over_without_repeating_the_work(at):
-    verdict = judged(measured(cluster(FIRST, Pull(at, 1, APP.name), Inspect(at + 9), nodes=(WARMING,) * 2)))
+    scenario = warming_scenario(FIRST, Pull(at, 1, APP.name), Inspect(at + 9), nodes=(WARMING,) * 2)
 
+    verdict = judge_warming(with_measured_registry(scenario))
+
+    assert_no_findings(verdict)
     assert verdict.mirrored.unpacked[1].total() - SAMPLES[1].size == APP.size
     assert verdict.mirrored.received[1] - SAMPLES[1].size <= 1.1 * APP.size
 
@@ -109,39 +120,43 @@ def test_a_pull_takes_over_without_repeating_the_work(at):
 @pytest.mark.parametrize(
     ("limits", "fault"),
     [
-        rarely({"down": 1}, None, id="slow link"),
+        matrix_case({"down": 1}, None, id="slow link"),
         pytest.param({"up": 0.5}, None, id="slow uplink"),
-        rarely({"disk": 1}, None, id="slow disk"),
-        rarely({"cpu": 0.02}, None, id="short of CPU"),
-        rarely({}, "cpu busy", id="busy"),
-        rarely({}, "disk full", id="full"),
+        matrix_case({"disk": 1}, None, id="slow disk"),
+        matrix_case({"cpu": 0.02}, None, id="short of CPU"),
+        matrix_case({}, "cpu busy", id="busy"),
+        matrix_case({}, "disk full", id="full"),
         pytest.param({}, "mirror hangs", id="frozen"),
-        rarely({}, "containerd hangs", id="containerd frozen"),
-        rarely({}, "mirror stops", id="stopping"),
-        rarely({}, "node dies", id="dying"),
+        matrix_case({}, "containerd hangs", id="containerd frozen"),
+        matrix_case({}, "mirror stops", id="stopping"),
+        matrix_case({}, "node dies", id="dying"),
     ],
 )
 def test_a_faulty_node_that_only_warms_costs_no_pull_anything(limits, fault):
     faults = [NodeFault(1.5, 3, fault)] if fault else []
     pulls = FIRST, Pull(2, 1, APP.name), Pull(9, 2, APP.name)
     nodes = WARMING, WARMING, NODE, replace(WARMING, **limits)
+    scenario = warming_scenario(*pulls, *faults, nodes=nodes)
 
-    verdict = judged(measured(cluster(*pulls, *faults, nodes=nodes)))
+    verdict = judge_warming(with_measured_registry(scenario))
 
+    assert_no_findings(verdict)
     assert verdict.copies_of(APP) <= 1.01
 
 
 @pytest.mark.parametrize(
     "name",
     [
-        rarely("followers_take_the_first_pieces"),
-        rarely("slow_warm_holders"),
-        rarely("warm_holder_dies"),
-        rarely("followers_share_a_holder"),
+        matrix_case("followers_take_the_first_pieces"),
+        matrix_case("slow_warm_holders"),
+        matrix_case("warm_holder_dies"),
+        "followers_share_a_holder",
     ],
 )
 def test_a_short_pull_stays_with_its_peers(name):
-    judged(getattr(warm_examples, name))
+    verdict = judge_warming(getattr(warm_examples, name))
+
+    assert_no_findings(verdict)
 
 
 @pytest.mark.matrix
@@ -154,8 +169,11 @@ def test_frozen_warm_holders_cost_a_copy_but_no_time():
 
 
 def test_a_pause_stops_the_warming():
-    verdict = judged(cluster(FIRST, Pause(3.5, 0), Inspect(10)))
+    scenario = warming_scenario(FIRST, Pause(3.5, 0), Inspect(10))
 
+    verdict = judge_warming(scenario)
+
+    assert_no_findings(verdict)
     assert APP.size / 20 < max(verdict.mirrored.received[1:]) < APP.size / 2
     assert copies_on(verdict, 1) == copies_on(verdict, 2) == []
 
@@ -165,10 +183,11 @@ def test_a_pause_stops_the_warming():
 def test_a_hundred_warming_nodes_delay_neither_the_first_pull_nor_a_second():
     image = replace(APP, layers=layers("small", 1.5 * MB))
     nodes = (Node(down=10, settings=WARM),) * 102
-    scenario = cluster(FIRST, Pull(1, 1, APP.name), Inspect(6), nodes=nodes, images=(image,), age=6)
+    scenario = warming_scenario(FIRST, Pull(1, 1, APP.name), Inspect(6), nodes=nodes, images=(image,), age=6)
 
-    verdict = judged(scenario)
+    verdict = judge_warming(scenario)
 
+    assert_no_findings(verdict)
     assert verdict.copies <= 1.01
     assert all(copies_on(verdict, node) for node in range(2, len(nodes)))
 
@@ -178,13 +197,15 @@ def test_a_hundred_warming_nodes_delay_neither_the_first_pull_nor_a_second():
 OTHER = Image("registry.test/app:gpu-2", layers("gpu", MB))
 
 
-@pytest.mark.parametrize("cancel_after", [rarely(math.inf), 0.5])
+@pytest.mark.parametrize("cancel_after", [matrix_case(math.inf), 0.5])
 def test_two_tags_that_are_pulled_together_keep_their_own_images(cancel_after):
     first = FIRST, Pull(0, 0, OTHER.name, cancel_after=cancel_after)
     outage = RegistryFault(13, "refuses"), *(Pull(14, 2, one.name, retries=1) for one in (APP, OTHER))
+    scenario = warming_scenario(*first, *outage, images=(APP, OTHER))
 
-    verdict = judged(cluster(*first, *outage, images=(APP, OTHER)))
+    verdict = judge_warming(scenario)
 
+    assert_no_findings(verdict)
     expected = {(one.name, digest_of(one)) for one in (APP, OTHER)[: 1 + (cancel_after == math.inf)]}
     assert set(copies_on(verdict, 1)) == expected
     assert {verdict.mirrored.pulls[at][-1].digest for at in (3, 4)} - {None} == {one for _, one in expected}
@@ -194,9 +215,11 @@ def test_a_tag_keeps_its_image_while_the_first_pull_of_the_next_is_unfinished():
     old = replace(APP, layers=layers("old", 1000))
     unfinished = Push(1, APP), Pull(2, 0, APP.name, cancel_after=6)
     outage = RegistryFault(12, "refuses"), Pull(13, 2, APP.name)
+    scenario = warming_scenario(FIRST, *unfinished, *outage, images=(old,))
 
-    verdict = judged(cluster(FIRST, *unfinished, *outage, images=(old,)))
+    verdict = judge_warming(scenario)
 
+    assert_no_findings(verdict)
     assert verdict.mirrored.unpacked[1].total() >= APP.size
     assert copies_on(verdict, 1) == [(APP.name, digest_of(old))]
     assert verdict.mirrored.pulls[4][-1].digest == digest_of(old)
@@ -206,16 +229,20 @@ def test_a_tag_keeps_its_image_while_the_first_pull_of_the_next_is_unfinished():
     "events",
     [
         pytest.param([replace(FIRST, cancel_after=6)], id="cancelled while it unpacks"),
-        rarely([replace(FIRST, cancel_after=3)], id="cancelled while it downloads"),
-        rarely([FIRST, NodeFault(3, 0, "node dies")], id="its node dies"),
-        rarely([replace(FIRST, cancel_after=6), NodeFault(6, 1, "mirror dies", 5)], id="a follower crashes"),
+        matrix_case([replace(FIRST, cancel_after=3)], id="cancelled while it downloads"),
+        matrix_case([FIRST, NodeFault(3, 0, "node dies")], id="its node dies"),
+        matrix_case(
+            [replace(FIRST, cancel_after=6), NodeFault(6, 1, "mirror dies", 5)], id="a follower crashes"
+        ),
     ],
 )
 def test_a_failed_first_pull_leaves_nothing_behind(events):
-    scenario = cluster(*events, Inspect(6), Inspect(7 + CLEANUP_SECONDS), nodes=(WARMING,) * 2)
+    scenario = warming_scenario(*events, Inspect(6), Inspect(7 + CLEANUP_SECONDS), nodes=(WARMING,) * 2)
 
-    during, after = (nodes[1] for nodes in judged(scenario).mirrored.contents.values())
+    verdict = judge_warming(scenario)
 
+    assert_no_findings(verdict)
+    during, after = (nodes[1] for nodes in verdict.mirrored.contents.values())
     assert during["blob"]
     assert during["lease"]
     assert not any(after.values())
@@ -237,19 +264,24 @@ def test_a_pod_without_the_secret_is_refused_on_a_warm_node():
     pulls = replace(FIRST, has_login=True), Pull(10, 1, APP.name, retries=0)
     pulls += (Pull(11, 1, APP.name, has_login=True),)
     private = {"images": (replace(APP, is_private=True),), "registries": (Registry(has_logins=True),)}
+    scenario = warming_scenario(*pulls, nodes=(WARMING,) * 2, **private)
 
-    verdict = judged(cluster(*pulls, nodes=(WARMING,) * 2, **private))
+    verdict = judge_warming(scenario)
 
+    assert_no_findings(verdict)
     assert copies_on(verdict, 1) == [(APP.name, digest_of(APP))]
     assert verdict.seconds(1) == (math.inf, math.inf)
     assert verdict.seconds(2)[1] < 1
 
 
-ON_OLD_CONTAINERD = cluster(FIRST, Inspect(10), nodes=(NODE, replace(WARMING, containerd="1.6.20")))
+ON_OLD_CONTAINERD = warming_scenario(FIRST, Inspect(10), nodes=(NODE, replace(WARMING, containerd="1.6.20")))
 
 
 def test_snapshots_are_flushed_where_containerd_does_not_flush():
-    assert copies_on(judged(ON_OLD_CONTAINERD), 1) == [(APP.name, digest_of(APP))]
+    verdict = judge_warming(ON_OLD_CONTAINERD)
+
+    assert_no_findings(verdict)
+    assert copies_on(verdict, 1) == [(APP.name, digest_of(APP))]
 
 
 # The oracle notices.
@@ -263,7 +295,7 @@ async def _trust_the_guess(_warmer, image, *_arguments):
     return image
 
 
-CANCELLED = cluster(replace(FIRST, cancel_after=6), Inspect(12), nodes=(WARMING,) * 2)
+CANCELLED = warming_scenario(replace(FIRST, cancel_after=6), Inspect(12), nodes=(WARMING,) * 2)
 
 
 @pytest.mark.parametrize(
@@ -271,7 +303,7 @@ CANCELLED = cluster(replace(FIRST, cancel_after=6), Inspect(12), nodes=(WARMING,
     [
         ((Puller, "flush", _flush_nothing), ON_OLD_CONTAINERD, UNSAFE),
         ((Warmer, "_confirm", _trust_the_guess), CANCELLED, WRONG),
-        rarely(
+        matrix_case(
             (Containerd, "delete_lease", lambda *_: None),
             replace(CANCELLED, events=(CANCELLED.events[0], Inspect(7 + CLEANUP_SECONDS))),
             LEFT,
@@ -289,7 +321,7 @@ def test_if_the_rest_of_a_copied_layer_is_refused_only_the_retry_shows_why():
     faults = NodeFault(2.5, 0, "node dies"), RegistryFault(2.5, 403, requests="blobs", node=1)
     events = FIRST, *faults, Pull(2.6, 1, APP.name, retries=1)
 
-    verdict = judge_warming(cluster(*events, nodes=(WARMING,) * 2, images=(ONE_LAYER,)))
+    verdict = judge_warming(warming_scenario(*events, nodes=(WARMING,) * 2, images=(ONE_LAYER,)))
 
     first, retry = verdict.mirrored.pulls[3]
     assert first.error.startswith("short read")

@@ -27,7 +27,8 @@ warm_holder_dies = _second_pull(4, (FAST, FAST, WARMING), NodeFault(4.2, 2, "nod
 frozen_warm_holders = _second_pull(
     4.1, (FAST, FAST, *[WARMING] * 3), *(NodeFault(4, node, "mirror hangs") for node in (2, 3, 4))
 )
-followers_share_a_holder = _second_pull(2.2, (replace(FAST, up=30), FAST, *[replace(WARMING, up=2)] * 4))
+followers_share_a_holder = _second_pull(2.2, (replace(FAST, up=40), FAST, *[replace(WARMING, up=2)] * 4))
+"""The holder's uplink can serve the pull in time, but only if the followers leave most of it."""
 
 followers_take_the_first_pieces = Scenario(
     (replace(WARMING, down=10),) * 8,
