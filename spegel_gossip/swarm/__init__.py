@@ -23,18 +23,19 @@ On every node:
 
 On a node that downloads a blob:
 
-    state     requests and leases, and `owner_choice`, the owner that each asks
-    reading   what every reader does: it asks the owner, and moves pieces
-    follower  the downloads that no pull is waiting for
-    regions   which owners and holders are near enough to use
-    pieces    which piece moves on which link
-    slots     this node's leases, and containerd's download queue
-    pulls     groups the requests into pulls, and reports them to their registry's owner
-    pull      one pull's state machine, and `transitions`, its table
-    estimate  how long a pull can still wait, and `schedule`, the arithmetic of its deadline
-    workload  the blobs that a pull needs
-    bandwidth how fast this node's link is, and each source's
-    history   the rates that registries have given the cluster
+    state       requests and leases, and `owner_choice`, the owner that each asks
+    reading     what every reader does: it asks the owner, and moves pieces
+    follower    the downloads that no pull is waiting for
+    regions     which owners and holders are near enough to use
+    pieces      which piece moves on which link
+    slots       this node's leases, and containerd's download queue
+    pulls       groups the requests into pulls, and reports them to their registry's owner
+    pull        one pull's state machine, and `transitions`, its table
+    estimate    how long a pull can still wait, and `schedule`, the arithmetic of its deadline
+    workload    the blobs that a pull needs
+    bandwidth   how fast this node's link is, and each source's
+    history     the rates that registries have given the cluster, and this node's own, which `intake` measures
+    giving_way  how long a slow node leaves its leases to faster ones
 
 On a ring owner:
 

@@ -67,8 +67,8 @@ class Bandwidth:
         is_outdone = any(other.usual >= SLOW_RATIO * usual for other in self._fresh(now))
         return usual if is_outdone and self.best(now) >= SLOW_RATIO * best else None
 
-    def unused_link(self, reading: Collection[Fetch], now: float) -> float | None:
-        """Return the rate of this node's link, if an entry point's own link holds a pull far below it.
+    def is_behind_slow_link(self, reading: Collection[Fetch], now: float) -> bool:
+        """Return whether an entry point's own link holds a pull far below the rate of this node's link.
 
         Behind a slow registry, an entry point sends its pieces as fast as any peer, and is idle in between.
         """
@@ -77,7 +77,7 @@ class Bandwidth:
         flow = sum((one.offset - one.start) / max(TICK_INTERVAL, now - one.started_at) for one in reading)
         uplink, link = max(uplinks, default=math.inf), self.best(now)
         # A full uplink carries more than the flow, because it sends some pieces twice.
-        return link if uplink <= SLOW_RATIO * flow <= link and uplink <= link / 2 else None
+        return uplink <= SLOW_RATIO * flow <= link and uplink <= link / 2
 
     def _source(self, name: str, now: float) -> _TimedSource:
         source = self._sources.get(name)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from spegel_gossip.swarm.bandwidth import SLOW_RATIO, Bandwidth
+from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.contention import combined
 from spegel_gossip.swarm.history import LAP_SECONDS, History
 from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule
@@ -75,12 +75,18 @@ class Estimate:
         self.slot_rate = 0.0
         """The rate of a trial that has measured the registry and won. Every slot may get as much."""
 
+        self._own_limit = math.inf
+        """The best rate of a slow node, if no registry has given it more either."""
+
+        self._longest_pause = 0.0
         self._share = Meter()
         """The pull's share of the node's downloads, and so of the registry's rate."""
 
     def advance(self, now: float, seconds: float, node: Conditions) -> None:
         """Count the last `seconds` against the deadline, unless they would have passed with no mirror too."""
         workload, reading = self._workload, self._workload.reading()
+        slowness = self._history.slowness(self._registry, now)
+        self._own_limit = slowness.own_rate if slowness and slowness.has_tried_registry else math.inf
         self._share.add(node.share * seconds, seconds=seconds)
         waits_for_peers = reading and not any(fetch.is_blocked for fetch in workload.fetches)
         # A lagging mirror also keeps requests waiting that it has not read yet.
@@ -92,9 +98,15 @@ class Estimate:
             in_transit=sum(fetch.in_transit for fetch in reading),
             multiplier=combined(node.busy_node_multiplier, (fetch.origin_multiplier for fetch in reading)),
         )
+        if self._is_paused(now):
+            self._longest_pause = max(self._longest_pause, self.schedule.stalled_for)
+
+    @property
+    def is_node_slow(self) -> bool:
+        return self._own_limit < math.inf
 
     def is_measured(self, now: float) -> bool:
-        return self.ceiling > 0 or self._history.is_measured(self._registry, now)
+        return self.ceiling > 0 or self.is_node_slow or self._history.is_measured(self._registry, now)
 
     def rates(self, now: float) -> Rates:
         """Return the rates that the pull would get with no mirror.
@@ -109,8 +121,19 @@ class Estimate:
         total, per_blob, latency = estimate(self._registry, now)
         if total == math.inf and self.ceiling:
             total = per_blob = self.ceiling
-        total = max(total, self.slot_rate * self._workload.slots)
+        # A slow node's measurement must not lower what this herd has seen.
+        total = max(total, self.ceiling, self.slot_rate * self._workload.slots)
+        per_blob = max(per_blob, self.ceiling)
+        if total == math.inf or self._is_own_bottleneck():
+            total = min(total, self._own_limit)
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
+
+    def _is_own_bottleneck(self) -> bool:
+        """Return whether the node is still as slow as it remembers. A single source may be slow itself."""
+        if not self.is_node_slow:
+            return False
+        layers = (fetch for fetch in self._workload.reading() if not fetch.is_small)
+        return len({name for fetch in layers for name in fetch.sources_ahead()}) > 1
 
     def spare(self, now: float) -> float:
         """Return the seconds for which the pull can still wait.
@@ -138,15 +161,27 @@ class Estimate:
         if is_measured and not schedule.is_slipping:
             return None
         reading, rate = self._workload.reading(), self.rates(now).total
-        slowest_write = STALL_WRITES * sum(fetch.in_transit for fetch in reading) / rate
+        slowest_write = self._slowest_write(now)
         if schedule.stalled_for >= (max(MAX_PATIENCE, slowest_write) if is_measured else PATIENCE):
             return Reason.STALLED
         if rate < math.inf and schedule.is_late(self.spare(now)):
             return Reason.LATE
-        if is_measured:
+        if self._history.is_measured(self._registry, now):
             return None
-        # Runs share the link, so it may be far faster than they show. Leave once the pull is sure to be late.
-        work, link = self._workload.work(), self._bandwidth.unused_link(reading, now)
-        if link and schedule.spare(work, Rates(link, link), reserve=SLOW_RATIO - 1) <= 0:
+        if not schedule.may_be_late(self._workload.work(), excused=min(self._longest_pause, SLACK)):
+            return None
+        if self._bandwidth.is_behind_slow_link(reading, now):
             return Reason.LATE
-        return Reason.UNMEASURED if schedule.may_be_late(work) else None
+        return None if is_measured else Reason.UNMEASURED
+
+    def _slowest_write(self, now: float) -> float:
+        """Return for how long healthy peers may send nothing, or 0 if no rate is known."""
+        in_transit = sum(fetch.in_transit for fetch in self._workload.reading())
+        return STALL_WRITES * in_transit / self.rates(now).total
+
+    def _is_paused(self, now: float) -> bool:
+        """Return whether the peers are silent for longer than the known rate explains.
+
+        That gives no reason to suspect that the registry is faster than its one measurement.
+        """
+        return self.schedule.stalled_for > 0 and 0 < self._slowest_write(now) <= self.schedule.stalled_for

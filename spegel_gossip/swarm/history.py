@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from functools import lru_cache, reduce
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,6 +20,12 @@ from spegel_gossip.util.bounded import BoundedTable
 
 HISTORY_TTL: Final = 86_400.0
 """Seconds for which a measurement is valid. After half that time, a lower one by its node may replace it."""
+
+COMPARISON_TTL: Final = 30 * 86_400.0
+"""Seconds for which a rate can still show that this node is slow. A small cluster may pull once a week."""
+
+SLOW_SHARE: Final = 0.5
+"""A node is slow if its best rate is under this share of what the registry has given another member."""
 
 CAP_TTL: Final = 3_600.0
 """Seconds for which a node assumes that its own link or disk is the limit."""
@@ -67,17 +73,57 @@ class Stopwatch:
         return self.rates
 
 
+class Intake(NamedTuple):
+    """The best rate that this node's `IntakeMeter` has shown."""
+
+    rate: float
+    measured_at: float
+
+
+class Slowness(NamedTuple):
+    """The evidence that this node is slow. Rates are bytes per second."""
+
+    own_rate: float
+    other_rate: float
+    has_tried_registry: bool
+    """If not, `own_rate` may only be that of slow peers."""
+
+    def delay_for(self, size: int) -> float:
+        """Return how much longer this node takes for some bytes than the other."""
+        return size / self.own_rate - size / self.other_rate
+
+    def __str__(self) -> str:
+        return (
+            f"its best rate is {self.own_rate / 1e6:.1f} MB/s, "
+            f"and another node has had {self.other_rate / 1e6:.1f} MB/s from a registry"
+        )
+
+
 class History:
-    def __init__(self, own: int, on_changed: Callable[[], None] = lambda: None) -> None:
-        """`own` is the hash of this node's name."""
+    def __init__(
+        self,
+        own: int,
+        on_changed: Callable[[], None] = lambda: None,
+        is_member: Callable[[int], bool] = lambda _node: True,
+    ) -> None:
+        """`own` is the hash of this node's name, and `is_member` takes that of another."""
+        self._is_member = is_member
         self._own, self._on_changed = own, on_changed
         self._tables: BoundedTable[str, dict[int, tuple[float, Measurement]]] = BoundedTable(MAX_REGISTRIES)
         self._capped_until = -math.inf
+        self.intake: Intake | None = None
         self.capacity = 0.0
         """The best rate at which this node has received a pull, from anywhere."""
 
     def received(self, rate: float) -> None:
         self.capacity = max(self.capacity, rate)
+
+    def took_in(self, rate: float, now: float) -> None:
+        """Record a rate of the `IntakeMeter`. As with a measurement, a lower one replaces only an old one."""
+        best = self.intake
+        if best is None or rate > best.rate or now > best.measured_at + HISTORY_TTL / 2:
+            self.intake = Intake(rate, now)
+            self._on_changed()
 
     def cap(self, now: float) -> None:
         """For `CAP_TTL`, take this node's own link or disk as the limit, because no source was faster."""
@@ -102,17 +148,21 @@ class History:
                 table[one.node] = at, one
             elif at > known_at - HISTORY_TTL / 2:
                 table[one.node] = known_at, _best_of(known, one)
-        fresh = (node for node, (at, _) in table.items() if now < at + HISTORY_TTL)
-        ranked = sorted(fresh, key=lambda node: (node != self._own, -table[node][1].rate))
+
+        def rank(node: int) -> tuple[bool, bool, int]:
+            at, one = table[node]
+            return node != self._own, now >= at + HISTORY_TTL, -one.rate
+
+        ranked = sorted((node for node, (at, _) in table.items() if now < at + COMPARISON_TTL), key=rank)
         if (table := {node: table[node] for node in ranked[:MAX_MEASUREMENTS]}) != before:
             self._tables[registry] = table
             self._on_changed()
 
-    def of(self, registry: str, now: float) -> tuple[Measurement, ...]:
+    def of(self, registry: str, now: float, *, ttl: float = HISTORY_TTL) -> tuple[Measurement, ...]:
         return tuple(
             replace(one, age_ms=round((now - at) * 1000))
             for at, one in self._tables.get(registry, {}).values()
-            if now < at + HISTORY_TTL
+            if now < at + ttl
         )
 
     def registries(self) -> list[str]:
@@ -140,8 +190,7 @@ class History:
             return Rates()
         best = _best_of_all(known)
         total = min(best.rate, max(1.0, self.capacity)) if now < self._capped_until else best.rate
-        # Downloads that shared a link say nothing about a limit on each connection.
-        per_blob = best.blob_rate if best.solo_rate >= TELLING_SHARE * best.blob_rate else total
+        per_blob = best.blob_rate if _shows_connection_limit(best) else total
         return Rates(total, per_blob, best.latency_ms / 1000)
 
     def possible(self, registry: str, now: float) -> Rates:
@@ -154,8 +203,34 @@ class History:
         gain = min(MAX_RECOVERY, max(1.0, self.capacity / rates.total))
         return Rates(gain * rates.total, gain * rates.per_blob, rates.latency)
 
-    def _known(self, registry: str, now: float) -> tuple[Measurement, ...]:
-        return tuple(one for at, one in self._tables.get(registry, {}).values() if now < at + HISTORY_TTL)
+    def slowness(self, registry: str, now: float) -> Slowness | None:
+        """Return the evidence that this node is much slower than another member, if there is any.
+
+        If no node has measured this registry, the other registries stand in for it.
+        """
+        if self.intake is None or now >= self.intake.measured_at + COMPARISON_TTL:
+            return None
+        everywhere = [one for name in self._tables for one in self._known(name, now, ttl=COMPARISON_TTL)]
+        own = [one for one in everywhere if one.node == self._own]
+        known = self._known(registry, now, ttl=COMPARISON_TTL) or everywhere
+        others = [one for one in known if one.node != self._own and self._is_member(one.node)]
+        if not others:
+            return None
+        own_rate = max([self.intake.rate, *(one.rate for one in own)])
+        # A node is not slow just because it has had fewer connections.
+        best = _best_of_all((*own, *others))
+        other_rate = best.blob_rate if _shows_connection_limit(best) else best.rate
+        if own_rate >= SLOW_SHARE * other_rate:
+            return None
+        return Slowness(own_rate, other_rate, has_tried_registry=bool(own))
+
+    def _known(self, registry: str, now: float, *, ttl: float = HISTORY_TTL) -> tuple[Measurement, ...]:
+        return tuple(one for at, one in self._tables.get(registry, {}).values() if now < at + ttl)
+
+
+def _shows_connection_limit(best: Measurement) -> bool:
+    """Downloads that shared a link say nothing about a limit on each connection."""
+    return best.solo_rate >= TELLING_SHARE * best.blob_rate
 
 
 @lru_cache(MAX_REGISTRIES)

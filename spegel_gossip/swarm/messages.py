@@ -97,6 +97,9 @@ class Report(WireStruct, frozen=True, tag=40):
     multiplier_percent: Unsigned = 100
     """A lease holder's multiplier. See `contention`."""
 
+    gives_way: bool = False
+    """Whether the reader is slow, and would rather wait than become an entry point. See `giving_way`."""
+
 
 class FollowerReport(Report, frozen=True, tag=45):
     """A `follower`'s report. It has its own tag, so that no owner takes it for a pull's."""

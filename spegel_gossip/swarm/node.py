@@ -14,6 +14,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.follower import SwarmFollower
+from spegel_gossip.swarm.history import History, Slowness
 from spegel_gossip.swarm.messages import (
     MAX_NAMES,
     REPORT_INTERVAL,
@@ -65,6 +66,7 @@ class SwarmNode(Reading):
         registry_distance: Callable[[str], float] = lambda _registry: 0.0,
         reports: bool = True,
         on_decision: Callable[[Decision], None] = lambda _decision: None,
+        on_gave_way: Callable[[Digest, Slowness], None] = lambda _digest, _slowness: None,
         on_history_changed: Callable[[], None] = lambda: None,
     ) -> None:
         """Create an idle node.
@@ -79,6 +81,7 @@ class SwarmNode(Reading):
             registry_distance: returns the same for a registry
             reports: if False, the node asks no owner for a lease, and streams only complete copies
             on_decision: called with each transition of a pull
+            on_gave_way: called when a request begins to wait for a faster node
             on_history_changed: called when the known rates of a registry change
         """
         around = Surroundings(
@@ -93,6 +96,10 @@ class SwarmNode(Reading):
         self._can_reach, self._registry_distance = can_reach, registry_distance
         self._committing: BoundedTable[Digest, Fetch] = BoundedTable(MAX_BLOBS)
         self._progress_at = self._reported_at = self._opened_at = -math.inf
+        self._on_gave_way = on_gave_way
+        history = History(
+            name_hash(directory.name), on_history_changed, lambda node: directory.name_of(node) is not None
+        )
         pacer = Pacer()
         self.follower = SwarmFollower(around, self._send)
         self.owner = Owner(directory, pacer, distance)
@@ -102,12 +109,12 @@ class SwarmNode(Reading):
             self._ids,
             pacer,
             self.contention,
+            history,
             choose_owner=lambda key, now: OwnerChoice(self._owners_of(key, now)),
             was_silent=self._was_silent,
             send=self._send,
             take_lease=self._start_trial,
             on_decision=on_decision,
-            on_history_changed=on_history_changed,
         )
         self.outbox: list[tuple[str, Message]] = []
         self.verdicts: Counter[str] = Counter()
@@ -190,6 +197,7 @@ class SwarmNode(Reading):
         if pull.prefers_registry(fetch):
             self._take_lease(fetch, now)
         else:
+            fetch.gives_way = pull.giving_way.reason_for(fetch, now) is not None
             self.region.look_ahead(fetch, upcoming or (), now)
             self._ask(fetch, now)
         return fetch
@@ -231,7 +239,7 @@ class SwarmNode(Reading):
 
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
         if fetch.is_open:
-            self.pulls.of(fetch).received(count)
+            self.pulls.received(fetch, count)
         fetch.offset += count * is_streamed
 
     # The store.
@@ -244,6 +252,7 @@ class SwarmNode(Reading):
         if (fetch := self._arriving(digest)) is not None:
             if offset > fetch.stored:
                 fetch.owner.progressed(now)
+                self.pulls.written(offset - fetch.stored, now)
             fetch.stored = offset
             self._move_window(fetch)
         lease = self.slots.leases.get(digest)
@@ -268,6 +277,8 @@ class SwarmNode(Reading):
         if is_done and (supply := self.supplies.get(digest)) is not None:
             supply.stored = supply.layout.size
         if (fetch := self._committing.pop(digest, None)) is not None:
+            if is_done:
+                self.pulls.written(fetch.size - fetch.stored, now)
             self._drop_window(fetch)
             self._tell(fetch, role, now)
         if (lease := self.slots.leases.get(digest)) is not None and lease.is_active:
@@ -349,6 +360,7 @@ class SwarmNode(Reading):
             holders=tuple(map(name_hash, fetch.found or ())),
             is_impatient=fetch.is_impatient,
             multiplier_percent=100 if lease is None else round(100 * self.contention.multiplier),
+            gives_way=fetch.gives_way,
         )
         # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
         # A second lease for a small layer costs less than these reports. Manifests count against quotas.
@@ -367,7 +379,8 @@ class SwarmNode(Reading):
             self._offered_lease(fetch, now)
             return
         self._directory.defer(fetch.key, fetch.owner.paused_until)
-        if not fetch.has_deal:
+        is_first = not fetch.has_deal
+        if is_first:
             self.verdicts[
                 "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
             ] += 1
@@ -382,6 +395,8 @@ class SwarmNode(Reading):
         )
         fetch.origins = tuple(self._names(deal.origins))
         self._set_sources(fetch, sources, holders)
+        if is_first and fetch.awaits_faster_node and (slowness := pull.giving_way.reason_for(fetch, now)):
+            self._on_gave_way(fetch.digest, slowness)
         # Without an entry point, the sources run dry. By the time a lease is offered, it is too late to wait.
         is_running_dry = pull.schedule.is_slipping and not (deal.origins or deal.holders)
         if is_running_dry and pull.fallback is not Fallback.LAST_RESORT and self._forgive(fetch, now):
@@ -431,6 +446,10 @@ class SwarmNode(Reading):
             self._take_lease(fetch, now)
         elif ending is Ending.STEP_ASIDE:
             self._finish(fetch, ending)
+        elif fetch.gives_way and not pull.giving_way.reason_for(fetch, now):
+            fetch.gives_way = False
+            if not fetch.sources:
+                self._ask(fetch, now)
         elif pull.is_impatient and not fetch.wants_pieces:
             fetch.wants_pieces = True
             if fetch.is_small and len(fetch.sources) > 1:

@@ -286,13 +286,15 @@ class Owner:
             return Deal(report.id, Verdict.DECLINED)
         # Without an entry point, the reader that is furthest ahead resumes from the registry.
         upstream = entry_point or next(self._ahead_of(rollout, reader), None)
-        if upstream is None and reader.is_follower:
+        is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
+        refuses_lease = reader.is_follower or report.gives_way
+        if (upstream is None and refuses_lease) or (is_gateway and report.gives_way):
             rollout.put(reader)
             rollout.dealt(reader, (), reader.zone)
             return Deal(report.id, Verdict.READ)
         if upstream is None:
             return self._grant_lease(rollout, reader, now, had_lease=had_lease)
-        reader.is_gateway = entry_point is not None and entry_point.zone != reader.zone and report.can_serve
+        reader.is_gateway = is_gateway
         rollout.put(reader)
         deal = self._read_from(rollout, reader, upstream)
         self.counts["attached"] += len(set(deal.sources) - set(reader.sources))

@@ -237,8 +237,15 @@ class Window:
     @property
     def has_backlog(self) -> bool:
         """Whether a source has a piece that the window lacks and has room for."""
+        return bool(self.sources_with_backlog(1))
+
+    def sources_with_backlog(self, count: int) -> list[str]:
+        """Return the sources that have at least `count` bytes that the window lacks and has room for."""
         missing = self._span(self._next) & ~self.have
-        return any(link.have & missing for link in self.links.values())
+        size = self.layout.piece_size
+        return [
+            name for name, link in self.links.items() if (link.have & missing).bit_count() * size >= count
+        ]
 
     def wants(self, now: float, *, keepalive: float, may_take: bool = True) -> list[tuple[Link, Want]]:
         """Return the frames to send now. An idle link asks for an offer every `keepalive` seconds."""

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.estimate import PATIENCE, Conditions, Estimate, Meter
+from spegel_gossip.swarm.giving_way import GivingWay
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
 from spegel_gossip.swarm.mesh import SOURCES
 from spegel_gossip.swarm.messages import TICK_INTERVAL, PullReport, Turn
@@ -91,6 +92,7 @@ class Pull:
         self.workload = Workload()
         self._estimate = Estimate(upstream.registry, self.workload, history, bandwidth)
         self.schedule = self._estimate.schedule
+        self.giving_way = GivingWay(upstream, self.workload, history)
         self.is_impatient = False
         """Whether the pull has been slow, and so no longer relies on one source for a blob."""
 
@@ -168,23 +170,26 @@ class Pull:
         elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
             reading = self.workload.reading()
             self._tally.trials += 1
-            # A probe is brief, so all that the peers may have under way counts in their favour.
-            if self._cause is Reason.STALLED or self._beats_peers(
-                rate, sum(one.in_transit for one in reading)
-            ):
+            if self._is_promising(rate, cause, now):
                 in_transit = sum(one.in_transit for one in reading if one.has_bytes or one is fetch)
                 self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders))
                 self._tally.spent += fetch.remaining
                 self._move(Reason.TRIAL_STARTED, now)
             else:
                 self._lose(now, cost=STEP_BYTES, ceiling=rate)
+                if self._estimate.is_node_slow and fetch.holders:
+                    self._history.cap(now)
                 self._move(Reason.PROBE_LOST, now)
         else:
             self._move(Reason.RECOVERED, now)
 
     def tick(self, now: float, seconds: float, node: Conditions) -> None:
         self._judge_trial(now)
-        self._advance(now, min(seconds, now - self._started_at), node)
+        seconds = min(seconds, now - self._started_at)
+        if self.giving_way.is_idle:  # No peer is to blame for this time.
+            self.giving_way.idled(seconds, now)
+            seconds = 0.0
+        self._advance(now, seconds, node)
         if self.state is State.LEFT:
             # If a whole deal of holders was slow, others will be too.
             are_many = len(self.slow_holders) >= SOURCES
@@ -219,6 +224,10 @@ class Pull:
         if self.state is not State.LEFT:
             return False
         return not self.slow_holders or (fetch.has_deal and self.slow_holders.issuperset(fetch.holders))
+
+    def should_time_probe(self, fetch: Fetch) -> bool:
+        """Return whether a trial may only compete for one link: a lease holder's, or a slow node's own."""
+        return fetch.remaining >= STEP_BYTES and (self._estimate.is_node_slow or not fetch.holders)
 
     def has_failed(self, source: str) -> bool:
         return source in self._failures
@@ -290,6 +299,15 @@ class Pull:
             default=None,
         )
 
+    def _is_promising(self, probe_rate: float, cause: Reason, now: float) -> bool:
+        if self._cause is Reason.STALLED:
+            return True
+        known_rate = self._history.expected(self.upstream.registry, now).per_blob
+        if cause is Reason.UNMEASURED and probe_rate <= WIN_RATIO * known_rate < math.inf:
+            return False  # The probe confirms the only measurement, so there is nothing left to find out.
+        # A probe is brief, so all that the peers may have under way counts in their favour.
+        return self._beats_peers(probe_rate, sum(one.in_transit for one in self.workload.reading()))
+
     def _judge_trial(self, now: float) -> None:
         if self.trial is None:
             return
@@ -304,7 +322,7 @@ class Pull:
             return
         if self._beats_peers(lease.rate, in_transit):
             self._estimate.slot_rate = lease.rate if is_measuring and lease.rates else 0.0
-            can_wait = self._estimate.is_measured(now) and self._can_wait(now)
+            can_wait = is_measuring and self._estimate.is_measured(now) and self._can_wait(now)
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
         elif is_over:
             rate = STEP_BYTES / timeout if is_silent else lease.rate
@@ -319,6 +337,8 @@ class Pull:
 
     def _lose(self, now: float, *, cost: int, ceiling: float) -> None:
         self._tally.lost += cost
+        if self._estimate.is_node_slow:  # Its rate says nothing about the registry.
+            ceiling = 0.0
         self._estimate.ceiling = max(self._estimate.ceiling, math.ceil(ceiling))
         if not self._holds_leases:  # or this node's own route may be what the others are waiting for
             self._tally.ceiling = max(self._tally.ceiling, math.ceil(ceiling))

@@ -15,17 +15,16 @@ from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.estimate import PATIENCE, Conditions
 from spegel_gossip.swarm.history import History
+from spegel_gossip.swarm.intake import IntakeMeter
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL, PullReport, Turn
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pacing import Pacer
-from spegel_gossip.swarm.pieces import STEP_BYTES
 from spegel_gossip.swarm.pull import LAST_RESORT_PATIENCE, Pull
 from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swarm.state import MAX_BLOBS, Fallback, Fetch, Lease, Upstream
 from spegel_gossip.swarm.transitions import Decision, Reason, State
 from spegel_gossip.swarm.turns import PullTurns
-from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 QUIET_AFTER: Final = 1.0
@@ -77,18 +76,18 @@ class Pulls:
         ids: Iterator[int],
         pacer: Pacer,
         contention: Contention,
+        history: History,
         *,
         choose_owner: Callable[[PackedKey, float], OwnerChoice],
         was_silent: Callable[[str, float], bool],
         send: Callable[[str, PullReport, float], None],
         take_lease: Callable[[Fetch, float], Lease],
         on_decision: Callable[[Decision], None],
-        on_history_changed: Callable[[], None],
     ) -> None:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
         self._pacer, self._contention, self._on_decision = pacer, contention, on_decision
-        self.history = History(name_hash(name), on_history_changed)
+        self.history = history
         self.bandwidth = Bandwidth()
         self.active: dict[int, _Entry] = {}
         self.checks: list[BlobProbe] = []
@@ -102,6 +101,7 @@ class Pulls:
         self._failed_at: BoundedTable[tuple[str, str], float] = BoundedTable(MAX_BLOBS)
         self._turns: BoundedTable[tuple[str, str], PullTurns] = BoundedTable(MAX_BLOBS)
         self._ingested = 0
+        self._intake = IntakeMeter()
         self._ticked_at = -math.inf
         self._lag = 0.0
 
@@ -151,12 +151,26 @@ class Pulls:
             entry.has_news = True
         self._on_decision(decision)
 
+    # Bytes.
+
+    def received(self, fetch: Fetch, count: int) -> None:
+        """Record bytes from a peer for an open request."""
+        self._intake.arrived(count)
+        self.of(fetch).received(count)
+
+    def written(self, count: int, now: float) -> None:
+        """Record that containerd has written bytes from any source."""
+        if rate := self._intake.written(count, now, slots=self.slots):
+            self.history.took_in(rate, now)
+
     # The registry.
 
     def ingested(self, lease: Lease, offset: int, now: float) -> None:
         """Record that containerd has written a lease's blob up to `offset`, and measure the registry."""
         count = offset - lease.offset
         self._ingested += count
+        self._intake.arrived(count)
+        self.written(count, now)
         rates = lease.written(offset, now, total=self._ingested)
         if entry := self.active.get(lease.fetch.pull_id):
             if rates and (registry := entry.pull.upstream.registry):
@@ -215,8 +229,7 @@ class Pulls:
             if self.is_mirror_lagging:  # a probe would take a lagging mirror longer than the whole slack
                 self.checked(pull, now, is_serving=True)
             else:
-                # Behind a lease holder, a trial may only compete with it for one uplink.
-                is_timed = not pull.wanted.holders and pull.wanted.remaining >= STEP_BYTES
+                is_timed = pull.should_time_probe(pull.wanted)
                 self.checks.append(BlobProbe(pull, pull.wanted.digest, is_timed))
 
     def are_quiet(self, now: float) -> bool:
@@ -237,6 +250,8 @@ class Pulls:
         leased = {pull: [lease for lease in leases if lease.fetch.pull_id == pull.id] for pull in entries}
         downloads = {pull: pull.workload.downloads(len(leased[pull])) for pull in entries}
         total = sum(downloads.values())
+        if not total:
+            self._intake.stop()
         for pull, entry in entries.items():
             if downloads[pull]:
                 entry.active_at = now

@@ -131,8 +131,12 @@ class Schedule:
     def is_late(self, spare: float) -> bool:
         return self.behind >= SLACK and spare <= 0
 
-    def may_be_late(self, work: Work) -> bool:
-        """Return whether the pull would miss the bound if the registry's rate had no limit."""
+    def may_be_late(self, work: Work, *, excused: float = 0.0) -> bool:
+        """Return whether the pull would miss the bound if the registry's rate had no limit.
+
+        `excused` is the seconds of its wait that say nothing about the peers' pace.
+        """
+        waited = self.waited - excused
         size = sum(work.sizes)
-        will_exceed_bound = self.waited * size >= BOUND * (size - sum(work.remaining))
-        return (will_exceed_bound or self.behind >= SLACK) and self.spare(work, Rates()) <= 0
+        will_exceed_bound = waited * size >= BOUND * (size - sum(work.remaining))
+        return (will_exceed_bound or self.behind >= SLACK) and waited >= SLACK

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.history import Stopwatch
+from spegel_gossip.swarm.history import LAP_BYTES, Stopwatch
 from spegel_gossip.swarm.owner_choice import OwnerChoice
 from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
 from spegel_gossip.swarm.schedule import Rates
@@ -86,6 +86,7 @@ class Fetch:
     is_queued: bool = False
     wants_pieces: bool = False
     is_impatient: bool = False
+    gives_way: bool = False
     failed: dict[str, Failure] = field(default_factory=dict)
     forgiven: set[str] = field(default_factory=set)
     """The sources that are tried even if they seem unreachable, because no other was left."""
@@ -132,6 +133,17 @@ class Fetch:
         """
         links = 0 if self.window is None else len(self.sources)
         return min(self.remaining, links * piece_size(self.size) + STEP_BYTES * (not self.holders))
+
+    @property
+    def awaits_faster_node(self) -> bool:
+        return self.gives_way and self.has_deal and not (self.sources or self.origins or self.is_queued)
+
+    def sources_ahead(self) -> set[str]:
+        """Return the sources that have far more of the blob than this request has been able to take."""
+        ahead = set(self.holders)
+        if self.window is not None:
+            ahead.update(self.window.sources_with_backlog(LAP_BYTES))
+        return ahead
 
     def forgive(self, is_awaited: Callable[[str], bool]) -> bool:
         """Retry the failed sources that may recover and are worth waiting for. Return True if any is."""

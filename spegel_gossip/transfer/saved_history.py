@@ -1,7 +1,8 @@
-"""Keeps the measurements of registries across restarts."""
+"""Keeps the measurements of registries, and this node's own rate, across restarts."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -9,11 +10,17 @@ from typing import Final
 import msgspec
 import trio
 
-from spegel_gossip.swarm.history import History
-from spegel_gossip.swarm.messages import Measurements
+from spegel_gossip.interfaces.messages import Unsigned
+from spegel_gossip.swarm.history import COMPARISON_TTL, History
+from spegel_gossip.swarm.messages import Measurements, Rate
 from spegel_gossip.util.saved_table import SavedTable
 
 FILE_NAME: Final = "rates.json"
+
+
+class _SavedIntake(msgspec.Struct):
+    rate: Rate
+    age_ms: Unsigned
 
 
 class _Saved(msgspec.Struct):
@@ -21,6 +28,7 @@ class _Saved(msgspec.Struct):
     """The Unix time to which the measurements' ages refer."""
 
     registries: dict[str, Measurements]
+    intake: _SavedIntake | None = None
 
 
 def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], float]) -> SavedTable[_Saved]:
@@ -28,9 +36,11 @@ def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], 
 
     def snapshot() -> _Saved:
         now = trio.current_time()
-        return _Saved(
-            wall_clock(), {registry: history.of(registry, now) for registry in history.registries()}
-        )
+        registries = {name: history.of(name, now, ttl=COMPARISON_TTL) for name in history.registries()}
+        content = _Saved(wall_clock(), registries)
+        if intake := history.intake:
+            content.intake = _SavedIntake(math.ceil(intake.rate), round((now - intake.measured_at) * 1000))
+        return content
 
     table = SavedTable(
         state_dir / FILE_NAME,
@@ -42,6 +52,8 @@ def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], 
         saved_at = trio.current_time() - max(0.0, wall_clock() - saved.saved_at)
         for registry, measurements in saved.registries.items():
             history.merge(registry, measurements, saved_at)
+        if saved.intake:
+            history.took_in(saved.intake.rate, saved_at - saved.intake.age_ms / 1000)
     return table
 
 

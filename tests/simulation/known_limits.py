@@ -2,9 +2,10 @@
 
 from dataclasses import replace
 
-from simulation.long_pulls import FAST, SIXTY, herd, measured
+from simulation.long_pulls import FAST, SIXTY, herd, with_measured_registry
 from simulation.scenario import (
     MB,
+    Cache,
     Image,
     Node,
     NodeFault,
@@ -12,6 +13,7 @@ from simulation.scenario import (
     Push,
     Registry,
     RegistryFault,
+    RemoveCache,
     Scenario,
     layers,
 )
@@ -85,7 +87,7 @@ first_readers_share_one_holder = Scenario(
 )
 
 LARGE = Image("registry.test/large:v1", layers("large", 25 * MB))
-slow_node_leads_three_zones = measured(
+slow_node_leads_three_zones = with_measured_registry(
     [Node(zone=zone, up=None if node else 5, unpack=20, ingest=40) for node, zone in enumerate("accab")],
     LARGE,
     *(Pull(at, node, LARGE.name) for node, at in enumerate((4.5, 9.1, 5.35, 8.1, 6.95))),
@@ -99,4 +101,12 @@ failing_registry_falls_silent = Scenario(
     (Pull(0, 0, SMALL.name), RegistryFault(4.5, 503), RegistryFault(11.5, "silent"), Pull(12, 1, SMALL.name)),
     (Registry(has_logins=True),),
     age=3,
+)
+
+EIGHT = Image("registry.test/eight:v1", layers("eight", *[MB] * 8))
+cache_leaves_while_the_registry_is_silent = Scenario(
+    (Node(down=8, containerd="2.1.4"),) * 2,
+    (EIGHT,),
+    (RegistryFault(0, "silent"), Pull(0.1, 0, EIGHT.name), RemoveCache(1)),
+    (Registry(cache=Cache("public")),),
 )

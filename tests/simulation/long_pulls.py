@@ -28,7 +28,7 @@ SMALL = Image("registry.test/small:v1", layers("small", 3 * MB, 1000))
 LINK = Node(down=25)
 
 
-def measured(nodes, image, *events, **registry):
+def with_measured_registry(nodes, image, *events, **registry):
     return Scenario(tuple(nodes), (*SAMPLES, image), (*measuring_pulls(), *events), (Registry(**registry),))
 
 
@@ -40,15 +40,19 @@ def busy(count):
     return [NodeFault(4, node, "cpu busy") for node in range(count)]
 
 
-holder_pauses = measured([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 0, "mirror hangs", 3))
-own_containerd_pauses = measured([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 1, "containerd hangs", 4))
-own_disk_pauses = measured([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 1, "disk hangs", 8))
-own_disk_is_slow = measured([Node(), Node(), Node(disk=25)], HELD, *herd(HELD, [2]), rate=200)
-registry_pauses = measured(
+holder_pauses = with_measured_registry([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 0, "mirror hangs", 3))
+own_containerd_pauses = with_measured_registry(
+    [LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 1, "containerd hangs", 4)
+)
+own_disk_pauses = with_measured_registry([LINK] * 2, HELD, *herd(HELD, [1]), NodeFault(9, 1, "disk hangs", 8))
+own_disk_is_slow = with_measured_registry([Node(), Node(), Node(disk=25)], HELD, *herd(HELD, [2]), rate=200)
+registry_pauses = with_measured_registry(
     [Node()] * 4, APP, *herd(APP, range(4)), RegistryFault(9, "hangs", 5), per_connection=25
 )
-registry_slows_down = measured([Node()] * 4, APP, *herd(APP, range(4)), ChangeRate(4.5, 1 / 3), rate=45)
-registry_has_recovered = measured(
+registry_slows_down = with_measured_registry(
+    [Node()] * 4, APP, *herd(APP, range(4)), ChangeRate(4.5, 1 / 3), rate=45
+)
+registry_has_recovered = with_measured_registry(
     [Node(down=80, up=20), Node(down=80)],
     HELD,
     ChangeRate(0, 0.25),
@@ -68,19 +72,21 @@ registry_was_slow_once = Scenario(
     ),
     registry_has_recovered.registries,
 )
-busy_cold_herd = measured([Node()] * 4, APP, *busy(4), *herd(APP, range(4)), rate=200)
-busy_readers = measured([Node()] * 8, HELD, *busy(8), *herd(HELD, range(1, 8)), rate=200)
+busy_cold_herd = with_measured_registry([Node()] * 4, APP, *busy(4), *herd(APP, range(4)), rate=200)
+busy_readers = with_measured_registry([Node()] * 8, HELD, *busy(8), *herd(HELD, range(1, 8)), rate=200)
 dead_cache = Scenario(
     (Node(),) * 6, (SMALL,), (*herd(SMALL, range(6), at=0),), (Registry(cache=Cache("dead")),)
 )
 LAYER = Image("registry.test/layer:v1", layers("layer", 80 * MB), held_by=(0,))
 unmeasured_and_nearly_done = Scenario((Node(down=50),) * 2, (LAYER,), (Pull(0, 1, LAYER.name),))
 EVEN = Image("registry.test/even:v1", layers("even", *[15 * MB] * 3), held_by=(0,))
-only_one_connection_was_measured = measured([Node(up=12), Node()], EVEN, *herd(EVEN, [1]), per_connection=20)
-holder_is_cut_off = measured(
+only_one_connection_was_measured = with_measured_registry(
+    [Node(up=12), Node()], EVEN, *herd(EVEN, [1]), per_connection=20
+)
+holder_is_cut_off = with_measured_registry(
     [Node()] * 2, EVEN, NodeFault(4.9, 0, "tcp blocked"), *herd(EVEN, [1]), per_connection=20
 )
-lease_holder_pauses = measured(
+lease_holder_pauses = with_measured_registry(
     [LINK] * 4, APP, *herd(APP, [0]), *herd(APP, [1, 2, 3], at=5.5), NodeFault(9, 0, "mirror hangs", 5)
 )
 lease_holder_is_lost = replace(
@@ -101,9 +107,11 @@ two_slow_nodes = Scenario(
         *herd(APP, [2], at=9),
     ),
 )
-herd_follows_the_winner = measured([Node(down=25, up=5), *[LINK] * 4], HELD, *herd(HELD, range(1, 5)))
+herd_follows_the_winner = with_measured_registry(
+    [Node(down=25, up=5), *[LINK] * 4], HELD, *herd(HELD, range(1, 5))
+)
 TINY = Image("registry.test/tiny:v1", layers("tiny", *[30_000] * 20), held_by=(0, 1))
-one_of_two_holders_is_slow = measured([Node(up=0.3), Node(), Node()], TINY, *herd(TINY, [2]))
+one_of_two_holders_is_slow = with_measured_registry([Node(up=0.3), Node(), Node()], TINY, *herd(TINY, [2]))
 QUEUE = [Image(f"registry.test/q{at}:v1", layers(f"q{at}", *[2 * MB] * 3), held_by=(0,)) for at in range(4)]
 pulls_queue_behind_a_slow_holder = Scenario(
     (Node(up=2), Node()),
@@ -114,7 +122,7 @@ FOUR = Image("registry.test/four:v1", layers("four", 5 * MB, *[15 * MB] * 3), he
 first_trial_meets_a_throttled_connection = Scenario(
     (Node(up=12), Node(slots=4)), (FOUR,), (Pull(0, 1, FOUR.name),), (Registry(per_connection=20),)
 )
-another_nodes_trial_hangs = measured(
+another_nodes_trial_hangs = with_measured_registry(
     [Node(route=5), Node(), Node()],
     APP,
     Pull(8, 0, APP.name),
@@ -123,14 +131,14 @@ another_nodes_trial_hangs = measured(
     Pull(11, 2, APP.name),
 )
 TWO = Image("registry.test/two:v1", layers("two", 5 * MB, 40 * MB), held_by=(0,))
-slow_spell_ends_after_a_trial = measured(
+slow_spell_ends_after_a_trial = with_measured_registry(
     [Node(up=5), Node()], TWO, *herd(TWO, [1]), ChangeRate(4.5, 1 / 100), ChangeRate(18, 1), rate=400
 )
-registry_hangs_during_a_trial = measured(
+registry_hangs_during_a_trial = with_measured_registry(
     [Node(up=3), Node()], HELD, *herd(HELD, [1]), RegistryFault(6, "hangs", 13)
 )
 LAST = Image("registry.test/last:v1", layers("last", *[MB // 2] * 6, 40 * MB))
-large_layer_follows_a_hiccup = measured(
+large_layer_follows_a_hiccup = with_measured_registry(
     [LINK] * 3, LAST, *herd(LAST, [0]), *herd(LAST, [1, 2], at=5.1), RegistryFault(5.3, "hangs", 4, node=0)
 )
 GAUGE = Image("registry.test/gauge:v1", layers("gauge", 2_200_000))
@@ -185,7 +193,7 @@ fast_holder_pauses_beside_a_slow_registry = Scenario(
 BRIEF = replace(EARLIER, layers=layers("brief", 6 * MB))
 slow_holder_after_a_brief_fast_pull = replace(slow_holder_and_unmeasured_registry, images=(BRIEF, LAYER))
 SIXTY = Image("registry.test/sixty:v1", layers("sixty", *[MB] * 60), held_by=(0,))
-herd_requests_in_different_orders = measured(
+herd_requests_in_different_orders = with_measured_registry(
     [replace(FAST, up=10), *[FAST] * 5], SIXTY, *herd(SIXTY, range(1, 6))
 )
 every_uplink_is_slow = replace(herd_requests_in_different_orders, nodes=(replace(FAST, up=10),) * 6)
@@ -194,11 +202,11 @@ TOMCAT = Image(
     layers("tomcat", 59.5 * MB, 392, 28.4 * MB, 75 * MB, 156, 2500, 138, 32, 20.5 * MB, 230_000),
     held_by=(0,),
 )
-herd_leaves_for_throttled_connections = measured(
+herd_leaves_for_throttled_connections = with_measured_registry(
     [Node(up=4), Node(), Node()], TOMCAT, *herd(TOMCAT, [1, 2]), per_connection=20, latency=0.04
 )
 COMMON = Image("registry.test/m:v1", layers("m", *[12 * MB] * 5, 30 * MB), held_by=(0, *range(2, 9)))
-other_holders_are_slow_too = measured(
+other_holders_are_slow_too = with_measured_registry(
     [Node(up=0.5), Node(), *[Node(up=0.5)] * 7], COMMON, *herd(COMMON, [1]), per_connection=20
 )
 TEN = Image("registry.test/ten:v1", layers("ten", *[1.3 * MB] * 10))
@@ -209,14 +217,14 @@ silent_peers_have_nothing_under_way = Scenario(
     (Registry(per_connection=5),),
 )
 COLD = replace(LAYER, held_by=())
-lease_holder_is_slow_and_a_trial_hangs = measured(
+lease_holder_is_slow_and_a_trial_hangs = with_measured_registry(
     [replace(FAST, route=12), FAST, FAST],
     COLD,
     *(Pull(at, node, COLD.name) for node, at in enumerate((5, 5.5, 7))),
     RegistryFault(6, "hangs", 20, node=1),
 )
 trial_is_challenged = replace(  # a renewal of the manifest would fetch the token first
-    measured([Node(up=10), FAST], ONE, *herd(ONE, [1]), has_logins=True),
+    with_measured_registry([Node(up=10), FAST], ONE, *herd(ONE, [1]), has_logins=True),
     settings=(("renew-manifests", "false"),),
 )
 WEB = Image("registry.test/web:v1", layers("web", *SHAPES["nginx"]))
@@ -239,14 +247,14 @@ config_wins_a_trial = Scenario(  # node 0 has its lease, and node 2 has the laye
     ),
 )
 BUSY = Image("registry.test/busy:v1", layers("busy", 7 * MB, 13 * MB))
-unpacking_shares_busy_cpus = measured(
+unpacking_shares_busy_cpus = with_measured_registry(
     [Node(down=100, unpack=33, ingest=165)] * 3,
     BUSY,
     *(NodeFault(4, node, "cpu busy", time_slice=0.01) for node in range(3)),
     *herd(BUSY, range(3)),
 )
 THIRTY = Image("registry.test/thirty:v1", layers("thirty", 30 * MB))
-busy_lease_holder_leaves_its_readers_little_to_do = measured(
+busy_lease_holder_leaves_its_readers_little_to_do = with_measured_registry(
     [Node(down=100, ingest=66)] * 3,
     THIRTY,
     *(NodeFault(4, node, "cpu busy", time_slice=0.01) for node in range(3)),
@@ -259,7 +267,7 @@ slow_registry_in_the_first_herd = replace(
     slow_node_leads_the_first_herd, nodes=(Node(down=200),) * 3, registries=(Registry(rate=20),)
 )
 PAIR = Image("registry.test/pair:v1", layers("pair", 9 * MB, 16 * MB))
-lease_holder_pauses_before_its_first_write = measured(
+lease_holder_pauses_before_its_first_write = with_measured_registry(
     [Node(down=20)] * 2,
     PAIR,
     *herd(PAIR, [0]),
@@ -270,10 +278,10 @@ HALVES = Image("registry.test/halves:v1", layers("halves", 50 * MB, 55 * MB), he
 two_layers_hide_the_rate_of_the_link = Scenario(
     (replace(FAST, up=10), *[FAST] * 4), (HALVES,), tuple(herd(HALVES, range(1, 5)))
 )
-busy_reader_leaves_a_slow_holder = measured(
+busy_reader_leaves_a_slow_holder = with_measured_registry(
     [Node(up=2), Node(unpack=200)], HELD, NodeFault(4, 1, "cpu busy"), *herd(HELD, [1]), rate=200
 )
-idle_reader_leaves_a_busy_lease_holder = measured(
+idle_reader_leaves_a_busy_lease_holder = with_measured_registry(
     [Node(ingest=200), Node()], APP, *busy(1), *herd(APP, [0]), *herd(APP, [1], at=9), rate=200
 )
 THIN = Image("registry.test/thin:v1", layers("thin", *[2.5 * MB] * 3))
@@ -287,7 +295,7 @@ thin_uplink_to_a_private_image = replace(  # probes have no login, so one layer 
 OTHER = Image("registry.test/other:v1", layers("other", *[10 * MB] * 3))
 SIXTEEN = Image("registry.test/sixteen:v1", layers("sixteen", 16 * MB))
 uplink_is_shared_with_another_pull = replace(
-    measured([Node()] * 4, SIXTEEN, *herd(OTHER, [3]), *herd(SIXTEEN, range(3), at=6), rate=20),
+    with_measured_registry([Node()] * 4, SIXTEEN, *herd(OTHER, [3]), *herd(SIXTEEN, range(3), at=6), rate=20),
     images=(*SAMPLES, OTHER, SIXTEEN),
 )
 SERIES = [Image(f"registry.test/s{at}:v1", layers(f"s{at}", 12 * MB), held_by=(0,)) for at in range(2)]
@@ -302,3 +310,25 @@ only_concurrent_downloads_were_measured = Scenario(
     (THIRDS, THIRTY),
     (Pull(0, 1, THIRDS.name), Pull(10, 0, THIRTY.name), Pull(10.5, 1, THIRTY.name)),
 )
+NODE_JS = Image("registry.test/app:v1", layers("app", 21_202_000, 3300, 37_517_000, 1_278_000, 448))
+slow_leader_measures_after_a_small_trial = Scenario(
+    tuple(Node(down=rate, containerd="2.1.4", ingest=8000) for rate in (20, *[200] * 5)),
+    (NODE_JS,),
+    (*herd(NODE_JS, [0], at=4.5), *herd(NODE_JS, range(1, 6), at=4.75)),
+    (Registry(rate=2000),),
+    age=2,
+    seed=131036,
+)
+TWELVE = Image("registry.test/twelve:v1", layers("twelve", 12 * MB))
+only_witness_pauses = Scenario(
+    (FAST,) * 3,
+    (SAMPLES[0], TWELVE),
+    (
+        *herd(SAMPLES[0], [0], at=0),
+        *herd(TWELVE, [0], at=4),
+        *herd(TWELVE, [1, 2], at=4.1),
+        NodeFault(4.5, 0, "disk hangs", 1.6),
+    ),
+    age=2,
+)
+only_witness_pauses_in_a_long_pull = replace(only_witness_pauses, nodes=(Node(down=20),) * 3)

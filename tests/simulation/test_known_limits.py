@@ -1,9 +1,13 @@
 """A known limit costs no more than its exception allows, and needs no other exception."""
 
+import math
+
 import pytest
 
-from simulation import known_limits
+from simulation import known_limits, long_pulls
+from simulation.network import MBIT
 from simulation.oracle import judge
+from simulation.verdict import LATE
 
 UNMEASURED = "pulls leave for an unmeasured registry"
 
@@ -27,3 +31,21 @@ def test_only_its_own_exception_covers_a_known_limit(name, exception):
 
     assert verdict.findings == []
     assert {one.circumstance for one in verdict.exceptions} <= {exception}
+
+
+def test_a_holder_is_as_good_as_the_one_connection_that_was_measured():
+    """Three connections would get 60 Mbit/s, but the pull stays with a holder that gives it 12."""
+    verdict = judge(long_pulls.only_one_connection_was_measured)
+
+    _, seconds = verdict.seconds(2)
+    at_the_measured_rate = long_pulls.EVEN.size / (20 * MBIT)
+    assert [one.rule for one in verdict.findings] == [LATE]
+    assert seconds <= 2 * at_the_measured_rate + 3
+    assert verdict.copies_of(long_pulls.EVEN) == 0
+
+
+def test_a_running_pull_loses_a_cache_that_leaves_hosts_toml():
+    verdict = judge(known_limits.cache_leaves_while_the_registry_is_silent)
+
+    without, actual = verdict.seconds(1)
+    assert without < actual == math.inf

@@ -101,11 +101,11 @@ def pieces_for_a_lone_reader():
 
 def suggest_the_lowest(supply, _upload):
     supply._load.clear()
+    supply._pull_load.clear()
 
 
 def ignore_zones(patch):
-    build = owner.Participant
-    patch.setattr(owner, "Participant", lambda name, _zone, *rest, **more: build(name, "", *rest, **more))
+    patch.setattr(owner.Owner, "_zone_of", lambda *_: owner.Zone("", 0.0))
 
 
 def never_step_aside(patch):
@@ -114,7 +114,7 @@ def never_step_aside(patch):
 
 def never_be_late(patch):
     patch.setattr(schedule.Schedule, "is_late", lambda *_: False)
-    patch.setattr(schedule.Schedule, "may_be_late", lambda *_: False)
+    patch.setattr(schedule.Schedule, "may_be_late", lambda *_, **__: False)
 
 
 def ignore_lost_bytes(patch):

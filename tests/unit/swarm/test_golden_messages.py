@@ -62,6 +62,10 @@ MESSAGES = {
         "turn": Turn(1, SOLO, True, (), 8, 9, None, 12, 7_000, 6_000),
     },
     "0.11.0": {"follower report": FollowerReport(1, KEY, NodeRole.READING, 2, 3, True, wants_pieces=True)},
+    "0.13.0": {
+        "report": Report(1, KEY, NodeRole.READING, 2, 3, True, gives_way=True),
+        "follower report": FollowerReport(1, KEY, NodeRole.READING, 2, 3, True, wants_pieces=True),
+    },
 }
 LATEST = {name: release for release in MESSAGES for name, message in MESSAGES[release].items() if message}
 

@@ -2,7 +2,7 @@ import math
 
 import pytest
 
-from spegel_gossip.swarm.history import CAP_TTL, HISTORY_TTL, History, Stopwatch
+from spegel_gossip.swarm.history import CAP_TTL, COMPARISON_TTL, HISTORY_TTL, History, Stopwatch
 from spegel_gossip.swarm.messages import MAX_MEASUREMENTS, Measurement
 from spegel_gossip.swarm.schedule import Rates
 
@@ -85,3 +85,31 @@ def test_an_echo_does_not_make_a_measurement_younger():
 def test_a_node_keeps_its_own_measurement_and_the_best_ones():
     history = history_of(*(measured(node, 1 + node) for node in range(20)))
     assert {one.node for one in history.of("registry", 0.0)} == {0, *range(21 - MAX_MEASUREMENTS, 20)}
+
+
+@pytest.mark.parametrize(
+    ("intake", "now", "is_slow"),
+    [(49, 0, True), (50, 0, False), (49, COMPARISON_TTL - 1, True), (49, COMPARISON_TTL, False)],
+)
+def test_a_node_is_slow_for_a_month_under_half_of_anothers_rate(intake, now, is_slow):
+    history = history_of(measured(1, 100))
+    history.took_in(intake, 0.0)
+    assert (history.slowness("registry", now) is not None) == is_slow
+
+
+def test_a_node_is_not_slow_beside_one_that_has_left():
+    history = History(own=0, is_member=lambda _node: False)
+    history.merge("registry", [measured(1, 100)], 0.0)
+    history.took_in(10, 0.0)
+    assert history.slowness("registry", 0.0) is None
+
+
+def test_a_node_is_not_slow_because_another_had_more_connections():
+    history = history_of(measured(0, 30), Measurement(1, 0, 90, 30, 0, 90, shared_rate=90))
+    history.took_in(30, 0.0)
+    assert history.slowness("registry", 0.0) is None
+
+
+def test_an_old_measurement_is_not_passed_on_and_displaces_no_fresh_one():
+    old = [measured(node, 100, age=2 * 86_400) for node in range(2, 2 + MAX_MEASUREMENTS)]
+    assert history_of(*old, measured(1, 10)).of("registry", 0.0) == (measured(1, 10),)
