@@ -49,7 +49,9 @@ class Bandwidth:
         source = self._sources[name] = self._source(name, now)
         source.runs.append(rate := count / seconds)
         source.usual = median(source.runs) if len(source.runs) >= MIN_RUNS else 0.0
-        source.best, source.timed_at = max(source.best, rate * (count >= MAX_PIECE)), now
+        source.timed_at = now
+        if count >= MAX_PIECE:
+            source.best = max(source.best, rate)
 
     def best(self, now: float) -> float:
         """Return the best rate of any link, which this node's own link can therefore carry."""

@@ -240,7 +240,8 @@ class SwarmNode(Reading):
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
         if fetch.is_open:
             self.pulls.received(fetch, count)
-        fetch.offset += count * is_streamed
+        if is_streamed:
+            fetch.offset += count
 
     # The store.
 
@@ -338,7 +339,8 @@ class SwarmNode(Reading):
     # A reader's conversation with the owner.
 
     def _do_without_owner(self, fetch: Fetch, now: float) -> None:
-        self.verdicts["silent"] += self._reports
+        if self._reports:
+            self.verdicts["silent"] += 1
         super()._do_without_owner(fetch, now)
 
     def _tell(self, fetch: Fetch, role: NodeRole, now: float, lease: Lease | None = None) -> None:
@@ -381,9 +383,7 @@ class SwarmNode(Reading):
         self._directory.defer(fetch.key, fetch.owner.paused_until)
         is_first = not fetch.has_deal
         if is_first:
-            self.verdicts[
-                "attach" if deal.sources != deal.holders else "read" if deal.sources else "wait"
-            ] += 1
+            self.verdicts[_label_of(deal)] += 1
         fetch.has_deal, fetch.is_queued = True, deal.is_queued
         fetch.origin_multiplier = deal.multiplier_percent / 100
         pull, sources = self.pulls.of(fetch), self._names(deal.sources)
@@ -519,3 +519,10 @@ class SwarmNode(Reading):
 
     def _window_share(self) -> int:
         return MEMORY_BUDGET // max(1, len(self.fetches) + len(self._committing))
+
+
+def _label_of(deal: Deal) -> str:
+    """Return the name under which `SwarmNode.verdicts` counts a deal of sources."""
+    if not deal.sources:
+        return "wait"
+    return "read" if deal.sources == deal.holders else "attach"

@@ -313,7 +313,8 @@ class Owner:
     def _grant_lease(self, rollout: Rollout, reader: Participant, now: float, *, had_lease: bool) -> Deal:
         if not had_lease:
             self.counts["granted"] += 1
-            self.counts["stood_in"] += self._directory.name != self._first_owner(rollout.key, now)
+            if self._directory.name != self._first_owner(rollout.key, now):
+                self.counts["stood_in"] += 1
         reader.role, reader.is_gateway, reader.sources = NodeRole.FETCHING, False, ()
         rollout.put(reader)
         return Deal(reader.report.id, Verdict.LEASE)
@@ -340,7 +341,9 @@ class Owner:
         return None
 
     def _ahead_of(self, rollout: Rollout, reader: Participant) -> Iterator[Participant]:
-        for node in rollout.nodes.values() if reader.role is NodeRole.READING else ():
+        if reader.role is not NodeRole.READING:
+            return
+        for node in rollout.nodes.values():
             is_ahead = node.report.offset > reader.report.offset and node.can_serve
             if is_ahead and reader.can_reach(node.zone) and self._is_usable(node, reader):
                 yield node

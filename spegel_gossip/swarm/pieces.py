@@ -68,7 +68,9 @@ class Run(NamedTuple):
 
     @property
     def pieces(self) -> int:
-        return self.length and ((1 << self.length) - 1) << self.first
+        if not self.length:
+            return 0
+        return ((1 << self.length) - 1) << self.first
 
 
 NONE: Final = Run(-1, 0)
@@ -263,7 +265,8 @@ class Window:
                 continue
             if available and link.suggested.length:
                 first = self._next if is_urgent and available >> self._next & 1 else link.suggested.first
-                first = first if available >> first & 1 else _lowest(available)
+                if not available >> first & 1:
+                    first = _lowest(available)
                 length = min(link.longest, link.suggested.length, _lowest(~(available >> first)))
                 link.taking = Run(first, length)
                 wanted ^= link.taking.pieces
@@ -324,7 +327,8 @@ class Window:
             wanted &= (1 << end - end % self._longest_run) - 1
         overdue = OVERDUE_FACTOR * self._usual_time
         for link in self.links.values():
-            if now - link.asked_at < max(overdue, self._run_seconds * (link.longest > 1)):
+            timeout = max(overdue, self._run_seconds) if link.longest > 1 else overdue
+            if now - link.asked_at < timeout:
                 wanted &= ~link.taking.pieces
         return wanted
 
@@ -422,7 +426,8 @@ class Supply:
         for piece, (reader, at) in reversed(self._first_copies.items()):
             if at <= since:
                 break
-            held_back |= reader.relays_to(upload) << piece
+            if reader.relays_to(upload):
+                held_back |= 1 << piece
         return self.have & ~(held_back & upload.want.wanted)
 
     def _offer(self, upload: PieceUpload, sent: Run, have: int, now: float) -> Offer:
@@ -438,7 +443,7 @@ class Supply:
             if load[piece] < least:
                 first, least = piece, load[piece]
             rest &= rest - 1
-        longest = candidates and min(upload.want.longest, _lowest(~(candidates >> first)))
+        longest = min(upload.want.longest, _lowest(~(candidates >> first))) if candidates else 0
         while length < longest and load[first + length] <= least:
             length += 1
         upload.suggested, upload.told = Run(first, length), have
@@ -450,12 +455,14 @@ class Supply:
             if self.window is None and not self._load[piece]:
                 self._first_copies[piece] = upload, now
             self._load[piece] += 1
-            self._pull_load[piece] += not upload.is_follower
+            if not upload.is_follower:
+                self._pull_load[piece] += 1
 
     def _withdraw_suggestion(self, upload: PieceUpload) -> None:
         for piece in range(upload.suggested.first, sum(upload.suggested)):
             self._load[piece] -= 1
-            self._pull_load[piece] -= not upload.is_follower
+            if not upload.is_follower:
+                self._pull_load[piece] -= 1
             if not self._load[piece]:
                 self._first_copies.pop(piece, None)
         upload.suggested = NONE

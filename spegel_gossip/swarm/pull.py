@@ -126,7 +126,7 @@ class Pull:
 
     def closed(self, fetch: Fetch) -> None:
         self.workload.closed(fetch)
-        self.schedule.record(completed=not fetch.remaining)
+        self.schedule.record(is_completed=not fetch.remaining)
 
     def received(self, count: int) -> None:
         """Record bytes from a peer."""
@@ -139,7 +139,7 @@ class Pull:
 
     def ingested(self, lease: Lease, count: int, now: float) -> None:
         """Record bytes from the registry."""
-        self.schedule.record(received=count, completed=not lease.is_unfinished)
+        self.schedule.record(received=count, is_completed=not lease.is_unfinished)
         self.workload.ingested(lease)
         self._judge_trial(now)
 
@@ -205,9 +205,12 @@ class Pull:
             is_futile = cause is not Reason.STALLED and self._would_lose(now)
             self.wanted = None if cause is None or is_futile else self._choose_trial(cause)
             self._cause = cause or self._cause
-            if bool(self.wanted) != (self.state is State.ASKING):
-                self._move(self._cause if self.wanted else Reason.RECOVERED, now)
-        self.is_impatient |= self.schedule.is_slipping
+            if self.wanted and self.state is State.READING:
+                self._move(self._cause, now)
+            elif not self.wanted and self.state is State.ASKING:
+                self._move(Reason.RECOVERED, now)
+        if self.schedule.is_slipping:
+            self.is_impatient = True
 
     # Queries.
 
@@ -260,7 +263,7 @@ class Pull:
     def _advance(self, now: float, seconds: float, node: Conditions) -> None:
         requests = len(self.workload.reading())
         self.workload.running(max(requests, sum(lease.has_bytes for lease in node.leases)))
-        self._holds_leases = len(node.leases) > bool(self.trial)
+        self._holds_leases = len(node.leases) > self._trial_leases
         self._estimate.advance(now, seconds, node)
         self._history.received(self._from_peers / max(TICK_INTERVAL, now - self._started_at))
         self._peers.add(seconds=seconds * requests)
@@ -280,6 +283,10 @@ class Pull:
         return Reason.STALLED if self.schedule.stalled_for >= patience else None
 
     # Trials.
+
+    @property
+    def _trial_leases(self) -> int:
+        return 1 if self.trial else 0
 
     def _would_lose(self, now: float) -> bool:
         """Return whether the pull's last trial or the herd's trials speak against another."""
@@ -327,7 +334,7 @@ class Pull:
         elif is_over:
             rate = STEP_BYTES / timeout if is_silent else lease.rate
             is_telling = is_measuring and lease.fetch.remaining >= STEP_BYTES and not holders
-            self._lose(now, cost=lease.fetch.remaining, ceiling=rate * is_telling)
+            self._lose(now, cost=lease.fetch.remaining, ceiling=rate if is_telling else 0.0)
             if lease.rates and holders:
                 self._history.cap(now)
             self._move(Reason.TRIAL_LOST, now)
@@ -351,7 +358,7 @@ class Pull:
     def _move(self, reason: Reason, now: float) -> None:
         sources, target, _ = TRANSITIONS[reason]
         assert self.state in sources, (self.state, reason)  # noqa: S101
-        requests = max(1, len(self.workload.reading()) + bool(self.trial))
+        requests = max(1, len(self.workload.reading()) + self._trial_leases)
         expected = self._estimate.rates(now).for_requests(requests) / requests
         fetch = self.trial.lease.fetch if self.trial else self.wanted
         decision = Decision(
@@ -367,7 +374,10 @@ class Pull:
         self.slow_holders = self.trial.holders if self.trial and reason is Reason.TRIAL_WON else frozenset()
         if self.slow_holders:
             self.schedule.forgive()
-        self._tally.requests += target is State.ASKING
-        self.trial = self.trial if target is State.TRYING else None
-        self.wanted = self.wanted if target in {State.ASKING, State.PROBING} else None
+        if target is State.ASKING:
+            self._tally.requests += 1
+        if target is not State.TRYING:
+            self.trial = None
+        if target not in {State.ASKING, State.PROBING}:
+            self.wanted = None
         self._on_decision(self, decision)

@@ -83,9 +83,11 @@ class Schedule:
         """Charge a wait in containerd's queue, behind requests that waited for their peers."""
         self.waited, self.behind = self.waited + seconds, max(self.behind, seconds)
 
-    def record(self, *, received: int = 0, completed: int = 0) -> None:
-        """Record bytes and whole blobs, from any source."""
-        self._received, self._completed = self._received + received, self._completed + completed
+    def record(self, *, received: int = 0, is_completed: bool = False) -> None:
+        """Record bytes from any source, and whether they complete their blob."""
+        self._received += received
+        if is_completed:
+            self._completed += 1
 
     def advance(
         self, seconds: float, rates: Rates, *, requests: int, in_transit: int, multiplier: float = 1.0

@@ -72,7 +72,8 @@ class Slots:
         if fetch.has_bytes or fetch.is_small or now < fetch.started_at + HEADERS_AFTER:
             return False
         _, empty = self._ended.get(fetch.digest, (0.0, 0))
-        return self._can_yield and empty < MAX_EMPTY_RESPONSES + (fetch.start == 0)
+        limit = MAX_EMPTY_RESPONSES + 1 if fetch.start == 0 else MAX_EMPTY_RESPONSES
+        return self._can_yield and empty < limit
 
     def _is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
         """Return whether a request should end, because a lease is waiting for a slot here or on a peer.

@@ -132,7 +132,8 @@ class Fetch:
         That is one piece on each link, plus one write of containerd unless a source has the whole blob.
         """
         links = 0 if self.window is None else len(self.sources)
-        return min(self.remaining, links * piece_size(self.size) + STEP_BYTES * (not self.holders))
+        unwritten = 0 if self.holders else STEP_BYTES
+        return min(self.remaining, links * piece_size(self.size) + unwritten)
 
     @property
     def awaits_faster_node(self) -> bool:

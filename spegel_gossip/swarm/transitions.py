@@ -52,7 +52,11 @@ class Transition(NamedTuple):
     meaning: str
 
 
-_READING, _ASKING, _PROBING, _TRYING, _LEFT = State
+_READING: Final = State.READING
+_ASKING: Final = State.ASKING
+_PROBING: Final = State.PROBING
+_TRYING: Final = State.TRYING
+_LEFT: Final = State.LEFT
 _WITH_PEERS: Final = _READING, _ASKING, _PROBING, _TRYING
 
 TRANSITIONS: Final = {

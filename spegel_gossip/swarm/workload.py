@@ -34,7 +34,8 @@ class Workload:
         added = [digest for digest in sizes if digest not in self.sizes]
         if fetch.digest not in self._downloads:
             self.sizes[fetch.digest] = fetch.remaining  # an earlier pull may have left a part
-            self._manifests += fetch.is_manifest
+            if fetch.is_manifest:
+                self._manifests += 1
         for digest in added:
             self.sizes[digest] = sizes[digest]
         self.fetches[fetch], self._downloads[fetch.digest] = None, fetch

@@ -206,8 +206,9 @@ class Swarm:
                 self.peers.suspects.forget_senders(digest)
             case PartialRemoved(digest) | PartialInterrupted(digest) if digest not in self._store.blobs():
                 self.engine.ingest_ended(digest, now, is_done=False)
-                for link in () if digest in self.engine.fetches else self.uploads.links(digest):
-                    link.scope.cancel()
+                if digest not in self.engine.fetches:
+                    for link in self.uploads.links(digest):
+                        link.scope.cancel()
             case _:
                 return
         for link in self.uploads.links(digest):  # the store has batched its events already

@@ -51,7 +51,7 @@ def test_what_the_registry_sent_before_it_was_measured_is_charged_at_its_rate():
     measured = RATES._replace(latency=0.3)
     early, late = Schedule(), Schedule()
     for schedule, rates in ((early, measured), (late, Rates())):
-        schedule.record(received=500_000, completed=1)
+        schedule.record(received=500_000, is_completed=True)
         for each in (rates, measured, measured):
             schedule.advance(0.0, each, requests=1, in_transit=0)
 
