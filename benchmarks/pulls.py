@@ -28,6 +28,10 @@ CPU = "CPU seconds per GB of the median reader"
 SHORT_LAYER = 2 * MB
 FAST_REGISTRY = Links(registry=1000.0, node=400.0)
 
+NEXT_IMAGE_COPIES = 1.1
+NEXT_IMAGE_RATIO = 1.25
+"""The targets for a cluster that knows its slow node: the copies, and the time relative to no mirror."""
+
 Samples = dict[str, list[float]]
 """One value per round, by the name of the figure."""
 
@@ -138,7 +142,8 @@ def _pull(
         herd = stack.enter_context(Herd(lab, image, reference))
         _start_pulls(herd, case, number)
         herd.wait_ended(timed)
-        first.namespace.lift_bandwidth_limit()
+        if contestant in BASELINES:  # This saves time. Our mirror would learn from it that the node is fast.
+            first.namespace.lift_bandwidth_limit()
         herd.wait_ended()
         cpu = {node: seconds - cpu_before[node] for node, seconds in _cpu_seconds(mirrors).items()}
     result, size = herd.result(), herd.size
@@ -180,6 +185,12 @@ def _report(bench: Bench, case: Case, contestant: str, results: Mapping[str, Sam
     if "before" in results:
         bench.relative_figure(CPU, samples[CPU], results["before"][CPU])
     bench.at_most("registry copies", max(samples["registry copies"]), case.max_copies)
+    if case.has_next_image:
+        copies = max(samples["next image, registry copies"])
+        bench.at_most("next image, registry copies", copies, NEXT_IMAGE_COPIES)
     if "no_mirror" in results:
         bound = 2 * median(results["no_mirror"]["seconds"]) + 3
         bench.at_most("median seconds", median(samples["seconds"]), round(bound, 1))
+        if case.has_next_image:
+            ratio = median(samples["next image, seconds"]) / median(results["no_mirror"]["seconds"])
+            bench.at_most("next image, relative to no mirror", ratio, NEXT_IMAGE_RATIO)

@@ -1,8 +1,9 @@
 """Real containerds pull one image while a node is slow.
 
 Parts are named CASE-CONTESTANT, such as `slow_link-ours`. The cases are `slow_link`, `slow_link_first`,
-`small_image_first`, `large_layers_first` and `slow_holder`. In the `_first` cases the slow node starts first;
-otherwise all nodes start together. The contestants are `no_mirror`, `spegel` and `ours`.
+`small_image_first`, `large_layers_first` and `slow_holder`. In the `_first` cases the slow node starts first,
+and our mirrors then pull a second image. Otherwise all nodes start together. The contestants are
+`no_mirror`, `spegel` and `ours`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ HEAD_START = 0.25
 """Seconds, enough for the slow node to request the leases first."""
 
 SLOW_LINK = Case(nodes=6, slow_link=(40.0, 40.0), max_copies=2.0)
-SLOW_FIRST = replace(SLOW_LINK, head_start=HEAD_START)
+SLOW_FIRST = replace(SLOW_LINK, head_start=HEAD_START, has_next_image=True)
 CASES = {
     "slow_link": SLOW_LINK,
     "slow_link_first": SLOW_FIRST,
@@ -28,7 +29,6 @@ CASES = {
         nodes=4,
         links=Links(registry=10_000.0, node=400.0),
         layers=(20 * MB,) * 3,
-        has_next_image=True,
     ),
     "slow_holder": Case(
         nodes=2, links=Links(registry=400.0, node=400.0), slow_link=(400.0, 20.0), holders=1, max_copies=1.05
