@@ -32,9 +32,11 @@ def test_a_short_burst_says_nothing_about_a_link():
     assert timed(MIN_PIECE, a=[8] * 3).best(0) == 0
 
 
-@pytest.mark.parametrize(("origins", "link"), [(["slow"], 20), (["slow", "fast"], 20), (["fast"], None)])
-def test_one_slow_entry_point_leaves_the_link_unused(origins, link):
+@pytest.mark.parametrize(
+    ("origins", "is_slow"), [(["slow"], True), (["slow", "fast"], True), (["fast"], False)]
+)
+def test_one_slow_entry_point_leaves_the_link_unused(origins, is_slow):
     reading = [
         SimpleNamespace(origins=[name], sources=[name], start=0, offset=1, started_at=0) for name in origins
     ]
-    assert timed(slow=[1] * 3, fast=[20] * 3).unused_link(reading, 1) == link
+    assert timed(slow=[1] * 3, fast=[20] * 3).is_behind_slow_link(reading, 1) == is_slow

@@ -11,7 +11,7 @@ def test_the_design_page_shows_the_table():
         f"| `{reason}` | {', '.join(sources)} | {target} | {meaning} |\n"
         for reason, (sources, target, meaning) in TRANSITIONS.items()
     )
-    assert f"|---|\n{''.join(rows)}\n" in DESIGN.read_text()
+    assert DESIGN.read_text().endswith(f"|---|\n{''.join(rows)}")
     assert list(TRANSITIONS) == list(Reason)
 
 
