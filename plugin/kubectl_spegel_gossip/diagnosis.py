@@ -150,9 +150,7 @@ def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> st
     if pull.state is PullState.WAITING:
         return ""
     if record:
-        return _received(record) + (
-            "; the pull began before the mirror started" if _head_start(pull, mirror) else ""
-        )
+        return _recorded_source(pull, mirror, record)
     if pull.state is PullState.FAILED:
         return ""
     if mirror.absence:
@@ -174,6 +172,15 @@ def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> st
     if (mirror.explained or {}).get("warm") == "used":
         return "the image was already on the node, unpacked in advance"
     return "the mirror saw no download, so the layers were already on the node, or containerd bypassed it"
+
+
+def _recorded_source(pull: KubeletPull, mirror: MirrorAccount, record: Json) -> str:
+    parts = [_received(record)]
+    if _head_start(pull, mirror):
+        parts.append("the pull began before the mirror started")
+    if why := record.get("gave_way"):
+        parts.append(f"this node gave way to faster ones, because {why}")
+    return "; ".join(parts)
 
 
 def _received(record: Json) -> str:

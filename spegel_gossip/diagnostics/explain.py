@@ -155,6 +155,7 @@ class Explainer:
             "registry_bound": pull.is_registry_bound,
             "failed_peers": pull.failures,
             "trials": [download.trial for download in pull.downloads.values() if download.trial],
+            "gave_way": next((one.gave_way for one in pull.downloads.values() if one.gave_way), ""),
         }
 
     async def _tag(

@@ -83,6 +83,9 @@ class DownloadRecord:
     trial: str = ""
     """Why the pull tried the registry instead of its peers, and the outcome."""
 
+    gave_way: str = ""
+    """Why the node waited for a faster one to download the blob."""
+
     relays: list[Relay] = field(default_factory=list)
     unnamed: int = 0
     """Relayed bytes that are written, but that no transfer has reported yet."""
@@ -192,6 +195,9 @@ class Downloads:
 
     def tried_registry(self, digest: Digest, why: str) -> None:
         self._entry(digest).trial = why
+
+    def gave_way(self, digest: Digest, why: str) -> None:
+        self._entry(digest).gave_way = why
 
     def requested(
         self, digest: Digest, now: float, *, start: int = 0, is_writing: bool = False

@@ -65,6 +65,7 @@ def make_transfers(
         registry_distance=resolver.upstreams.distance,
         reports=config.swarm,
         on_decision=peers.decided,
+        on_gave_way=peers.gave_way,
         on_history_changed=history_changed,
     )
     saved_history = restore_history(engine.pulls.history, config.state_dir, machine.wall_clock)

@@ -14,6 +14,7 @@ from spegel_gossip.ledger.downloads import Downloads
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.contention import Contention
+from spegel_gossip.swarm.history import Slowness
 from spegel_gossip.swarm.transitions import Decision
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
@@ -92,6 +93,10 @@ class Peers:
                 reason=decision.reason.value,
                 detail=str(decision),
             )
+
+    def gave_way(self, digest: Digest, slowness: Slowness) -> None:
+        """Keep the reason for `why` and `doctor`."""
+        self._downloads.gave_way(digest, str(slowness))
 
     def failed(self, digest: Digest, name: str, failure: HolderFailedError) -> bool:
         """Record why a peer stopped sending a blob, and return whether to try it again.

@@ -638,6 +638,9 @@ class PullShape(TypedDict):
     trials: NotRequired[list[str]]
     """Why the pull tried the registry instead of its peers, with the outcome and the rates compared."""
 
+    gave_way: NotRequired[str]
+    """Why this node let faster ones download first, with the rates compared. Empty if it did not."""
+
     failed_peers: NotRequired[dict[str, str]]
     """Why a transfer from a peer ended early, by the peer's name."""
 

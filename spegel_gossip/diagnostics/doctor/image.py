@@ -282,7 +282,8 @@ def _describe(image: str, pull: PullShape) -> str:
         f"; {peer} failed: {why}" for peer, why in islice(pull.get("failed_peers", {}).items(), 2)
     )
     tried = "".join(f"; it tried the registry because {why}" for why in pull.get("trials", [])[-1:])
-    return f"{state}: {received or 'no data received'}{failed}{tried}"
+    gave_way = f"; this node gave way to faster ones, because {why}" if (why := pull.get("gave_way")) else ""
+    return f"{state}: {received or 'no data received'}{gave_way}{failed}{tried}"
 
 
 def _format_size(size: int) -> str:

@@ -53,3 +53,19 @@ def test_the_peers_replace_a_lease_holder_whose_containerd_is_starved(lab):
         herd.wait_ended()
     assert herd.result().failed == []
     assert herd.result().egress <= 2
+
+
+@pytest.mark.matrix  # tests/simulation has the rule's relatives
+def test_a_node_that_has_been_slow_gives_way_and_says_so(lab):
+    slow, *_ = start_and_measure(lab)
+    slow.namespace.limit_bandwidth(8, upload=400)
+    slow.containerd.pull(lab.registry.push(images.image(987, [12_000_000]), "slow/first"))
+    herds.lift(lab)
+
+    reasons = []
+    for seed in (988, 989):
+        slow.containerd.pull(reference := lab.registry.push(images.image(seed, [SIZE // 4]), f"slow/{seed}"))
+        reasons.append(slow.admin("/explain", image=reference)["pull"]["gave_way"])
+
+    assert "its best rate is" in reasons[0]
+    assert reasons[1] != reasons[0]  # It has found out that its link is fast again.
