@@ -184,7 +184,6 @@ RULES = {
 }
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("rule", RULES)
 def test_a_rule_earns_its_place(rule, monkeypatch):
     measure, leave_out, factor = RULES[rule]

@@ -62,6 +62,15 @@ def test_a_quick_pull_has_its_sources_and_no_reason():
     assert found.source == "12.0 MB from n2 and n3, 2.0 kB from the registry"
 
 
+def test_a_node_that_gave_way_says_why():
+    explained = record(1, 0.7, peers=12 * MB)
+    explained["pull"]["gave_way"] = "it is slow"
+
+    found = why([PULLING, pulled(1, "850ms")], explained)
+
+    assert found.source == "12.0 MB from n2 and n3; this node gave way to faster ones, because it is slow"
+
+
 def test_the_first_pull_counts_after_the_container_has_restarted():
     assert why([PULLING, pulled(2, "2s"), present(50), pulled(60, "5ms")], restarts=2).waited_s == 2
 
