@@ -34,7 +34,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kubernetes",
         default="k3s",
-        choices=("k3s", "kubeadm", "kubeadm-ipv6"),
+        choices=("k3s", "kubeadm", "kubeadm-ipv6", "kubeadm-cilium"),
         help="the platform of the tests in tests/kube",
     )
     parser.addoption(
@@ -48,7 +48,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # CI's `timeout` sends SIGTERM. Treat it as Ctrl-C, so that the labs are torn down before exit.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    config.addinivalue_line("markers", "only_on(platform): needs a feature of k3s or of kubeadm in the lab")
+    config.addinivalue_line("markers", "only_on(*names): needs one of these platforms or network plugins")
     config.addinivalue_line("markers", "from_kubernetes(release): needs this release, or a later one")
     config.addinivalue_line("markers", "before_kubernetes(release): needs an earlier release than this")
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")

@@ -27,7 +27,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     platform = PLATFORMS[config.getoption("kubernetes")]
     conditions = {
-        "only_on": lambda name: name == platform.name,
+        "only_on": lambda *names: platform.name in names or platform.network in names,
         "from_kubernetes": platform.is_at_least,
         "before_kubernetes": lambda release: not platform.is_at_least(release),
     }

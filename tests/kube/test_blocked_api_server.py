@@ -63,10 +63,15 @@ class Case:
 
 
 CASES = [
-    pytest.param(Case(is_on_host=True, asks_api_server=True), id="node's network"),
-    # In the lab, only k3s enforces a NetworkPolicy.
+    # Cilium translates a Service's address before the node's firewall sees it.
     pytest.param(
-        Case(is_on_host=False, asks_api_server=False), id="pods' network", marks=pytest.mark.only_on("k3s")
+        Case(is_on_host=True, asks_api_server=True), id="node's network", marks=pytest.mark.only_on("bridge")
+    ),
+    # In the lab, only k3s and Cilium enforce a NetworkPolicy.
+    pytest.param(
+        Case(is_on_host=False, asks_api_server=False),
+        id="pods' network",
+        marks=pytest.mark.only_on("k3s", "cilium"),
     ),
 ]
 

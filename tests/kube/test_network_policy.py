@@ -1,49 +1,22 @@
 """The chart's NetworkPolicy from the manual, on a cluster that enforces it."""
 
 import json
-from contextlib import contextmanager
 from ipaddress import ip_network
-from itertools import count
 
 import pytest
 import yaml
 
 from kube.documents import code_block
-from kube.objects import daemon_set, pod
-from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kubelab.archives import program_image
-from kubelab.cluster import holds_yet
-from kubelab.programs import program
+from kube.objects import daemon_set
+from kube.policies import DENY_ALL, SCRAPE, ClientPod, cleanup_events, installed_with, push
+from kube.release import NAME, NAMESPACE
 from lab.images import MIB
-from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
+from lab.node import STATUS_PORT
 from lab.process import wait_until
 from lab.stock_registry import HTTPS_PORT, TOKEN_HOST
 from lab.tokens import TOKEN_PORT
 
-pytestmark = [pytest.mark.only_on("k3s"), pytest.mark.timeout(900)]
-
-PYTHON = "/usr/bin/python3.11"
-CONNECT = """
-import socket, sys
-for port in sys.argv[2:]:
-    try:
-        socket.create_connection((sys.argv[1], port), 3).close()
-        print(port)
-    except OSError:
-        pass
-"""
-SCRAPE = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
-DENY_ALL = {
-    "apiVersion": "networking.k8s.io/v1",
-    "kind": "NetworkPolicy",
-    "metadata": {"name": "deny-all", "namespace": NAMESPACE},
-    "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]},
-}
-seeds = count(860)
-
-
-def namespace(name):
-    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
+pytestmark = [pytest.mark.only_on("k3s", "cilium"), pytest.mark.timeout(900)]
 
 
 def example(cluster):
@@ -52,49 +25,6 @@ def example(cluster):
     policy = code_block(page, "registryEgress", language="yaml")
     policy = policy.replace("192.0.2.0/24", str(ip_network(cluster.registry.namespace.address)))
     return yaml.safe_load(policy + code_block(page, "node-ca", language="yaml"))
-
-
-@contextmanager
-def installed_with(cluster, values, *policies):
-    cluster.registry.start()
-    cluster.apply(namespace(NAMESPACE), *policies)
-    release, file = Release(cluster, IMAGE), cluster.directory / "policy.json"
-    file.write_text(json.dumps(values))
-    try:
-        release.install(file=file)
-        yield release
-    finally:
-        cluster.registry.start()
-        if release.is_installed:
-            release.uninstall()
-        cluster.kubectl("delete", "namespace", NAMESPACE)
-
-
-class Client:
-    """A pod on the first node, outside the mirror's namespace."""
-
-    def __init__(self, cluster, where):
-        self._cluster, self._where = cluster, f"--namespace={where}"
-        described = pod("client", IMAGE, node=cluster.nodes[0].name)
-        described["metadata"]["namespace"] = where
-        described["spec"]["containers"][0]["command"] = [PYTHON, "-c", "import signal; signal.pause()"]
-        cluster.apply(namespace(where))
-        wait_until(lambda: holds_yet(lambda: cluster.apply(described) is None), what="the default account")
-        cluster.kubectl("wait", "--for=condition=Ready", "--timeout=50s", "pod/client", self._where)
-
-    def run(self, code, *arguments):
-        return self._cluster.kubectl("exec", self._where, "client", "--", PYTHON, "-c", code, *arguments)
-
-    def open_ports(self, address):
-        ports = map(str, (MIRROR_PORT, PEER_PORT, STATUS_PORT))
-        return {*map(int, self.run(CONNECT, address, *ports).split())}
-
-
-def push(cluster, size=MIB):
-    """Push an image under a name that no node has."""
-    seed = next(seeds)
-    image = program_image(program("pause"), layers={seed: size})
-    return image, cluster.push(image, f"team/app-{seed}", "v1")
 
 
 @pytest.fixture(scope="class", params=[(), (DENY_ALL,)], ids=["alone", "beside deny-all"])
@@ -123,7 +53,7 @@ class TestTheExample:
         assert release.restarts() == 0
 
     def test_only_prometheus_reaches_a_mirror_and_only_its_status_port(self, cluster, release):
-        prometheus, ordinary = Client(cluster, "monitoring"), Client(cluster, "ordinary")
+        prometheus, ordinary = ClientPod(cluster, "monitoring"), ClientPod(cluster, "ordinary")
         # The first node's mirror shares a bridge with the clients, and the second node's does not.
         for node in cluster.nodes[:2]:
             address = release.pods()[node.name]["status"]["podIP"]
@@ -156,9 +86,7 @@ class TestTheExample:
 
         assert release.changed_nodes() == []
         release.wait_gone()
-        about_the_job = f"--field-selector=involvedObject.kind=Job,involvedObject.name={NAME}-cleanup"
-        events = cluster.get("events", "-n", NAMESPACE, about_the_job)["items"]
-        assert [one["reason"] for one in events] == ["CleanupComplete"]
+        assert cleanup_events(cluster) == ["CleanupComplete"]
         policies = cluster.get("networkpolicies", "-n", NAMESPACE)["items"]
         assert {one["metadata"]["name"] for one in policies} <= {"deny-all"}
 

@@ -35,6 +35,7 @@ define_step k3s "$suite k3s tests/kube"
 define_step kubeadm-newest "$make flux" "$make argocd" "$suite kubeadm 1.37.2 -m ''"
 define_step kubeadm "$suite kubeadm"
 define_step kubeadm-ipv6 "$suite kubeadm --kubernetes kubeadm-ipv6"
+define_step cilium "$suite cilium"
 define_step guest "$suite guest"
 
 if [ "${1:-}" = --list ]; then

@@ -1,6 +1,6 @@
 # Cilium's agent, operator and CNI plugin, for the Kubernetes tests.
 #
-# Builds them into .tools/, with the sources of the agent's BPF programs, unless they exist. Takes 16 CPU minutes. Needs
+# Builds them into .tools/, with the sources of the agent's BPF programs, unless they exist. Takes ten CPU minutes. Needs
 # Go 1.26 and the Go module proxy.
 . scripts/lib/go.sh
 version=1.20.6
@@ -19,7 +19,7 @@ build() {
 
 target="$root/.tools/cilium-$version"
 if missing "$target/cilium-agent"; then
-    say "building Cilium $version (16 CPU minutes)"
+    say "building Cilium $version (ten CPU minutes)"
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     trap 'exit 130' INT TERM

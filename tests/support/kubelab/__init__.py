@@ -9,6 +9,7 @@ and the programs that scripts/make k3s or scripts/make kubeadm puts in .tools/.
 - `runtime`: a node's containerd, either embedded in k3s or external
 - `node`: what the nodes of every platform have in common
 - `k3s`, `kubeadm`: how each platform configures and starts a node
+- `cilium`: a kubeadm node under Cilium, whose agent `confinement` keeps off the host
 - `platforms`: the platforms from which a cluster chooses
 - `dns`: CoreDNS, running outside the nodes
 - `archives`: builds runnable images

@@ -47,6 +47,8 @@ def missing_for_cluster(containerd: str, platform: Platform = K3S) -> str | None
             program(name, platform.name)
         runtime(containerd, platform.name)
         cni_directory()
+        if platform.network == "cilium":
+            program("cilium-agent", "cilium")
     except ProgramMissingError as error:
         return str(error)
     return None
@@ -178,7 +180,8 @@ class KubeCluster:
         self.nodes += new
         if settings.role == "server":
             self._servers += new
-        self._route_pods()
+        if self.platform.network == "bridge":
+            self._route_pods()
         return new
 
     def start_nodes(self, nodes: Sequence[KubeNode]) -> None:
@@ -189,6 +192,9 @@ class KubeCluster:
         for node in nodes:
             node.finish_start()
         for node in nodes:
+            node.begin_network(self.server)
+        for node in nodes:
+            node.wait_network()
             self.wait_node(node, is_ready=True)
 
     def _share_cpu(self) -> None:

@@ -15,6 +15,7 @@ from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 
 API_PORT = 6443
 PULL_TIMEOUT = 120.0
+CNI_PLUGINS = Path("/opt/cni/bin")
 DISK = Path("/var/lib")
 _DISK_FILE = Path("/var/log/disk")
 
@@ -73,6 +74,7 @@ class KubeNode(ABC):
         self.pods = f"fd42:{number}::/64" if namespace.is_ipv6 else f"10.42.{number}.0/24"
         self.machine = Machine(name, namespace, directory, cgroup)
         self.runtime = runtime
+        self._cgroup = cgroup
         self._settings = NodeSettings()
 
     @property
@@ -99,10 +101,10 @@ class KubeNode(ABC):
         self._settings = settings
         programs = {name: program(name) for name in ("runc", "pause")} | self.runtime.programs
         binds = {BIN / name: path for name, path in (programs | self._programs()).items()}
-        self.machine.prepare(binds | {Path("/opt/cni/bin"): cni_directory()}, writable=self._writable)
+        self.machine.prepare(binds | self._network_binds(), writable=self._writable)
         texts = {
             **self._configuration(joins, dns),
-            Path("/etc/cni/net.d/10-lab.conflist"): _cni_config(self.pods),
+            **self._network_files(),
             Path("/etc/hosts"): f"127.0.0.1 localhost\n{self.address} {self.name}\n",
             **files,
             **self.runtime.files,
@@ -111,6 +113,19 @@ class KubeNode(ABC):
             self.machine.write(path, text)
         for name, archive in settings.images.items():
             self.machine.copy(archive, self.archives / f"{name}.tar")
+
+    def _network_binds(self) -> dict[Path, Path]:
+        """Return the network plugin's files on the host, by their path on the node."""
+        return {CNI_PLUGINS: cni_directory()}
+
+    def _network_files(self) -> dict[Path, str]:
+        return {Path("/etc/cni/net.d/10-lab.conflist"): _cni_config(self.pods)}
+
+    def begin_network(self, server: "KubeNode") -> None:  # noqa: B027 - the bridge has no daemon
+        """Start the network plugin's daemons, after `finish_start`."""
+
+    def wait_network(self) -> None:  # noqa: B027 - the bridge has no daemon
+        """Wait until those daemons are ready."""
 
     _writable: Sequence[str] = ()
     """The top-level directories to which the platform writes, besides /etc, /opt and /var."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 from installer.new_nodes import FLAGS
 from kubelab import programs
+from kubelab.cilium import CiliumNode
 from kubelab.k3s import K3sNode
 from kubelab.kubeadm import KubeadmNode, system_images
 from kubelab.node import KubeNode
@@ -30,6 +31,9 @@ class Platform:
     images: Callable[[], Iterable[tuple[Artifact, str, str]]] = tuple
     """Returns the images of its own pods, each with its repository and tag."""
 
+    network: str = "bridge"
+    """Its network plugin, `bridge` or `cilium`."""
+
     is_ipv6: bool = False
     """Whether every address but the loopback's is IPv6."""
 
@@ -53,7 +57,15 @@ KUBEADM = Platform(
     programs=("kubeadm", "etcd"),
     images=system_images,
 )
-PLATFORMS = {"k3s": K3S, "kubeadm": KUBEADM, "kubeadm-ipv6": replace(KUBEADM, is_ipv6=True)}
+CILIUM = replace(
+    KUBEADM, node=CiliumNode, network="cilium", programs=(*KUBEADM.programs, "clang-19", "bpftool")
+)
+PLATFORMS = {
+    "k3s": K3S,
+    "kubeadm": KUBEADM,
+    "kubeadm-ipv6": replace(KUBEADM, is_ipv6=True),
+    "kubeadm-cilium": CILIUM,
+}
 
 POLICY_FLAGS = () if KUBEADM.is_at_least("1.36") else tuple(flag.removeprefix("--") for flag in FLAGS.split())
 """What an API server needs for MutatingAdmissionPolicy. The stable API needs nothing."""

@@ -16,6 +16,7 @@ HELM = "3.18.5"
 SPEGEL = "0.8.1"
 HELM_CONTROLLER = "1.6.1"
 ARGO_CD = "3.4.3"
+CILIUM = "1.20.6"
 SHIM = "containerd-shim-runc-v2"
 CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 
@@ -27,6 +28,9 @@ _PLATFORMS_OWN = {
         **dict.fromkeys(("helm", "coredns"), f"kubernetes-{_PACKAGED_KUBERNETES}/bin"),
         SHIM: f"shim-{NEWEST}",
     },
+    "cilium": dict.fromkeys(
+        ("cilium-agent", "cilium-operator-generic", "cilium-cni", "bpf"), f"cilium-{CILIUM}"
+    ),
     "flux": {"helm-controller": f"flux-helm-controller-{HELM_CONTROLLER}"},
     "argocd": dict.fromkeys(("argocd", "redis-server"), f"argocd-{ARGO_CD}/bin"),
 }

@@ -15,6 +15,9 @@ from pathlib import Path
 from lab.process import wait_until
 
 ROOT = Path("/sys/fs/cgroup")
+_UNIFIED = ROOT / "unified"
+"""Where a host with cgroup v1 may also have v2, without controllers."""
+
 _LEAF = "init"
 
 
@@ -43,6 +46,8 @@ class Cgroup:
     def __init__(self, name: str) -> None:
         self._name = Path(name)
         self._tops = {"": ROOT} if is_version_2() else own_cgroups()
+        if not is_version_2() and os.path.ismount(_UNIFIED):
+            self._tops[""] = _UNIFIED / _cgroups_of(os.getpid())[""].relative_to(ROOT)
         self.hierarchies: Sequence[str] = [one for one in self._tops if one]
         """The names of the v1 hierarchies."""
 
@@ -64,6 +69,11 @@ class Cgroup:
     def path(self, controller: str) -> Path:
         """Return the directory with a controller's files."""
         return self._tops["" if is_version_2() else controller] / self._name
+
+    @property
+    def unified(self) -> Path | None:
+        """The directory in cgroup v2, or None if the host has only v1."""
+        return self._tops[""] / self._name if "" in self._tops else None
 
     def delegate(self) -> None:
         """Let the programs in this cgroup create children with limits of their own."""

@@ -1,0 +1,85 @@
+"""Releases, clients and images for the tests of network policies."""
+
+import json
+from contextlib import contextmanager
+from itertools import count
+
+from kube.objects import pod
+from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kubelab.archives import program_image
+from kubelab.cluster import holds_yet
+from kubelab.programs import program
+from lab.images import MIB
+from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
+from lab.process import wait_until
+
+PYTHON = "/usr/bin/python3.11"
+CONNECT = """
+import socket, sys
+for port in sys.argv[2:]:
+    try:
+        socket.create_connection((sys.argv[1], port), 3).close()
+        print(port)
+    except OSError:
+        pass
+"""
+SCRAPE = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
+DENY_ALL = {
+    "apiVersion": "networking.k8s.io/v1",
+    "kind": "NetworkPolicy",
+    "metadata": {"name": "deny-all", "namespace": NAMESPACE},
+    "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]},
+}
+seeds = count(860)
+
+
+def namespace(name):
+    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
+
+
+@contextmanager
+def installed_with(cluster, values, *policies):
+    cluster.registry.start()
+    cluster.apply(namespace(NAMESPACE), *policies)
+    release, file = Release(cluster, IMAGE), cluster.directory / "policy.json"
+    file.write_text(json.dumps(values))
+    try:
+        release.install(file=file)
+        yield release
+    finally:
+        cluster.registry.start()
+        if release.is_installed:
+            release.uninstall()
+        cluster.kubectl("delete", "namespace", NAMESPACE)
+
+
+class ClientPod:
+    """A pod on the first node, with the label `app: client`."""
+
+    def __init__(self, cluster, where):
+        self._cluster, self._where = cluster, f"--namespace={where}"
+        described = pod("client", IMAGE, node=cluster.nodes[0].name)
+        described["metadata"]["namespace"] = where
+        described["metadata"]["labels"] = {"app": "client"}
+        described["spec"]["containers"][0]["command"] = [PYTHON, "-c", "import signal; signal.pause()"]
+        cluster.apply(namespace(where))
+        wait_until(lambda: holds_yet(lambda: cluster.apply(described) is None), what="the default account")
+        cluster.kubectl("wait", "--for=condition=Ready", "--timeout=50s", "pod/client", self._where)
+
+    def run(self, code, *arguments):
+        return self._cluster.kubectl("exec", self._where, "client", "--", PYTHON, "-c", code, *arguments)
+
+    def open_ports(self, address, ports=(MIRROR_PORT, PEER_PORT, STATUS_PORT)):
+        return {*map(int, self.run(CONNECT, address, *map(str, ports)).split())}
+
+
+def push(cluster, size=MIB):
+    """Push an image under a name that no node has."""
+    seed = next(seeds)
+    image = program_image(program("pause"), layers={seed: size})
+    return image, cluster.push(image, f"team/app-{seed}", "v1")
+
+
+def cleanup_events(cluster):
+    about_the_job = f"--field-selector=involvedObject.kind=Job,involvedObject.name={NAME}-cleanup"
+    return [one["reason"] for one in cluster.get("events", "-n", NAMESPACE, about_the_job)["items"]]
