@@ -14,7 +14,7 @@ SNIPPETS = {
     for number, snippet in enumerate(
         re.findall(r"^```yaml\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
     )
-    if any(key in SCHEMA["properties"] for key in map(str, yaml.safe_load(snippet)))
+    if any(str(key) in SCHEMA["properties"] for document in yaml.safe_load_all(snippet) for key in document)
 }
 
 
