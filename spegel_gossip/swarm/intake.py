@@ -28,7 +28,7 @@ class IntakeMeter:
     def written(self, count: int, now: float, *, slots: int) -> float | None:
         """Record a write of containerd, and return the rate of the span that it completes, if any."""
         if self._began_at is None:
-            self._begin(now)
+            self._began_at = now
             return None
         self._written += count
         taken_in = min(self._arrived, self._written)
@@ -37,14 +37,17 @@ class IntakeMeter:
         seconds = now - self._began_at
         if seconds < TICK_INTERVAL:  # The store's events can arrive in a burst, so the span goes on.
             return taken_in / TICK_INTERVAL
-        self._begin(now)
+        self._reset(now)
         return taken_in / seconds
 
-    def stop(self) -> None:
-        """Drop the current span, because the node has nothing to download."""
-        self._began_at = None
+    def tick(self, now: float, *, is_downloading: bool) -> None:
+        """Drop the span of an idle node, or begin one if bytes have arrived but none is written yet."""
+        if not is_downloading:
+            self._reset(None)
+        elif self._arrived and self._began_at is None:
+            self._began_at = now
 
-    def _begin(self, now: float) -> None:
-        self._began_at = now
+    def _reset(self, began_at: float | None) -> None:
+        self._began_at = began_at
         self._arrived = 0
         self._written = 0

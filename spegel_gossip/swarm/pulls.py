@@ -250,8 +250,7 @@ class Pulls:
         leased = {pull: [lease for lease in leases if lease.fetch.pull_id == pull.id] for pull in entries}
         downloads = {pull: pull.workload.downloads(len(leased[pull])) for pull in entries}
         total = sum(downloads.values())
-        if not total:
-            self._intake.stop()
+        self._intake.tick(now, is_downloading=total > 0)
         for pull, entry in entries.items():
             if downloads[pull]:
                 entry.active_at = now

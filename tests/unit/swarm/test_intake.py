@@ -21,3 +21,13 @@ def test_a_burst_does_not_make_a_node_fast(arrivals, writes):
         rates += [meter.written(MIB, second, slots=3) for _ in range(written)]
 
     assert MIB / 2 <= max(filter(None, rates)) <= MIB
+
+
+def test_a_slow_disk_is_timed_although_everything_arrives_before_its_first_write():
+    meter = IntakeMeter()
+    meter.arrived(9 * MIB)
+    meter.tick(0.0, is_downloading=True)
+
+    rates = [meter.written(MIB, second, slots=3) for second in range(1, 10)]
+
+    assert rates[-1] == MIB
