@@ -62,12 +62,12 @@ def test_a_neighbour_goes_before_a_holder_behind_a_tunnel():
     assert copies_between_sites(verdict) == pytest.approx(0, abs=0.02)
 
 
-@pytest.mark.parametrize("name", ["slow_neighbour", matrix_case("dead_neighbour")])
+@pytest.mark.parametrize("name", ["slow_neighbour", "dead_neighbour"])
 def test_the_farther_holder_replaces_a_neighbour_that_fails(name):
     assert copies_from_registry(judge_cleanly(name)) == 0
 
 
-@pytest.mark.parametrize(("name", "failed_attempts"), [matrix_case("outage", 0), ("outage_of_blobs", 1)])
+@pytest.mark.parametrize(("name", "failed_attempts"), [("outage", 0), ("outage_of_blobs", 1)])
 def test_a_far_holder_serves_in_an_outage(name, failed_attempts):
     pulls = judge_cleanly(name).mirrored.pulls
 

@@ -12,7 +12,6 @@ from simulation.verdict import LATE
 UNMEASURED = "pulls leave for an unmeasured registry"
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("name", "exception"),
     [
@@ -20,9 +19,13 @@ UNMEASURED = "pulls leave for an unmeasured registry"
         ("holder_is_blocked_and_lease_holder_is_slow", "two faults at once"),
         ("starved_mirror_resumes_its_downloads", "own mirror starved"),
         ("tag_moves_before_the_retry_without_mirrors", "a retry without mirrors gets a newer image"),
-        ("small_layers_in_different_orders", UNMEASURED),
-        ("first_readers_share_one_holder", "finding out the registry's rate"),
-        ("slow_node_leads_three_zones", "a fault costs each zone a copy"),
+        pytest.param("small_layers_in_different_orders", UNMEASURED, marks=pytest.mark.matrix),
+        pytest.param(
+            "first_readers_share_one_holder", "finding out the registry's rate", marks=pytest.mark.matrix
+        ),
+        pytest.param(
+            "slow_node_leads_three_zones", "a fault costs each zone a copy", marks=pytest.mark.matrix
+        ),
         ("failing_registry_falls_silent", None),
     ],
 )

@@ -65,7 +65,7 @@ def test_a_herd_costs_one_download(image):
     assert run(*(Pull(0, node, NAME) for node in range(1, 8)), nodes=8, images=(image,)) == (1, [1] * 7)
 
 
-@pytest.mark.parametrize("hung", [1, *(pytest.param(node, marks=pytest.mark.matrix) for node in (2, 3, 4))])
+@pytest.mark.parametrize("hung", [1, 2, 3, 4])
 def test_so_does_a_herd_beside_a_hung_mirror(hung):
     pulls = (Pull(0.1, node, NAME) for node in range(1, 5) if node != hung)
 

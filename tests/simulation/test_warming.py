@@ -147,9 +147,9 @@ def test_a_faulty_node_that_only_warms_costs_no_pull_anything(limits, fault):
 @pytest.mark.parametrize(
     "name",
     [
-        matrix_case("followers_take_the_first_pieces"),
-        matrix_case("slow_warm_holders"),
-        matrix_case("warm_holder_dies"),
+        "followers_take_the_first_pieces",
+        "slow_warm_holders",
+        "warm_holder_dies",
         "followers_share_a_holder",
     ],
 )
@@ -248,7 +248,6 @@ def test_a_failed_first_pull_leaves_nothing_behind(events):
     assert not any(after.values())
 
 
-@pytest.mark.matrix
 def test_a_slow_follower_cleans_up_late():
     verdict = judge_warming(warm_examples.slow_follower_outlasts_a_failed_pull)
 
