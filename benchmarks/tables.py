@@ -85,11 +85,18 @@ def headline(saved: Results) -> Rows:
             *("gigabit", "", "cold, "),
         ),
         (
-            "**A slow node.** Six nodes pull 28 MB, and the first has a tenth of the others' bandwidth.",
+            "**A slow node, first image.** Six nodes pull 28 MB, and the first has a tenth of the others' "
+            "bandwidth. Only the fast nodes are timed.",
             *("uneven", "small_image_first-", ""),
         ),
     ):
         yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
+    yield (
+        "**The next image,** when that node knows that it is slow. Only spegel-gossip was timed again.",
+        cell("uneven", "small_image_first-no_mirror", ""),
+        cell("uneven", "small_image_first-spegel", ""),
+        cell("uneven", "small_image_first-ours", "next image, "),
+    )
     yield (
         "**A rolling update** with a fast registry and `warmUpdates`. Four slow nodes pull 12 MB one by one, "
         "and their waits are added up.",
@@ -227,21 +234,19 @@ def distance(saved: Results) -> Rows:
 
 @table
 def uneven(saved: Results) -> Rows:
-    yield "case", *COLUMNS
-    for case, title, prefix in (
-        ("slow_link", "one has 40 Mbit/s", ""),
-        ("slow_link_first", "the same, and it starts first", ""),
-        ("small_image_first", "the same, with an image of 28 MB", ""),
-        ("large_layers_first", "the same, with four nodes and three layers of 20 MB", ""),
-        ("large_layers_first", "their next image", "next image, "),
-        ("slow_holder", "one node reads from a holder that uploads at 20 Mbit/s", ""),
-    ):
-        prefixes = {one: prefix * (one == "ours") for one in CONTESTANTS}
-        cells = (
-            _timed(saved, "uneven", f"{case}-{one}", f"{own}seconds", f"{own}registry copies")
-            for one, own in prefixes.items()
-        )
-        yield title, *cells
+    def cell(part: str, prefix: str = "") -> str:
+        return _timed(saved, "uneven", part, f"{prefix}seconds", f"{prefix}registry copies")
+
+    yield "case", *COLUMNS, "its next image"
+    for case, title in {
+        "slow_link": "one has 40 Mbit/s",
+        "slow_link_first": "the same, and it starts first",
+        "small_image_first": "the same, with an image of 28 MB",
+        "large_layers_first": "the same, with four nodes and three layers of 20 MB",
+        "slow_holder": "one node reads from a holder that uploads at 20 Mbit/s",
+    }.items():
+        next_image = cell(f"{case}-ours", "next image, ") if case.endswith("_first") else "not measured"
+        yield title, *(cell(f"{case}-{one}") for one in CONTESTANTS), next_image
 
 
 @table
