@@ -1,6 +1,7 @@
 """The only ways in which a pull may differ with the mirror. The manual prints this list."""
 
 from twin.attempt import Tally
+from twin.logins import credentials_of
 from twin.oracle import ALLOWANCE, EVIDENCE, RUN_LENGTH
 from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, OUTAGES
 
@@ -12,6 +13,9 @@ TEST_INTERVAL = 5.0
 
 TESTS_IN_A_PROOF = 4
 """An error must occur twice, and it can take two test pulls to see it."""
+
+TESTS_OF_A_LOGIN = 2
+"""A retry whose probe is answered tests its login, and it can take two test pulls to see the result."""
 
 PROBES_IN_A_PROOF = RUN_LENGTH + 3
 """A run, a check, and the probes that learn whether the host fails too."""
@@ -177,6 +181,7 @@ def _cost_of_proof(tally, difference):
     is_confined = any(one.repository or one.step in {"name", "authorized"} for one in tally.phase.faults)
     proofs = len({one.pod.repository for one in attempts}) if is_confined else 1
     tests = is_in_doubt * hosts * (proofs * TESTS_IN_A_PROOF + int(mirrored.seconds / TEST_INTERVAL))
+    tests += TESTS_OF_A_LOGIN * _retries_with_a_visible_login(tally)
     if difference.kind == "more failed pulls":
         return mirrored.failed_pulls <= sum(not one.mirrored.image for one in attempts) + tests
     # Each probe and each test pull begins with a request that has no credentials.
@@ -190,6 +195,14 @@ def _cost_of_proof(tally, difference):
         probes <= hosts * (len(attempts) + proofs * PROBES_IN_A_PROOF + tests) and len(tested) <= tests
     )
     return difference.kind == "more requests in all" and is_bounded and own <= 2 * len(tally.plain.requests)
+
+
+def _retries_with_a_visible_login(tally):
+    """After an outage, the first pull of each name can be the retry of one in an earlier phase."""
+    if not (tally.setup.checks_logins or credentials_of(tally.setup, tally.story, "mirrored", "none")):
+        return 0
+    names = {(one.pod.repository, one.pod.by_digest) for one in tally.attempts if one.situation.ended_outage}
+    return len(names) + sum(one.retry > 0 for one in tally.attempts)
 
 
 EXCEPTIONS = {

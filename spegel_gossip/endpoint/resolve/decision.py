@@ -313,7 +313,7 @@ def _next_request(situation: Situation) -> Need | None:
     if situation.policy is ResolvePolicy.CLUSTER or situation.is_declared_down:
         return None
     if situation.probe:
-        # A registry that answers guests may still fail behind the login.
+        # A registry that answers guests may still fail behind the login, also if it has only just recovered.
         is_unexplained = situation.has_failed and situation.probe.has_answer_of_server
         is_due = is_unexplained and situation.origin is Origin.PULLED and not situation.is_login_tested
         return Need.LOGIN if is_due else None

@@ -163,6 +163,39 @@ def play(case, seed=0):
         return trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
+def recover(*, logins, remaining_fault=None):
+    """Fail a pod's first attempt in a proved outage of the token service, and then end that outage.
+
+    Return who resolves each of the pod's retries, and the number of test pulls that they cost.
+    """
+    registry = Registry(0.0, 0)
+
+    async def retry(node, repository):
+        for back_off in (*BACK_OFFS, 40):
+            await trio.sleep(back_off)
+            if await node.pull(repository):
+                return
+
+    async def main():
+        node = ResolvingNode(registry, logins=logins)
+        async with trio.open_nursery() as background:
+            background.start_soon(node.resolver.run)
+            await node.pull("well/first")
+            await trio.sleep(60)
+            registry.fault = Fault("token", "5xx")
+            await retry(node, "sick/app0")
+            assert await node.pull("sick/app1") is None
+            registry.fault = remaining_fault
+            node.attempts.clear()
+            node.test_pulls = 0
+            await retry(node, "sick/app1")
+            background.cancel_scope.cancel()
+        return [one.resolver for one in node.attempts], node.test_pulls
+
+    with registry.serving_probes():
+        return trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
 def false_cover(story):
     """Yield the attempts that the cluster resolved although the registry would have answered them."""
     fault = story.case.fault

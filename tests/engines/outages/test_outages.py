@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from engines.outages.cases import CASES, Case, false_cover, is_chance, missing_cover, play
+from engines.outages.cases import CASES, Case, false_cover, is_chance, missing_cover, play, recover
 from engines.outages.registry import Fault
 
 PARTS = 32
@@ -135,6 +135,18 @@ def test_thirty_pods_with_one_secret_share_one_proof():
 
     assert [one.resolver for one in story.queue] == [None] * 30 + ["cluster"] * 30
     assert story.node.test_pulls <= 30 + 20
+
+
+@pytest.mark.parametrize("logins", ["checked", "own"])
+def test_a_retry_after_a_recovery_costs_one_test_of_its_login(logins):
+    assert recover(logins=logins) == (["registry"], 1)
+
+
+@pytest.mark.parametrize("logins", ["checked", "own"])
+def test_a_retry_is_covered_if_the_registry_has_recovered_only_for_guests(logins):
+    resolvers, _ = recover(logins=logins, remaining_fault=Fault("token", "5xx", "logins"))
+
+    assert resolvers == ["cluster"]
 
 
 def test_a_secret_that_the_mirror_does_not_see_is_not_tested():
