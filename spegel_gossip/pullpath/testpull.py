@@ -146,7 +146,10 @@ class _Pull:
     host: FailedHost
     route: Route
     scope: trio.CancelScope
-    done: trio.Event = field(default_factory=trio.Event)
+
+    gone: trio.Event = field(default_factory=trio.Event)
+    """Set once containerd has cancelled the pull, and discarded what it had begun to store."""
+
     result: Result = Result.PENDING
     redirects: int = 0
     loses_headers: bool = False
@@ -165,7 +168,7 @@ class _Pull:
             self.end(Result.UNKNOWN_STATUS if self.route is Route.ALONE else Result.WEB_PAGE)
 
     def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
-        if self.route is Route.USUAL or isinstance(request, BlobRequest):
+        if self.scope.cancel_called or self.route is Route.USUAL or isinstance(request, BlobRequest):
             return _decline(request, head)
         containerd = ContainerdRelease.of(user_agent_of(head))
         hides_status = containerd is not None and not containerd.checks_resolving_get
@@ -266,9 +269,9 @@ class PullTester:
                     pull.end(Result.UNCLEAR)
         finally:
             pull.scope.cancel()
-            pull.done.set()
             with trio.CancelScope(relative_deadline=DISCARD_TIMEOUT, shield=True):
                 await self._puller.discard(digest)
+            pull.gone.set()
         if route is not Route.USUAL and not pull.redirects and pull.result is not Result.UNSUPPORTED:
             pull.result = Result.NOT_REDIRECTED
         metrics.TEST_PULLS.labels(pull.result.name.lower()).inc()
@@ -297,8 +300,11 @@ class PullTester:
         # A download accepts one media type. Other GETs fetch the text of a 403, or a missing length.
         if head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
             pull.begin_download(head.headers.get("accept", ""))
-            await pull.done.wait()
-        return pull.respond(request, head)
+        response = pull.respond(request, head)
+        if pull.scope.cancel_called:
+            # Older containerds take even a 404 for the manifest, and could store it after the discard.
+            await pull.gone.wait()
+        return response
 
 
 def _decline(request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:

@@ -6,6 +6,7 @@ from http import HTTPStatus
 
 import pytest
 import trio
+import trio.testing
 
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.net.http.head import Request
@@ -57,6 +58,7 @@ class Containerd:
         return await self.tester.intercept(request, Request(method, path, self.headers, 0, True))
 
     async def discard(self, digest):
+        await trio.testing.wait_all_tasks_blocked()
         self.discarded.append(digest)
 
 
@@ -167,6 +169,20 @@ async def test_a_finished_pull_leaves_no_download_and_sends_no_late_request_on()
     assert get.headers["Location"] == f"{REGISTRY.url}/app/manifests/{containerd.image.digest}"
     assert containerd.discarded == [containerd.image.digest]
     assert (await containerd.send("HEAD")).headers["Location"] == "registry-error:test"
+
+
+@pytest.mark.parametrize("accept", ["a/b, c/d, */*", "text/html, */*"], ids=["after a challenge", "download"])
+async def test_a_request_that_ends_a_pull_gets_its_response_only_after_the_pull_is_gone(accept, nursery):
+    """Before the cancellation, containerd 1.6 would take the 404's body for a manifest and store it."""
+    containerd = Containerd(None, **{"user-agent": "containerd/1.6.20"})
+    silent = replace(HOST, failure=replace(HOST.failure, is_silent=True))
+    nursery.start_soon(containerd.test, Route.ALONE, silent)
+    await trio.testing.wait_all_tasks_blocked()
+    containerd.headers["accept"] = accept
+
+    response = await containerd.send("GET")
+
+    assert (response.status, containerd.discarded) == (404, [containerd.image.digest])
 
 
 LOGIN = LoginIdentity("key", PullLogin("user", "password"))
