@@ -180,6 +180,7 @@ def test_doctor_names_the_remedies_for_a_pull_secret_that_the_mirror_does_not_se
 
     with server.unreadable_storage():
         assert "500 Internal Server Error" in start_pod(bare, held, LOGIN).error
+        back_off()  # The mirror counts an attempt as failed only once its retry is due.
         for advice in (doctor(bare), doctor(bare, held.name)):
             assert all(words in advice for words in ("pod's own error", "`login`", "outage start")), advice
         bare.cli("outage", "start", HOST, "--for=10m")
