@@ -9,8 +9,8 @@ import pytest
 
 from kube.documents import code_block, command
 from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kubelab.archives import program_image, read_archive
-from kubelab.programs import program
+from kubelab.archives import read_archive
+from lab import images
 from lab.built import previous_image_archive, previous_release
 from lab.images import MIB
 from lab.process import CommandError, wait_until
@@ -33,8 +33,9 @@ def from_manual(cluster, page, containing, *, tag):
 
 
 def new_image(cluster):
+    """Share no layer with other tests. A node that has only its snapshot would not hold the whole image."""
     seed = next(_seeds)
-    image = program_image(program("pause"), layers={seed: 2 * MIB})
+    image = images.image(seed, (MIB, 2 * MIB))
     return cluster.push(image, f"team/app-{seed}", "v1"), image
 
 
