@@ -23,17 +23,38 @@ need_go() {
     [ "${go_minor:-0}" -ge 26 ] || fail "not run: needs Go >= 1.26, this is $(go env GOVERSION) (https://go.dev/dl/)."
 }
 
-# go_build TARGET LDFLAGS PACKAGE@VERSION...: builds the packages into the directory TARGET, atomically.
-# A temporary module gives them the dependency versions of their release. An argument can also be a directory with
-# one of our programs, which is built against the modules listed before it, or MODULE=FORK@VERSION.
-go_build() (
-    target=$1 ldflags=$2
-    shift 2
+# build_into TARGET FUNCTION [ARGUMENT...]: runs a function that fills $work/bin, and moves that to TARGET, atomically.
+# $work is a temporary directory.
+build_into() (
+    target=$1
+    shift
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     trap 'exit 130' INT TERM
     # local: use the installed toolchain and never download another.
     export GOTOOLCHAIN=local CGO_ENABLED=0
+    mkdir "$work/bin"
+    (retry "$@") >"$work/log" 2>&1 || {
+        tail -n 20 "$work/log" >&2
+        fail "the build of ${target#"$root"/} failed; the lines above say why. Is the Go module proxy reachable?"
+    }
+    rm -rf "$target"
+    mkdir -p "$(dirname "$target")"
+    mv "$work/bin" "$target"
+)
+
+# go_build TARGET LDFLAGS PACKAGE@VERSION...: builds the packages into the directory TARGET.
+# A temporary module gives them the dependency versions of their release. An argument can also be a directory with
+# one of our programs, which is built against the modules listed before it, or MODULE=FORK@VERSION.
+go_build() (
+    target=$1
+    shift
+    build_into "$target" build_packages "$@"
+)
+
+build_packages() (
+    ldflags=$1
+    shift
     printf 'module tools\n\ngo 1.26\n' >"$work/go.mod"
     modules="" packages=""
     for one in "$@"; do
@@ -43,23 +64,10 @@ go_build() (
         *) cp -r "$one" "$work/" && own="./$(basename "$one")" ;;
         esac
     done
-    packages=${own:-$packages}
-    mkdir "$work/bin"
-    retry go_get_and_build >"$work/log" 2>&1 || {
-        tail -n 20 "$work/log" >&2
-        fail "the build of $* failed; the lines above say why. Is the Go module proxy reachable?"
-    }
-    rm -rf "$target"
-    mkdir -p "$(dirname "$target")"
-    mv "$work/bin" "$target"
-)
-
-# go_get_and_build: the part of go_build that runs inside the temporary module.
-go_get_and_build() {
     # shellcheck disable=SC2086 # lists of words
-    (cd "$work" && go get -tool $modules &&
-        go build -trimpath -buildvcs=false -gcflags "$gcflags" -ldflags "-s -w $ldflags" -o bin/ $packages)
-}
+    cd "$work" && go get -tool $modules &&
+        go build -trimpath -buildvcs=false -gcflags "$gcflags" -ldflags "-s -w $ldflags" -o bin/ ${own:-$packages}
+)
 
 # module_tree MODULE@VERSION: downloads a module, and prints its read-only directory.
 module_tree() {

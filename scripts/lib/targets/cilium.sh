@@ -20,15 +20,6 @@ build() {
 target="$root/.tools/cilium-$version"
 if missing "$target/cilium-agent"; then
     say "building Cilium $version (ten CPU minutes)"
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    trap 'exit 130' INT TERM
-    export GOTOOLCHAIN=local CGO_ENABLED=0
-    (retry build) >"$work/log" 2>&1 || {
-        tail -n 20 "$work/log" >&2
-        fail "the build of Cilium $version failed; the lines above say why. Is the Go module proxy reachable?"
-    }
-    rm -rf "$target"
-    mv "$work/bin" "$target"
+    build_into "$target" build
 fi
 say "Cilium $version is in .tools/"

@@ -10,8 +10,7 @@ coredns=1.12.3
 
 # build: compiles in a copy of the module's tree, whose go.mod pins the dependencies of its release.
 build() {
-    tree=$(cd / && GOFLAGS=-mod=mod go mod download -json "$module@$wanted" | sed -n 's/.*"Dir": "\(.*\)".*/\1/p')
-    [ -n "$tree" ] || return 1
+    tree=$(module_tree "$module@$wanted") || return 1
     rm -rf "$work/tree" && cp -r "$tree" "$work/tree" && chmod -R u+w "$work/tree" && cd "$work/tree" || return 1
     # The manifests that k3s applies at startup, including its RBAC roles.
     cp -r manifests/* pkg/deploy/embed/
@@ -25,28 +24,17 @@ build() {
     containerd=$(go list -m -f '{{.Replace.Version}}' github.com/containerd/containerd/v2)
     flags="$flags -X github.com/containerd/containerd/v2/version.Version=$containerd"
     tags="ctrd netcgo osusergo providerless urfave_cli_no_docs sqlite_omit_load_extension"
-    CGO_ENABLED=1 go build -trimpath -buildvcs=false -tags "$tags" -ldflags "$flags" -o "$work/bin/k3s" ./cmd/server &&
-        CGO_ENABLED=0 go build -mod=mod -trimpath -buildvcs=false -ldflags "$flags" -o "$work/bin/" \
-            github.com/containerd/containerd/v2/cmd/containerd-shim-runc-v2
+    set -- -trimpath -buildvcs=false -gcflags "$gcflags" -ldflags "$flags"
+    CGO_ENABLED=1 go build "$@" -tags "$tags" -o "$work/bin/k3s" ./cmd/server &&
+        go build "$@" -mod=mod -o "$work/bin/" github.com/containerd/containerd/v2/cmd/containerd-shim-runc-v2 &&
+        ln -s k3s "$work/bin/kubectl" # k3s acts as kubectl when invoked under that name.
 }
 
 target="$root/.tools/k3s-$version"
 if missing "$target/k3s"; then
     need_packages cc="gcc libc6-dev"
     say "building k3s $version (25 minutes on two cores)"
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    trap 'exit 130' INT TERM
-    export GOTOOLCHAIN=local
-    mkdir "$work/bin"
-    (retry build) >"$work/log" 2>&1 || {
-        tail -n 20 "$work/log" >&2
-        fail "the build of k3s $version failed; the lines above say why. Is the Go module proxy reachable?"
-    }
-    # k3s acts as kubectl when invoked under that name.
-    ln -s k3s "$work/bin/kubectl"
-    rm -rf "$target"
-    mv "$work/bin" "$target"
+    build_into "$target" build
 fi
 dns="$root/.tools/lab-coredns-$coredns"
 if missing "$dns/coredns"; then
