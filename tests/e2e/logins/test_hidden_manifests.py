@@ -79,9 +79,9 @@ def test_a_second_secret_earns_its_grant_on_a_node_that_has_prefetched(lab, toke
     a.wait_settled()
     assert ("mount the directory" in a.cli("status")) != is_mounted
     name = lab.registry.push(image := images.image(10_802), "team/app", "v1")
+    listings = a.metrics()[LISTINGS]
     assert (ended := prefetch(a, name)).returncode == 0, ended.stderr
     if not is_mounted:  # Only the next listing shows that containerd has collected the pull's manifest.
-        listings = a.metrics()[LISTINGS]
         wait_until(lambda: a.metrics()[LISTINGS] > listings, what="a listing", logs=[a.log])
     logins = {a: ("lab", "on-the-first-node"), b: ("lab", "on-a-copy")}
 
@@ -131,9 +131,8 @@ def test_a_warm_image_of_the_other_release_still_saves_its_pull_the_work(lab, to
 
     b.start(*WARM, environment=after)
     b.wait_ready()
-    if not is_rollback:
-        b.wait_holders(name, "b")
-    assert serves(b, image) != is_rollback
+    b.wait_holders(name, "b")
+    assert serves(b, image)
     lab.registry.forget()
 
     assert pull(b, name, LOGIN).image_id == image_id(image)

@@ -78,8 +78,8 @@ async def test_a_complete_corrupt_ingest_is_aborted_and_reported(table: Table) -
     await table.until_thrown_away(DIGEST)
 
     assert table.wrong == [DIGEST]
-    assert not ingest.exists()
     assert DIGEST not in table.store.partials()
+    await until(lambda: not ingest.exists())  # The store notices the first file that containerd deletes.
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
