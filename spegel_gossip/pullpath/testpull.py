@@ -168,7 +168,7 @@ class _Pull:
             self.end(Result.UNKNOWN_STATUS if self.route is Route.ALONE else Result.WEB_PAGE)
 
     def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
-        if self.scope.cancel_called or self.route is Route.USUAL or isinstance(request, BlobRequest):
+        if self.route is Route.USUAL or isinstance(request, BlobRequest):
             return _decline(request, head)
         containerd = ContainerdRelease.of(user_agent_of(head))
         hides_status = containerd is not None and not containerd.checks_resolving_get
