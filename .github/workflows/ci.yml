@@ -11,7 +11,27 @@ on:
 permissions:
   contents: read
 jobs:
+  # GitHub ends a job after six hours, so each step of scripts/test all gets a job of its own.
+  plan:
+    runs-on: ubuntu-24.04
+    outputs:
+      commands: ${{ steps.list.outputs.commands }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          if [ "$GITHUB_EVENT_NAME" = schedule ]; then
+            commands=$(sh scripts/test all --list | sed -n 's|^[^ ]|scripts/test all &|p')
+          else
+            commands=.ci/run
+          fi
+          echo "commands=$(echo "$commands" | jq -cnR '[inputs]')" >>"$GITHUB_OUTPUT"
   ci:
+    needs: plan
+    strategy:
+      fail-fast: false
+      matrix:
+        command: ${{ fromJSON(needs.plan.outputs.commands) }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
@@ -29,4 +49,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: sh ${{ github.event_name == 'schedule' && 'scripts/test all' || '.ci/run' }}
+      - run: sh ${{ matrix.command }}

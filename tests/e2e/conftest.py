@@ -52,11 +52,9 @@ def _numbers(version: str) -> tuple[int, ...]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    # Remove cases for a pull method that this containerd lacks, instead of reporting them as skipped.
-    gone = [item for item in items if item.get_closest_marker("two_ways") and not _has_two_ways(item)]
+    # Remove the cases that do not apply to their containerd, because a skipped test fails in CI.
     wanted = config.getoption("--containerd")
-    if wanted not in {"usual", "all"} and OLDEST not in wanted.split(","):
-        gone += [item for item in items if _is_ours(item) and not _has_version(item)]
+    gone = [item for item in items if _is_ours(item) and not _applies(item, wanted)]
     if gone:
         config.hook.pytest_deselected(items=gone)
         items[:] = [item for item in items if item not in gone]
@@ -66,15 +64,20 @@ def _is_ours(item: pytest.Item) -> bool:
     return Path(__file__).parent in item.path.parents
 
 
-def _has_version(item: pytest.Item) -> bool:
-    # Tests that do not depend on the containerd version run with the oldest one.
-    return isinstance(item, pytest.Function) and "containerd_version" in getattr(item, "fixturenames", ())
-
-
-def _has_two_ways(item: pytest.Item) -> bool:
+def _applies(item: pytest.Item, wanted: str) -> bool:
     assert isinstance(item, pytest.Function)
+    if "containerd_version" not in item.fixturenames:
+        # Tests that do not depend on the containerd version run with the oldest one.
+        return wanted in {"usual", "all"} or OLDEST in wanted.split(",")
+    version = item.callspec.params["containerd_version"]
+    if not isinstance(version, str):
+        return False  # pytest's placeholder for a file that runs on none of the versions
+    return not item.get_closest_marker("two_ways") or _has_two_ways(version)
+
+
+def _has_two_ways(version: str) -> bool:
     try:
-        return containerd_build(str(item.callspec.params["containerd_version"])).has_transfer_service
+        return containerd_build(version).has_transfer_service
     except ContainerdMissingError:
         return True
 

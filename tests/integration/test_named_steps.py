@@ -5,6 +5,10 @@ import subprocess
 import tomllib
 from pathlib import Path
 
+import pytest
+
+from lab.containerd import SUPPORTED
+
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "scripts" / "test"
 
@@ -43,3 +47,10 @@ def test_the_release_test_has_a_step_for_each_supported_python():
     listed = subprocess.check_output(["sh", SCRIPT, "all", "--list"], text=True)
 
     assert re.findall(r"(?m)^python-(.+)", listed) == re.findall(r"3\.\d+", " ".join(classifiers)) != []
+
+
+@pytest.mark.parametrize("suite", ["e2e", "herds"])
+def test_the_release_test_has_a_step_for_each_supported_containerd(suite):
+    listed = subprocess.check_output(["sh", SCRIPT, "all", "--list"], text=True)
+
+    assert tuple(re.findall(rf"(?m)^{suite}-(.+)", listed)) == SUPPORTED

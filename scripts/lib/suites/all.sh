@@ -19,10 +19,13 @@ define_step lowest "$suite lowest"
 for version in $(supported_pythons); do
     define_step "python-$version" "$suite python $version"
 done
-define_step e2e \
-    "for version in 1.7.35 2.0.14 2.1.4 2.2.6 2.3.7; do $make containerd \$version; done" \
-    "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
-    "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e --containerd all"
+for version in debian 1.7.35 2.0.14 2.1.4 2.2.6 2.3.7 2.4.3; do
+    build="$make containerd $version"
+    [ $version != debian ] || build=true
+    define_step "e2e-$version" "$build" "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
+        "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others --containerd $version -m ''"
+    define_step "herds-$version" "$build" "$suite e2e herds --containerd $version -m ''"
+done
 define_step twin "$make containerd 2.1.4" "$make containerd 2.4.3" "$make helm" "$pytest -n 4 --timeout 1200 tests/twin"
 define_step twin-grid "$suite twin tests/twin/grid.py 101-112"
 define_step twin-grid-debian "$suite twin tests/twin/grid.py 113-116 --containerd debian"

@@ -2,9 +2,9 @@
 #
 # The end-to-end suite, each case on the containerds that can affect it: Debian's 1.6, the newest, or both. Needs root, and
 # Go 1.26 for the newest (scripts/make containerd, a minute).
-#   scripts/test e2e                        the cases that CI runs
-#   scripts/test e2e herds | others         only those in which many nodes pull at once, or only the others
-#   scripts/test e2e PYTEST-ARGUMENT...     --containerd all for every version (scripts/test all), or files
+#   scripts/test e2e                             the cases that CI runs
+#   scripts/test e2e herds | others [OPTIONS]    only those in which many nodes pull at once, or only the others
+#   scripts/test e2e PYTEST-ARGUMENT...          --containerd all for every version, or files
 need_lab
 ensure_venv
 sh scripts/make containerd 2.4.3 || {
@@ -22,19 +22,19 @@ else
 fi
 others() {
     say "end-to-end tests, two at a time"
-    "$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore=tests/e2e/swarm tests/e2e
+    "$venv/bin/pytest" -q -n 2 --dist loadfile -m "not matrix" --ignore=tests/e2e/swarm tests/e2e "$@"
 }
 # These saturate the CPUs, so they run alone.
 herds() {
     say "end-to-end tests with many simultaneous pulls"
-    "$venv/bin/pytest" -q -m "not matrix" tests/e2e/swarm
+    "$venv/bin/pytest" -q -m "not matrix" tests/e2e/swarm "$@"
 }
-case "$*" in
+case "${1:-}" in
 "")
     others
     herds
     ;;
-others | herds) $1 ;;
+others | herds) "$@" ;;
 *)
     files=tests/e2e
     for argument; do
