@@ -102,7 +102,7 @@ def test_an_immediate_retry_succeeds(lab: Lab) -> None:
 def test_a_leftover_corrupt_ingest_is_aborted(lab: Lab) -> None:
     # A client without a lease leaves such an ingest behind, and it blocks all later pulls of the blob.
     node = lab.nodes[0]
-    layer = images.image(703, [LAYER_SIZE]).blobs[1]
+    layer = images.image(707, [LAYER_SIZE]).blobs[1]
     right = b"".join(layer.chunks())
     lab.start_nodes(nodes=[node])
     sizes = ("--expected-size", str(layer.size), "--expected-digest", layer.digest)
