@@ -147,9 +147,12 @@ def assert_law(lab, record, resolver, hosts, seed):
     assert tree(hosts) == files
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(30), pytest.param(range(30, 300), marks=pytest.mark.matrix)], ids=str
-)
+MORE_SEEDS = [
+    pytest.param(range(first, first + 30), marks=pytest.mark.matrix) for first in range(30, 300, 30)
+]
+
+
+@pytest.mark.parametrize("seeds", [range(30), *MORE_SEEDS], ids=str)
 def test_the_hosts_behind_a_working_paused_or_dead_mirror_are_unchanged(running_lab, record, tmp_path, seeds):
     (node,), build = running_lab.nodes, running_lab.build
     node.cli("pause")
