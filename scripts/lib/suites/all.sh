@@ -14,7 +14,7 @@ pytest=".venv/bin/pytest -q"
 
 define_step lint "$suite lint"
 define_step fast "$suite fast -m ''"
-define_step clusters "$suite clusters -m ''"
+define_step clusters "$suite clusters -m '' --timeout 1800"
 define_step lowest "$suite lowest"
 for version in $(supported_pythons); do
     define_step "python-$version" "$suite python $version"
