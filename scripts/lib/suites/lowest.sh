@@ -14,7 +14,7 @@ PYTHON
 say "installing $(xargs <"$lowest/pins.txt")"
 # Not the dev extra: its linters require newer versions of some runtime dependencies.
 retry "$lowest/bin/pip" install --quiet --disable-pip-version-check -r "$lowest/pins.txt" -e . \
-    h11 hypothesis pytest pytest-timeout pytest-trio pytest-xdist PyYAML ||
+    greenlet h11 hypothesis packageurl-python pytest pytest-timeout pytest-trio pytest-xdist python-debian PyYAML ||
     fail "pip could not install the lowest versions together. If they conflict, raise a bound in pyproject.toml."
 [ $# -gt 0 ] || set -- -n 3 -m "not slow" tests/unit tests/integration
 "$lowest/bin/pytest" -q "$@"
