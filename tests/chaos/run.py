@@ -13,7 +13,7 @@ from math import inf
 
 import grpc
 
-from chaos.oracle import CONTROL, Holding, Oracle, Pull, Version
+from chaos.oracle import CONTROL, MIN_REQUIRED_SHARE, Holding, Oracle, Pull, Version
 from chaos.plan import OUTAGES, REGISTRY, Kind, Release, draw_faults, draw_releases, draw_setup
 from lab import kubelet
 from lab.containerd import containerd_build
@@ -35,12 +35,18 @@ SAMPLE_INTERVAL = 0.2
 FAILURE_BACKOFF = 3.0
 SLOW_RESPONSE = 4.0
 
+QUIET_ROUND = 10.0
+"""Seconds of further pulls after the last fault. On a busy machine, so many pulls overlap a fault that the
+run would otherwise prove too little."""
+
+MAX_QUIET_ROUNDS = 3
+
 
 class ChaosRun:
     """The lab's last node is the control, which has no mirror and no faults."""
 
     def __init__(self, lab, *, seed, seconds, versions, report):
-        self._lab, self._seed, self._seconds, self._report = lab, seed, seconds, report
+        self._lab, self._seconds, self._report = lab, seconds, report
         self._mirrored = {node.name: node for node in lab.nodes[:-1]}
         self._nodes = {**self._mirrored, CONTROL: lab.nodes[-1]}
         rng = random.Random(seed)
@@ -53,6 +59,7 @@ class ChaosRun:
         self._pulls = []
         self._pipes, self._disks = {}, {}
         self._held = {name: {} for name in self._nodes}
+        self._choices = {name: random.Random(f"{seed} {name}") for name in self._nodes}
         self._is_over = threading.Event()
         self._began_at = time.monotonic()
         self._tokens = TokenService(lab.registry.namespace, lab.directory)
@@ -63,17 +70,17 @@ class ChaosRun:
     def run(self):
         """Return the violations."""
         with closing(self._tokens), closing(self._front), ExitStack() as stack, self._threads as threads:
-            try:
-                for name, node in self._mirrored.items():
-                    self._pipes[name] = stack.enter_context(closing(LogPipe(node)))
-                    self._disks[name] = stack.enter_context(closing(StateDisk(node)))
-                self._set_up()
-                pullers = [threads.submit(self._keep_pulling, name) for name in self._nodes]
+            for name, node in self._mirrored.items():
+                self._pipes[name] = stack.enter_context(closing(LogPipe(node)))
+                self._disks[name] = stack.enter_context(closing(StateDisk(node)))
+            self._set_up()
+            with self._pulling():
                 list(threads.map(self._follow_plan, [*self._mirrored, REGISTRY]))
-            finally:
-                self._is_over.set()
-            for puller in pullers:
-                puller.result()
+            for _ in range(MAX_QUIET_ROUNDS):
+                if self._oracle.required_share(self._pulls) > MIN_REQUIRED_SHARE:
+                    break
+                with self._pulling():
+                    self._is_over.wait(QUIET_ROUND)
             self._summarize()
             return [*self._oracle.violations(self._pulls), *self._check_nodes(), *self._check_agreement()]
 
@@ -168,8 +175,19 @@ class ChaosRun:
 
     # -- pulls ----------------------------------------------------------------------------------
 
+    @contextmanager
+    def _pulling(self):
+        self._is_over.clear()
+        try:
+            pullers = [self._threads.submit(self._keep_pulling, name) for name in self._nodes]
+            yield
+        finally:
+            self._is_over.set()
+        for puller in pullers:
+            puller.result()
+
     def _keep_pulling(self, node):
-        rng, held = random.Random(f"{self._seed} {node}"), self._held[node]
+        rng, held = self._choices[node], self._held[node]
         while not self._is_over.wait(rng.uniform(0.5, 3.0)):
             if not self._published or self._oracle.has_fault(node, self._now(), inf, OUTAGES):
                 continue
