@@ -181,9 +181,9 @@ def _cost_of_proof(tally, difference):
     is_confined = any(one.repository or one.step in {"name", "authorized"} for one in tally.phase.faults)
     proofs = len({one.pod.repository for one in attempts}) if is_confined else 1
     tests = is_in_doubt * hosts * (proofs * TESTS_IN_A_PROOF + int(mirrored.seconds / TEST_INTERVAL))
-    tests += TESTS_OF_A_LOGIN * _retries_with_a_visible_login(tally)
+    test_pulls = tests + TESTS_OF_A_LOGIN * _retries_with_a_visible_login(tally)
     if difference.kind == "more failed pulls":
-        return mirrored.failed_pulls <= sum(not one.mirrored.image for one in attempts) + tests
+        return mirrored.failed_pulls <= sum(not one.mirrored.image for one in attempts) + test_pulls
     # Each probe and each test pull begins with a request that has no credentials.
     first = [one for one in mirrored.requests if one.role not in {"token", "cdn"}]
     # A probe's GET of a name only follows up on its HEAD, if that had no digest.
@@ -192,7 +192,7 @@ def _cost_of_proof(tally, difference):
     tested = {one.pulled_reference for one in first if one.is_test and not one.is_probe}
     own = sum(one.sender == "pull" for one in mirrored.requests)
     is_bounded = (
-        probes <= hosts * (len(attempts) + proofs * PROBES_IN_A_PROOF + tests) and len(tested) <= tests
+        probes <= hosts * (len(attempts) + proofs * PROBES_IN_A_PROOF + tests) and len(tested) <= test_pulls
     )
     return difference.kind == "more requests in all" and is_bounded and own <= 2 * len(tally.plain.requests)
 
