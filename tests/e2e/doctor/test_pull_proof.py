@@ -115,7 +115,10 @@ def test_a_containerd_that_cannot_reach_a_working_registry_fails_the_cluster(nod
     with pytest.raises(CommandError) as failure:
         node.cli_json("doctor", "--cluster", "--pull")
 
+    node.containerd.kill()
+    node.wait_containerd(is_connected=False)
     kubelet.enable_cri([node])
+    node.wait_containerd(is_connected=True)
     assert proof(json.loads(failure.value.output))[0] == "fail"
     wait_until(lambda: proof(node.cli_json("doctor", "--pull"))[0] == "ok", what="the finding to end")
 

@@ -59,15 +59,6 @@ def moved(node: Node) -> Iterator[None]:
         node.containerd.start()
 
 
-def wait_connected(node: Node, *, expected: bool) -> None:
-    wait_until(
-        lambda: node.admin("/status")["store"]["connected"] is expected,
-        what=f"node {node.name} to {'find' if expected else 'miss'} containerd",
-        logs=[node.log],
-        still_possible=node.process.is_running,
-    )
-
-
 OUTAGES: list[Callable[[Node], AbstractContextManager[None]]] = [stopped, killed, forbidden, moved]
 
 
@@ -93,7 +84,7 @@ def test_a_node_serves_from_disk_while_containerd_is_down_and_then_reconnects(
     lab.registry.stop()
 
     with outage(a):
-        wait_connected(a, expected=False)
+        a.wait_containerd(is_connected=False)
         status, body = a.readiness()
         assert status == 200
         assert "containerd" in " ".join(body["reasons"])
@@ -101,7 +92,7 @@ def test_a_node_serves_from_disk_while_containerd_is_down_and_then_reconnects(
         assert b.containerd.wrong_digests(image.digests) == []
         assert a.process.is_running()
 
-    wait_connected(a, expected=True)
+    a.wait_containerd(is_connected=True)
     assert a.is_ready()
     # The node tracks containerd's content again.
     lab.registry.start()
@@ -121,11 +112,11 @@ def test_a_node_starts_before_its_containerd(lab: Lab) -> None:
     a.containerd.pull(reference)
     a.containerd.kill()
     lab.start_nodes(nodes=[a, b])
-    wait_connected(a, expected=False)
+    a.wait_containerd(is_connected=False)
     assert "containerd" in " ".join(a.readiness()[1]["reasons"])
 
     a.containerd.start()
-    wait_connected(a, expected=True)
+    a.wait_containerd(is_connected=True)
     b.wait_holders(reference, "a")
     # Both nodes hold images of this registry, and the first probe serves the whole cluster.
     probes = "spegel_gossip_registry_probes_total"

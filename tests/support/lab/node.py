@@ -167,6 +167,15 @@ class Node:
             still_possible=self.process.is_running,
         )
 
+    def wait_containerd(self, *, is_connected: bool) -> None:
+        """Wait until the mirror has noticed that containerd is back, or that it is gone."""
+        wait_until(
+            lambda: self.admin("/status")["store"]["connected"] is is_connected,
+            what=f"node {self.name} to {'find' if is_connected else 'miss'} containerd",
+            logs=[self.log],
+            still_possible=self.process.is_running,
+        )
+
     def cli(self, *arguments: str) -> str:
         """Run a spegel-gossip command on this node and return its output."""
         environment = f"SPEGEL_GOSSIP_ADMIN_SOCKET={self._admin_socket}"
