@@ -1,5 +1,6 @@
 """What one pull did on both twins, and the situation in which it ran."""
 
+import math
 import re
 from dataclasses import dataclass
 
@@ -93,6 +94,9 @@ class Situation:
     """The faults of the latest outage that is over."""
 
     recovered_at: float = 0.0
+
+    dns_recovered_at: float = -math.inf
+    """When DNS last stopped timing out. Another outage may have come and gone since."""
 
     unseen_moves: tuple[Move, ...] = ()
     """The hosts that have moved in /etc/hosts, of which a pod has only an old copy."""

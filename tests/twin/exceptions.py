@@ -3,7 +3,7 @@
 from twin.attempt import Tally
 from twin.logins import credentials_of
 from twin.oracle import ALLOWANCE, EVIDENCE, RUN_LENGTH
-from twin.scenario import LONG_FAULTS, NETWORK_FAULTS, OUTAGES
+from twin.scenario import DNS_TIMEOUT, LONG_FAULTS, NETWORK_FAULTS, OUTAGES
 
 TEST_TIMEOUT = 8.0
 """Seconds after which the mirror ends a test pull."""
@@ -103,6 +103,15 @@ def _other_source(attempt, difference):
 
 def _downloads(result):
     return sum(one.step == "blobs" and one.status == 200 for one in result.requests)
+
+
+def _pending_lookup(attempt, difference):
+    situation, mirrored = attempt.situation, attempt.mirrored
+    is_within = situation.began_at - situation.dns_recovered_at < DNS_TIMEOUT
+    asked = {one.role for one in mirrored.requests if one.sender == "pull" and one.method == "HEAD"}
+    has_skipped_registry = bool(asked) and "registry" not in asked
+    is_its_effect = difference.kind in {"failed", "other error", "more requests"}
+    return is_its_effect and is_within and has_skipped_registry and not mirrored.image
 
 
 def _first_response(attempt, difference):
@@ -208,6 +217,7 @@ def _retries_with_a_visible_login(tally):
 EXCEPTIONS = {
     "In an outage, a held image pulls": _outage_cover,
     "A download that would fail can succeed": _other_source,
+    "A DNS outage can fail one more attempt": _pending_lookup,
     "A pull that meets two errors can report the other one": _first_response,
     "Without a redirect, the error can hide its cause": _hidden_cause,
     "A dead mirror can appear in the error": _dead_mirror,

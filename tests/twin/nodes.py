@@ -22,7 +22,7 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 from twin.places import NETWORK, NETWORK_6, PROXY_ADDRESS, PROXY_PORT, hosts_of
 from twin.registry import LOGINS, NODE_TOKEN
-from twin.scenario import Setup
+from twin.scenario import DNS_TIMEOUT, Setup
 
 _HEADERS = {"X-Team": "payments", "Authorization": NODE_TOKEN, "User-Agent": "fleet/1.0"}
 
@@ -144,7 +144,7 @@ class Twins:
         has_files = any(one.hosts_file != "none" or one.trust == "ca.crt" for one in scenario.stories)
         files = {
             "/etc/ssl/certs/node.pem": self.authorities["node"].path.read_text(),
-            "/etc/resolv.conf": "nameserver 127.0.0.1\nsearch .\noptions timeout:3 attempts:2\n",
+            "/etc/resolv.conf": f"nameserver 127.0.0.1\nsearch .\noptions timeout:{DNS_TIMEOUT} attempts:2\n",
         }
         return replace(
             platform,

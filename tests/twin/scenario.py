@@ -12,6 +12,9 @@ NETWORK_FAULTS = (*FIREWALL_FAULTS, *DNS_FAULTS, "no backend")
 LONG_FAULTS = ("silent", "dropped", "DNS timeout")
 """containerd waits for a timeout."""
 
+DNS_TIMEOUT = 3
+"""Seconds that a node waits for the response to one DNS query."""
+
 OUTAGES = (*SERVER_ERRORS, "web page", "notice", "no route", "closed", "silent", *NETWORK_FAULTS)
 
 

@@ -116,6 +116,8 @@ class Stage:
                 node.block(blocks)
             if outage and node is self.twins.mirrored:
                 self.update(ended_outage=outage, recovered_at=time.monotonic())
+                if any(one.response == "DNS timeout" for one in outage):
+                    self.update(dns_recovered_at=time.monotonic())
 
     def _hold(self):
         """Bring the images to the nodes that have them when the story begins."""

@@ -70,6 +70,23 @@ def test_a_difference_is_noticed(kind, one):
     assert unlisted(one) == [kind]
 
 
+@pytest.mark.parametrize(
+    ("seconds", "asked", "expected"),
+    [
+        (1.0, ["web site"], []),
+        (3.0, ["web site"], ["failed"]),
+        (1.0, ["registry", "web site"], ["failed"]),
+        (1.0, [], ["failed"]),
+    ],
+)
+def test_only_a_pull_that_skips_the_registry_may_fail_just_after_a_dns_outage(seconds, asked, expected):
+    requests = tuple(replace(request(), role=role) for role in asked)
+    failed = Result(None, "unexpected media type text/html", 1.0, requests)
+    situation = Situation("new", began_at=100.0 + seconds, dns_recovered_at=100.0)
+
+    assert unlisted(attempt(PULLED, failed, situation=situation)) == expected
+
+
 def test_equal_pulls_and_a_covered_outage_pass():
     assert unlisted(attempt()) == []
     assert unlisted(attempt(DOWN, FROM_CLUSTER, situation=HELD, pull=OUTAGE)) == []
