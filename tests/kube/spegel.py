@@ -19,7 +19,7 @@ class Spegel:
     def __init__(self, node: KubeNode, *, seed: KubeNode) -> None:
         self._node = node
         self._seed = seed
-        self.url = f"http://{node.address}:{_PORT}"
+        self.url = f"http://{node.namespace.host}:{_PORT}"
         node.machine.copy(program("spegel"), Path(_PROGRAM))
 
     def start(self) -> None:
