@@ -18,6 +18,7 @@ from lab.images import Artifact
 from lab.once import assert_sent_once
 from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 from lab.registry import HOST
+from spegel_gossip.probes.sample import SAMPLE_BYTES
 
 NAME = "spegel-gossip"
 NAMESPACE = "spegel-gossip"
@@ -205,12 +206,20 @@ class Release:
     def assert_sent_once(self, image: Artifact) -> None:
         """Assert that the registry sent one copy of an image's last layer, which must be over 16 MiB.
 
-        A first herd may fetch smaller layers again, to measure the registry.
+        A first herd may fetch smaller layers again, to measure the registry. Each node that reads from a
+        peer may also time a sample of this layer.
         """
-        layer = Artifact((), image.blobs[-1:])
-        sent = self._cluster.registry.blob_bytes(layer)
-        assert sent >= image.blobs[-1].size
-        assert_sent_once(layer, sent, self.leases())
+        layer = image.blobs[-1]
+        downloads = [
+            one
+            for one in self._cluster.registry.requests()
+            if one.is_blob and one.status < 300 and one.path.endswith(layer.digest)
+        ]
+        sampled = sum(one.size for one in downloads if one.is_probe)
+        pulled = sum(one.size for one in downloads if not one.is_probe)
+        assert sampled < SAMPLE_BYTES * len(self._cluster.nodes)
+        assert pulled >= layer.size
+        assert_sent_once(Artifact((), (layer,)), pulled, self.leases())
 
     def health(self, node: KubeNode) -> dict[str, Any]:
         """The result of `doctor --cluster` on a node."""

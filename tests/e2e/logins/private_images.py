@@ -19,7 +19,7 @@ def hold(lab, node, seed, repository="team/app", tag="v1", login=LOGIN, make=ima
     name = lab.registry.push(image := make(seed), repository, tag)
     assert pull(node, name, login).image_id == image_id(image)
     wait_until(
-        lambda: sum(one.is_manifest and "(probe)" in one.agent for one in lab.registry.requests()) >= 2,
+        lambda: sum(one.is_manifest and one.is_probe for one in lab.registry.requests()) >= 2,
         what="a probe with its token",
     )
     return name, image

@@ -64,6 +64,10 @@ class Request:
         """Whether this is a GET or HEAD for a manifest."""
         return "/manifests/" in self.path and self.method in {"GET", "HEAD"}
 
+    @property
+    def is_probe(self) -> bool:
+        return self.agent.endswith("(probe)")
+
 
 def parse_access_log(text: str) -> list[Request]:
     """The requests in an access log of docker-registry (Apache's combined format), other lines skipped."""
