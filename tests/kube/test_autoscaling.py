@@ -16,6 +16,8 @@ VALUES = ("nodeSelector.mirror=on",)
 @pytest.fixture(scope="module", autouse=True)
 def labelled(cluster):
     cluster.kubectl("label", "nodes", "--all", "mirror=on")
+    yield
+    cluster.kubectl("label", "nodes", "--all", "mirror-")
 
 
 def test_early_pulls_and_a_dead_node_are_reported_and_a_deleted_node_is_not(cluster, release):

@@ -50,8 +50,9 @@ def test_the_installer_reads_zones_from_nodes_if_there_are_several(cluster, rele
     assert "zoneFromNode" not in install(cluster, "--dry-run --set zoneFromNode=false")
 
 
-def test_a_canary_is_widened_and_narrowed(cluster, release):
+def test_a_canary_is_widened_and_narrowed(cluster, release, request):
     first, second, third = cluster.nodes
+    request.addfinalizer(lambda: cluster.kubectl("label", "nodes", "--all", "canary-"))
     cluster.kubectl("label", "node", second.name, "canary=true")
     install(cluster, "--set nodeSelector.canary=true,cleanup.removeState=true")
     assert release.changed_nodes() == [second.name]
