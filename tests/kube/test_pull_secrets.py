@@ -94,7 +94,7 @@ def copies(node):
 @with_the_kubelets_check
 def test_the_kubelet_checks_the_secret_of_an_image_that_came_from_a_peer(cluster, release, pods):
     first, second, _ = cluster.nodes
-    image = push(cluster, "team/shared", 843)
+    image = push(cluster, "team/private-at-a-peer", 843)
     pods.wait_running(pods.start(image, first, "right", namespace="shop"))
     release.wait_holder(second, image, first.name)
     cluster.registry.forget()
