@@ -42,7 +42,7 @@ def installed_with(cluster, values, *policies):
     cluster.registry.start()
     cluster.apply(namespace(NAMESPACE), *policies)
     # Another file's release may have left the namespace, with the events of its uninstall.
-    cluster.kubectl("delete", "--raw", f"/api/v1/namespaces/{NAMESPACE}/events")
+    cluster.delete_events(NAMESPACE)
     release, file = Release(cluster, IMAGE), cluster.directory / "policy.json"
     file.write_text(json.dumps(values))
     try:

@@ -112,7 +112,7 @@ def faulty(cluster, tmp_path):
 
 @pytest.mark.only_on("k3s")
 def test_a_first_install_that_breaks_pulls_is_undone_after_one_node(cluster, faulty):
-    cluster.kubectl("delete", "events", "--all", "-n", NAMESPACE)
+    cluster.delete_events(NAMESPACE)
 
     with pytest.raises(
         CommandError, match=r"does not fall back.*\nThe mirror is uninstalled, and pulls work"

@@ -237,6 +237,10 @@ class KubeCluster:
         """Run kubectl as the cluster's administrator."""
         return self._client("kubectl", *arguments, stdin=stdin)
 
+    def delete_events(self, namespace: str) -> None:
+        # `delete --all` sends requests for each event, which can take minutes late in a run.
+        self.kubectl("delete", "--raw", f"/api/v1/namespaces/{namespace}/events")
+
     def helm(self, *arguments: str) -> str:
         """Run helm as the cluster's administrator, once an API server answers: it may be restarting."""
         printed: list[str] = []
