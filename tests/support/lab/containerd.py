@@ -75,14 +75,16 @@ class ContainerdBuild:
 
     @property
     def has_transfer_service(self) -> bool:
-        """Whether `ctr images pull` goes through the transfer service unless told `--local` (from 2.1)."""
-        major, minor = self.version.split(".")[:2]
-        return (int(major), int(minor)) >= (2, 1)
+        """Whether the kubelet's pulls go through the transfer service by default."""
+        return self.is_at_least(2, 1)
 
     @property
     def locally(self) -> list[str]:
-        """Flags that make `ctr` import and export bypass the transfer service, which truncates archives."""
-        return ["--local"] if self.has_transfer_service else []
+        """Flags that make `ctr` bypass the transfer service, which can truncate an archive."""
+        return ["--local"] if self.is_at_least(2, 0) else []
+
+    def is_at_least(self, major: int, minor: int) -> bool:
+        return tuple(map(int, self.version.split(".")[:2])) >= (major, minor)
 
 
 SYSTEM = Path("/usr/bin/containerd")
@@ -339,7 +341,8 @@ class Containerd:
     def _pull_argv(
         self, reference: str, local: bool, arguments: Sequence[str] = (), hosts: Path | None = None
     ) -> list[str]:
-        ways = ["--local"] if local and self.build.has_transfer_service else []
+        # Pull as the kubelet does. On 2.0, only `ctr` defaults to the transfer service.
+        ways = self.build.locally if local or not self.build.has_transfer_service else []
         hosts_dir = str(hosts or self._hosts)
         return self._ctr_argv("images", "pull", *ways, "--hosts-dir", hosts_dir, *arguments, reference)
 
