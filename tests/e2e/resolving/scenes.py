@@ -115,7 +115,8 @@ class Bench(Scene):
         for node in self.lab.nodes:
             mirror = [] if node is self.control else [f'[host."http://127.0.0.1:{MIRROR_PORT}"]\n']
             hosts = [f'[host."{url}"]\n{settings}\n' for url in urls[:-1]]
-            text = "".join([f'server = "{urls[-1]}"\n{settings}\n', *mirror, *hosts])
+            # containerd 1.6 ignores a file that has no host table.
+            text = "".join([f'server = "{urls[-1]}"\n{settings}\n[host]\n', *mirror, *hosts])
             (node.hosts / HOST / "hosts.toml").write_text(text)
 
     def start(self, *urls, settings="", arguments=()):

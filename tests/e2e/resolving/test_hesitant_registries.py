@@ -179,10 +179,9 @@ def test_a_node_that_starts_with_2000_tags_answers_for_them_once_it_is_ready(ben
     bench.route(bench.registry.url)
     image, tags = bench.push("v1"), [bench.name(f"t{number}") for number in range(2_000)]
     assert pull(bench.holder, bench.name("v1"), LOGIN) == result(image)
+    command = "images", "tag", *bench.lab.build.locally, bench.name("v1")
     for start in range(0, len(tags), 200):
-        bench.holder.containerd.ctr(
-            "images", "tag", "--local", bench.name("v1"), *tags[start : start + 200], timeout=120
-        )
+        bench.holder.containerd.ctr(*command, *tags[start : start + 200], timeout=120)
 
     bench.holder.start(seeds=[])
     print(f"ready after {bench.holder.wait_ready():.1f} s")  # noqa: T201
