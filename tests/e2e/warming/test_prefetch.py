@@ -1,5 +1,6 @@
 """Prefetching makes nodes pull an image in advance, through the CRI plugin as the kubelet would."""
 
+import itertools
 import json
 import subprocess
 from contextlib import closing
@@ -138,8 +139,14 @@ def test_a_404_for_everything_is_a_missing_image_unless_the_api_root_has_worked(
     assert problem == "unknown_image"
     assert "does not have manifest v1" in summary
 
-    assert prefetch_json(node, lab.registry.push(images.image(1005), "prefetch/fine"))[0] == 0
-    wait_until(lambda: node.cli_json("explain", missing).get("had_api_root"), what="a check", logs=[node.log])
+    image, tags = images.image(1005), itertools.count()
+
+    def pull_checks_api_root() -> bool:
+        assert prefetch_json(node, lab.registry.push(image, "prefetch/fine", f"v{next(tags)}"))[0] == 0
+        return "had_api_root" in node.cli_json("explain", missing)
+
+    # Only a pull starts a check, and none does while the check that got the 404 is recent.
+    wait_until(pull_checks_api_root, what="a check", logs=[node.log])
     problem, summary = verdicts()
     assert problem == "registry_down"
     assert "no registry responds" in summary
