@@ -37,9 +37,11 @@ class PacedDecompressor:
     def pace(self, bytes_a_second: float) -> None:
         """Set the rate of the runs that begin from now on."""
         script, log = (str(self._seen_as / name) for name in ("igzip.py", self._log.name))
-        program = self._directory / "igzip"
-        program.write_text(f"#!/bin/sh\nexec {shlex.join([*_PYTHON, script, str(bytes_a_second), log])}\n")
-        program.chmod(0o755)
+        command = shlex.join([*_PYTHON, script, str(bytes_a_second), log])
+        for name in ("igzip", "unpigz"):  # containerd 1.x looks only for the second
+            program = self._directory / name
+            program.write_text(f"#!/bin/sh\nexec {command}\n")
+            program.chmod(0o755)
 
     def unpacked_bytes(self) -> int:
         """Return the compressed bytes that all runs have read since the last `forget`."""
