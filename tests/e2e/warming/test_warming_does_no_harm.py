@@ -324,10 +324,10 @@ def test_a_warm_snapshot_has_the_labels_of_a_pulled_one(lab):
         return {(info["Name"], *label) for info in infos for label in info["Labels"].items()}
 
     pulled, warmed = labels(a), labels(b)
-    if lab.build.version.startswith("1."):
-        assert pulled < warmed  # This containerd sets fewer labels, and ignores the others.
-    else:
+    if lab.build.is_at_least(2, 3):
         assert pulled == warmed
+    else:
+        assert pulled < warmed  # This containerd sets fewer labels, and ignores the others.
 
 
 def test_the_pull_of_a_killed_containerd_does_not_hold_up_warming(lab):
