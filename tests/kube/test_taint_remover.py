@@ -19,7 +19,7 @@ from kube.release import CHART, NAME
 from kubelab.cluster import ROOT, holds_yet
 from kubelab.control_plane import ControlPlane
 from kubelab.platforms import POLICY_FLAGS
-from kubelab.programs import program
+from kubelab.programs import KUBERNETES, program
 from kubelab.webhook import AuthorizationWebhook
 from lab.built import previous_release
 from lab.process import CommandError, run, wait_until
@@ -94,10 +94,11 @@ class Site:
         adopt = ["--take-ownership", *["--force-conflicts"] * (self.major == 4)]
         self.helm("upgrade", "--install", "--create-namespace", "--reset-values", *adopt, *chart)
 
+    def render(self, *values):
+        return self.helm("template", "--no-hooks", f"--kube-version={KUBERNETES}", *self.chart(*values))
+
     def apply(self, *values):
-        chart = self.chart("namespace.create=true", *values)
-        rendered = self.helm("template", "--no-hooks", "--kube-version=1.34.3", *chart)
-        self.kubectl("apply", "--filename=-", stdin=rendered)
+        self.kubectl("apply", "--filename=-", stdin=self.render("namespace.create=true", *values))
 
     def delete_namespace(self):
         self.kubectl("delete", "namespace", self.namespace, "--ignore-not-found")
@@ -323,7 +324,7 @@ def test_only_a_policy_without_its_remover_asks_the_authorization_webhook(site, 
 
 
 def test_the_api_server_adds_nothing_to_the_admission_policies(site):
-    rendered = site.helm("template", "--no-hooks", "--kube-version=1.34.3", *site.chart(ON))
+    rendered = site.render(ON)
     policies = [one for one in yaml.safe_load_all(rendered) if one and "AdmissionPolicy" in one["kind"]]
 
     assert len(policies) == 6
