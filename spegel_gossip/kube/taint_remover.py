@@ -115,12 +115,14 @@ class TaintRemover:
             _sleep(now + SHORTEST_WATCH - time.monotonic())  # A watch may end at once.
 
     def _remove_older_than(self, timeout: float) -> None:
+        now = time.monotonic()
+        overdue = [name for name, created_at in self._created_at.items() if created_at + timeout <= now]
         failure = None
-        for name, created_at in list(self._created_at.items()):
-            if created_at + timeout <= time.monotonic():
+        with self._taint.pool() as pool:
+            for name in overdue:
                 try:
                     with suppress(NoSuchObjectError):
-                        if self._taint.remove(name):
+                        if self._taint.remove(name, pool=pool):
                             self._report(f"removed taint {self._taint.key} from {name}")
                     del self._created_at[name]
                 except SpegelGossipError as exc:

@@ -15,6 +15,8 @@ from datetime import UTC, datetime
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
+from urllib3 import PoolManager
+
 from spegel_gossip.net.api_server import (
     JSON_PATCH,
     MAX_NODE_BYTES,
@@ -57,14 +59,18 @@ class StartupTaint:
         self._version = ""
         self._api = RestClient(configure, kind="Node", rights="get, list, watch and patch Nodes", token=token)
 
-    def remove(self, node: str) -> bool:
+    def pool(self) -> PoolManager:
+        """Return a pool for a series of removals, each of which would otherwise need three TLS handshakes."""
+        return self._api.pool()
+
+    def remove(self, node: str, *, pool: PoolManager | None = None) -> bool:
         """Remove the taint from a Node, with any value and effect, and return whether the Node had it.
 
         Raises:
             ApiRequestError: a request failed, or the taints changed concurrently.
         """
         path = f"{_NODES}/{quote(node, safe='')}"
-        with self._api.request("GET", path) as response:
+        with self._api.request("GET", path, pool=pool) as response:
             taints = _taints(json.loads(response.read(MAX_NODE_BYTES)))
             remaining = [taint for taint in taints if taint["key"] != self.key]
         if remaining == taints:
@@ -75,12 +81,12 @@ class StartupTaint:
             {"op": "test", "path": "/spec/taints", "value": taints},
             {"op": "replace", "path": "/spec/taints", "value": remaining},
         ]
-        with self._api.request("PATCH", path, body=patch, content_type=JSON_PATCH) as response:
+        with self._api.request("PATCH", path, body=patch, content_type=JSON_PATCH, pool=pool) as response:
             removed_at = server_time(response)
-        self._report_removal(node, removed_at)
+        self._report_removal(node, removed_at, pool)
         return True
 
-    def _report_removal(self, node: str, removed_at: float) -> None:
+    def _report_removal(self, node: str, removed_at: float, pool: PoolManager | None) -> None:
         timestamp = f"{datetime.fromtimestamp(removed_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
         event = {
             "metadata": {"generateName": "spegel-gossip-"},
@@ -95,7 +101,7 @@ class StartupTaint:
         }
         path = "/api/v1/namespaces/default/events"
         # The taint is gone, so no failure to report that may count as a failed removal.
-        with suppress(ApiRequestError), self._api.request("POST", path, body=event):
+        with suppress(ApiRequestError), self._api.request("POST", path, body=event, pool=pool):
             pass
 
     def count_nodes(self) -> int:

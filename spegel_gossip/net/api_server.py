@@ -160,7 +160,7 @@ class RestClient:
         """Return a collection, and its resource version. `parse` gets each object and the server's time."""
         items: list[_Item] = []
         query = {**selectors, "limit": PAGE_SIZE}
-        with self._pool() as pool:
+        with self.pool() as pool:
             while True:
                 with self.request("GET", f"{path}?{urlencode(query)}", pool=pool) as response:
                     page = json.loads(response.read(MAX_LIST_BYTES))
@@ -190,7 +190,7 @@ class RestClient:
             headers = {one["key"]: one["value"] for one in configuration.auth_settings().values()}
             if self._token is not None:
                 headers = {"authorization": f"Bearer {self._token()}"}
-            connections: Any = pool or self._pool()
+            connections: Any = pool or self.pool()
             with (
                 nullcontext() if pool else connections,
                 connections.request(
@@ -205,12 +205,15 @@ class RestClient:
                 if response.status not in {HTTPStatus.OK, HTTPStatus.CREATED}:
                     raise self._error(response)
                 yield response
+                if pool:  # A connection with an unread body cannot be reused.
+                    response.read(MAX_NODE_BYTES)
         except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
             raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
         except (ValueError, RecursionError, LookupError, TypeError, AttributeError) as exc:
             raise ApiRequestError(f"the API server's response is not a {self._kind}") from exc
 
-    def _pool(self) -> urllib3.PoolManager:
+    def pool(self) -> urllib3.PoolManager:
+        """Return a pool in which a series of requests shares a connection. Use it in a `with` block."""
         try:
             pool: urllib3.PoolManager = api_client(self._configuration).rest_client.pool_manager
         except (urllib3.exceptions.HTTPError, OSError) as exc:

@@ -49,6 +49,19 @@ def test_a_node_without_the_taint_is_not_patched(server, taints, present):
     assert server.patches == []
 
 
+def test_removals_and_their_events_share_a_connection_even_after_a_refusal(server, taints, monkeypatch):
+    monkeypatch.setattr(api.Handler, "do_POST", api.Handler.do_PATCH, raising=False)
+    server.lists = [node(OURS), api.body({}, 422), node(OURS)]
+
+    with taints.pool() as pool:
+        with pytest.raises(ApiRequestError):
+            taints.remove("node-a", pool=pool)
+        assert taints.remove("node-b", pool=pool)
+        assert taints.remove("node-c", pool=pool)
+
+    assert (len(server.asked), len(server.clients)) == (8, 1)
+
+
 def test_a_taint_that_is_added_concurrently_survives(server, taints):
     server.lists = [node(OURS), api.body({}, 422), node(OURS, OTHER), node(OTHER)]
 
