@@ -117,6 +117,8 @@ class TaintRemover:
     def _remove_older_than(self, timeout: float) -> None:
         now = time.monotonic()
         overdue = [name for name, created_at in self._created_at.items() if created_at + timeout <= now]
+        if not overdue:
+            return
         failure = None
         with self._taint.pool() as pool:
             for name in overdue:
