@@ -115,7 +115,7 @@ def test_a_second_pull_costs_the_registry_no_blob_and_uninstalling_leaves_nothin
 ):
     a, b = nodes
     hosts_dir = f"--hosts-dir={config_path or CERTS}"
-    if lab.build.version < "2.2":
+    if not lab.build.is_at_least(2, 2):
         config_path = config_path or CERTS  # These have no default to link, and need the edit.
     for one in nodes:
         one.boot(config_path, discards=discards)
