@@ -322,7 +322,8 @@ class _Pull:
     async def _request(self, host, method, path, offset=0, read=None):
         """Yield a successful response, its connection and its host, after containerd's retries."""
         is_last, statuses = host == self._hosts[-1], []
-        is_patient = is_last and self._containerd.release >= (2, 3)
+        retries_5xx = is_last and self._containerd.release >= (2, 1)
+        retries_transient = is_last and self._containerd.release >= (2, 3)
         attempts = 5 if self._containerd.release >= (2, 3) else 6
         target = f"/v2{self._paths.get(host[0], '')}/{self._repository}/{path}"
         target += "" if is_last else f"?ns={self._registry}"
@@ -337,7 +338,7 @@ class _Pull:
                 self._puller.trace(f"{what}: {str(error) or 'timeout'}")
                 statuses.append(0)
                 is_transient = isinstance(error, trio.TooSlowError | UnexpectedEofError)
-                if not (is_patient and is_transient and len(statuses) < attempts):
+                if not (retries_transient and is_transient and len(statuses) < attempts):
                     raise PullError(f"failed to do request: {str(error) or 'timeout'}") from error
                 await trio.sleep(0.05)
                 continue
@@ -355,7 +356,7 @@ class _Pull:
             elif status == 401:
                 raise PullError("pull access denied")
             elif len(statuses) >= attempts or not (
-                status in {408, 429} or (status in {500, 503, 504} and is_patient and not is_repeated)
+                status in {408, 429} or (status in {500, 503, 504} and retries_5xx and not is_repeated)
             ):
                 raise PullError("not found", 2) if status == 404 else PullError(f"status {status}", 3)
 
