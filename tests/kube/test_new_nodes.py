@@ -76,7 +76,10 @@ def test_with_one_value_a_new_nodes_first_image_comes_from_its_peers(cluster, re
 
     assert cluster.registry.blob_bytes(image) == 0
     pod = release.pods()[new.name]["metadata"]["name"]
-    assert cluster.kubectl("logs", "-n", NAMESPACE, pod, "-c", "untaint").startswith("removed taint")
+    log = cluster.kubectl("logs", "-n", NAMESPACE, pod, "-c", "untaint").splitlines()
+    # The sidecar starts together with kube-proxy, which makes the API server's Service reachable.
+    outcome, *_ = (line for line in log if "retrying: cannot reach the API server" not in line)
+    assert outcome.startswith("removed taint")
     plugin = (
         f"PYTHONPATH={ROOT}/plugin {sys.executable} -c 'from kubectl_spegel_gossip.main import main; main()'"
     )
