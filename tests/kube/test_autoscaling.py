@@ -32,7 +32,7 @@ def test_early_pulls_and_a_dead_node_are_reported_and_a_deleted_node_is_not(clus
         wait_until(is_reported, what=f"the problems {expected}", timeout=2 * ROLLED_OUT_TIMEOUT)
 
     assert "new-nodes" not in {one["check"] for one in release.health(cluster.server)["checks"]}
-    reference = cluster.push(program_image(program("pause"), layers={91: 100 * MIB}), "team/early", "v1")
+    reference = cluster.push(program_image(program("pause"), layers={91: 100 * MIB}), "team/early-pull", "v1")
     (new,) = cluster.add_nodes()
     new.pull(reference)
     cluster.kubectl("label", "node", new.name, "mirror=on")
