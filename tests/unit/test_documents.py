@@ -17,6 +17,7 @@ PAGES = sorted(
     [
         *ROOT.glob("*.md"),
         *ROOT.glob("[a-z]*/README.md"),
+        *ROOT.glob("tests/*/README.md"),
         *DOCS.rglob("*.md"),
         *(ROOT / "deploy").rglob("*.md"),
     ]
