@@ -62,6 +62,8 @@ class FakeContainerd:
         self.sends_images = threading.Event()
         self.sends_images.set()
         self.pull_came = threading.Event()
+        self._ingests = threading.Lock()
+        """An ingest is several files. No thread may meet one that another thread is writing or deleting."""
         self._asked = threading.Condition()
         self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._server: Any = None
@@ -126,11 +128,33 @@ class FakeContainerd:
 
     def add_ingest(self, digest: Digest, data: bytes, *, total: int | None = None) -> Path:
         directory = self.content / "ingest" / digest.hex[:16]
-        directory.mkdir()
-        (directory / "ref").write_text(f"k8s.io/1/layer-{digest}")
-        (directory / "total").write_text(str(len(data) if total is None else total))
-        (directory / "data").write_bytes(data)
+        with self._ingests:
+            directory.mkdir()
+            (directory / "ref").write_text(f"k8s.io/1/layer-{digest}")
+            (directory / "total").write_text(str(len(data) if total is None else total))
+            (directory / "data").write_bytes(data)
         return directory
+
+    def remove_ingest(self, digest: Digest) -> None:
+        """Delete a download, unless the store has aborted it already."""
+        self.abort(f"layer-{digest}")
+
+    def abort(self, ref: str) -> None:
+        with self._ingests:
+            for one in (self.content / "ingest").iterdir():
+                if (one / "ref").read_text() == f"k8s.io/1/{ref}":
+                    shutil.rmtree(one)
+
+    def statuses(self) -> list[Any]:
+        with self._ingests:
+            return [
+                content_pb2.Status(
+                    ref=(one / "ref").read_text().removeprefix("k8s.io/1/"),
+                    offset=(one / "data").stat().st_size,
+                    total=int((one / "total").read_text()),
+                )
+                for one in sorted((self.content / "ingest").iterdir())
+            ]
 
     def add_image(self, name: str, digest: str, size: int = 0, media_type: str = "") -> None:
         target = types_pb2.Descriptor(media_type=media_type, digest=digest, size=size)
@@ -175,23 +199,13 @@ class _Handlers(
             yield content_pb2.ListContentResponse(info=everything[at : at + LIST_STEP])
 
     def ListStatuses(self, request: Any, context: Any) -> Any:  # noqa: N802  # gRPC's
-        statuses = [
-            content_pb2.Status(
-                ref=(one / "ref").read_text().removeprefix("k8s.io/1/"),
-                offset=(one / "data").stat().st_size,
-                total=int((one / "total").read_text()),
-            )
-            for one in sorted((self._fake.content / "ingest").iterdir())
-        ]
-        return content_pb2.ListStatusesResponse(statuses=statuses)
+        return content_pb2.ListStatusesResponse(statuses=self._fake.statuses())
 
     def Abort(self, request: Any, context: Any) -> Any:  # noqa: N802  # gRPC's
         self._fake.aborts += 1
         if self._fake.refuses_aborts:
             context.abort(grpc.StatusCode.UNKNOWN, "directory not empty")
-        for one in (self._fake.content / "ingest").iterdir():
-            if (one / "ref").read_text() == f"k8s.io/1/{request.ref}":
-                shutil.rmtree(one)
+        self._fake.abort(request.ref)
         return Empty()
 
     def Subscribe(self, request: Any, context: Any) -> Iterator[Any]:  # noqa: N802  # gRPC's

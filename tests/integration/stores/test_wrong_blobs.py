@@ -1,5 +1,4 @@
 import resource
-import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -89,7 +88,7 @@ async def test_a_new_pull_does_not_meet_the_corrupt_blob_again(table: Table, mon
     ingest = table.containerd.add_ingest(DIGEST, WRONG)
     await table.until_seen(DIGEST)
     if is_deleted:
-        shutil.rmtree(ingest)
+        table.containerd.remove_ingest(DIGEST)
 
     await table.store.verifier.settle(lambda digest: digest == DIGEST)
 
@@ -160,12 +159,12 @@ async def test_a_deleted_ingest_is_still_verified(
     data: bytes, total: int, is_wrong: bool, table: Table
 ) -> None:
     # ctr and the kubelet hold a lease during a pull. Uncommitted ingests are deleted with it.
-    ingest = table.containerd.add_ingest(DIGEST, data, total=total)
+    table.containerd.add_ingest(DIGEST, data, total=total)
     await table.until_seen(DIGEST)
-    shutil.rmtree(ingest)
-    marker = table.containerd.add_ingest(Digest.of(b"other"), b"rehto")
+    table.containerd.remove_ingest(DIGEST)
+    table.containerd.add_ingest(Digest.of(b"other"), b"rehto")
     await table.until_seen(Digest.of(b"other"))
-    shutil.rmtree(marker)
+    table.containerd.remove_ingest(Digest.of(b"other"))
 
     await table.until_told_of(Digest.of(b"other"))
 
@@ -196,9 +195,9 @@ async def test_no_descriptor_is_left_open(table: Table) -> None:
     before = open_descriptors()
     for number in range(20):
         data = bytes([number]) * 100
-        ingest = table.containerd.add_ingest(Digest.of(data), data)
+        table.containerd.add_ingest(Digest.of(data), data)
         await table.until_seen(Digest.of(data))
-        shutil.rmtree(ingest)
+        table.containerd.remove_ingest(Digest.of(data))
         await table.until_thrown_away(Digest.of(data))
 
     await until(lambda: open_descriptors() <= before + 2)
