@@ -1,0 +1,70 @@
+# The branches that no fast test takes, in the code that guards images, logins and disks.
+#
+#   scripts/test coverage                             every area, each with its own tests
+#   scripts/test coverage AREA [PYTEST ARGUMENTS]     one area; arguments replace its selection of tests
+# The areas are address, disk, hosts, login, resolve, swim and wire.
+# In the report, "12->15" is a jump from line 12 to line 15 that no test makes. A branch that a test takes may still be
+# unchecked, so also break a new condition once, and see a test fail.
+
+# select_area AREA: sets $sources to patterns under spegel_gossip, and $tests to patterns under tests.
+select_area() {
+    resolver_tests="unit/endpoint integration/endpoint property/test_outage_laws.py"
+    case $1 in
+    address)
+        sources="endpoint/host_port.py net/routes.py"
+        tests="integration/endpoint integration/node/test_own_addresses.py"
+        ;;
+    disk)
+        sources="stores/containerd/disk/*.py"
+        tests="unit/stores integration/stores/test_disk_*.py property/test_disk_*.py"
+        ;;
+    hosts)
+        sources="pullpath/hosts/*.py"
+        tests="unit/pullpath/hosts"
+        ;;
+    login)
+        sources="endpoint/resolve/grants.py endpoint/logins.py pullpath/own_login.py pullpath/refusals.py"
+        tests="unit/test_pull_logins.py integration/pullpath/test_own_login.py integration/pullpath/test_testpull.py $resolver_tests"
+        ;;
+    resolve)
+        sources="endpoint/resolve/*.py endpoint/resolve/outages/*.py"
+        tests=$resolver_tests
+        ;;
+    swim)
+        sources="swim/*.py"
+        tests="unit/swim property/test_swim_*.py"
+        ;;
+    wire)
+        sources="net/wire/*.py"
+        tests="unit/net/wire integration/net/wire property/test_wire_*.py"
+        ;;
+    *) fail "there is no area '$1'; scripts/test coverage --help lists the areas." ;;
+    esac
+}
+
+# measure AREA [PYTEST ARGUMENTS]
+measure() {
+    select_area "$1"
+    ensure_venv
+    say "branch coverage: $1"
+    shift
+    # shellcheck disable=SC2046 # a list of patterns
+    [ $# -gt 0 ] || set -- $(echo " $tests" | sed 's| | tests/|g')
+    "$venv/bin/coverage" run --include "$(echo "spegel_gossip/$sources" | sed 's| |,spegel_gossip/|g')" \
+        -m pytest -q -m "not slow and not matrix" "$@"
+    # Without their names, the report would omit the files that no test imports.
+    # shellcheck disable=SC2046
+    "$venv/bin/coverage" report $(echo " $sources" | sed 's| | spegel_gossip/|g')
+}
+
+COVERAGE_FILE=$(mktemp)
+export COVERAGE_FILE
+trap 'rm -f "$COVERAGE_FILE"' EXIT
+trap 'exit 130' INT TERM
+if [ $# -gt 0 ]; then
+    measure "$@"
+else
+    for area in address disk hosts login resolve swim wire; do
+        measure "$area"
+    done
+fi
