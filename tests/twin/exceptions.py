@@ -1,4 +1,7 @@
-"""The only ways in which a pull may differ with the mirror. The manual prints this list."""
+"""The only ways in which a pull may differ with the mirror.
+
+Each has a heading in docs/internals/exceptions.md or tests/allowances.md.
+"""
 
 from twin.attempt import Tally
 from twin.logins import credentials_of
@@ -215,7 +218,7 @@ def _retries_with_a_visible_login(tally):
 
 
 EXCEPTIONS = {
-    "In an outage, a held image pulls": _outage_cover,
+    "In an outage, nodes pull the images that the cluster holds": _outage_cover,
     "A download that would fail can succeed": _other_source,
     "A DNS outage can fail one more attempt": _pending_lookup,
     "A pull that meets two errors can report the other one": _first_response,
@@ -226,7 +229,7 @@ EXCEPTIONS = {
     "A new firewall rule can delay a running pull": _new_firewall,
     "A moved registry can be taken for down if its old address still responds": _old_address,
     "Cover can outlast an outage by a few seconds": _just_recovered,
-    "If a registry fails only for guests, a retry is covered": _taken_for_a_guest,
+    "If only anonymous requests fail, a retry is covered": _taken_for_a_guest,
     "A test pull can reach a later host in hosts.toml": _later_host,
     "A test can count as a pull": _counted_pull,
 }
