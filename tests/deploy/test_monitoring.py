@@ -213,6 +213,6 @@ def test_each_alert_has_a_runbook_and_each_check_a_section() -> None:
 
 
 def test_the_manual_lists_each_alert() -> None:
-    listed = re.findall(r"^\| `(SpegelGossip\w+)`", OPERATIONS.read_text(), re.MULTILINE)
+    listed = re.findall(r"[|,] `(SpegelGossip\w+)`", OPERATIONS.read_text())
 
     assert sorted(listed) == sorted(rule["alert"] for rule in rules())
