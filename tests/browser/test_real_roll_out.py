@@ -50,7 +50,7 @@ def lab():
 @pytest.fixture
 def page(lab):
     with lab.nodes[-1].namespace.entered(), chromium() as browser:
-        browser.emulate(width=1120, height=830)
+        browser.emulate(width=1120)
         browser.open(f"http://127.0.0.1:{STATUS_PORT}/")
         yield browser
 
@@ -104,6 +104,12 @@ def warm_a_node(lab, page):
     assert last.metrics()["spegel_gossip_pull_bytes_total"] == crossed
 
 
+def save_picture(page):
+    """Show the two latest roll-outs in full, and end the picture below the card of the roll-outs."""
+    page.run('[...document.querySelectorAll(".rollout details")].slice(2).forEach(one => one.open = false)')
+    page.save(Path(PICTURE), above="section:has(#rollouts) + section")
+
+
 def roll_out(lab, page, reference):
     """Pull an image on all nodes, and keep the registry slow until the page has shown their progress."""
     least = 50 if PICTURE else 1
@@ -118,7 +124,7 @@ def roll_out(lab, page, reference):
         wait_until(is_under_way, what="a row with progress for each node")
         assert [row["label"] for row in pull_rows(page, reference)] == [node.name for node in lab.nodes]
         if PICTURE:
-            page.save(Path(PICTURE), is_whole=False)
+            save_picture(page)
         lab.registry.namespace.lift_bandwidth_limit()
     assert all(pull.result().image_id for pull in pulls)
     wait_for(page, "rollouts", "5 of 5 nodes done")

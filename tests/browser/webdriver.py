@@ -60,9 +60,13 @@ class Browser:
         """Return the console messages since the last call."""
         return [entry["message"] for entry in self._request(f"{self._session}/se/log", type="browser")]
 
-    def save(self, path: Path, *, is_whole: bool = True) -> None:
-        """Save a screenshot of the whole page, or of the part on the screen."""
-        wanted = {"captureBeyondViewport": is_whole}
+    def save(self, path: Path, *, above: str = "") -> None:
+        """Save a screenshot of the whole page, or of the part above the element that a CSS selector names."""
+        wanted: dict[str, Any] = {"captureBeyondViewport": True}
+        if above:
+            top = f"document.querySelector({above!r}).getBoundingClientRect().top + scrollY"
+            width, height = self.run(f"return [innerWidth, Math.floor({top})]")
+            wanted["clip"] = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
         path.write_bytes(base64.b64decode(self._command("Page.captureScreenshot", wanted)["data"]))
 
     def quit(self) -> None:
