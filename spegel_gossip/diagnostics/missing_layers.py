@@ -24,7 +24,8 @@ from spegel_gossip.util.findings import RECHECK_TIMEOUT, Check, Finding, format_
 
 LOST_IMAGES = Gauge(
     "spegel_gossip_used_images_without_layers",
-    "Images in use on this node with a layer that no node has, except those from before the install.",
+    "Images in use on this node with a layer that no node has. Images from before the mirror was installed "
+    "are not counted.",
 )
 
 CHECK_INTERVAL: Final = 600.0

@@ -1,13 +1,14 @@
 """Networking shared by all components.
 
-http       the HTTP/1.1 server behind every listener
-wire       authenticated datagrams and requests between nodes
-splice     zero-copy transfer of blob bytes
-proxies    proxy selection from the environment
-api_server credentials for the Kubernetes API server, and requests to it
-handshakes closing the connection of a cancelled handshake
-buffers    budgets for the kernel's socket buffers
-ports      what holds a local port, and which ports outgoing connections may take
-routes     the kernel's routing tables
-round_trip a connection's round-trip time, as the kernel has measured it
+http          the HTTP/1.1 server behind every listener
+wire          authenticated datagrams and requests between nodes
+splice        zero-copy transfer of blob bytes
+proxies       proxy selection from the environment
+api_server    credentials for the Kubernetes API server, and requests to it
+handshakes    closing the connection of a cancelled handshake
+buffers       budgets for the kernel's socket buffers
+ports         what holds a local port, and which ports outgoing connections may take
+routes        the kernel's routing tables
+round_trip    a connection's round-trip time, as the kernel has measured it
+certificates  the rules by which a TLS client verifies a server
 """

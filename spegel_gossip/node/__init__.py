@@ -12,6 +12,8 @@ machine       the sockets, clocks and randomness that the components receive
 listeners     binds the registry and status ports
 status        serves the status port
 advertising   chooses the addresses and zone to advertise
+labels        follows this Node's labels, for `--warm-on`
+blob_probes   probes a registry for a late pull
 commands      handlers for `keyring` and `prefetch`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
 ledger        feeds the pull ledger, and passes its reports to diagnostics

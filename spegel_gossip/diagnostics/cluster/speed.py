@@ -49,18 +49,20 @@ MIN_RATIO_PAIRS: Final = 3
 
 PULL_SECONDS = Histogram(
     "spegel_gossip_pull_duration_seconds",
-    "Duration of image pulls including unpacking, by main source (registry, peers or warm) and new bytes.",
+    "Duration of pulls including unpacking, by main source (registry, peers or warm) and download size.",
     ["source", "size"],
     buckets=(0.25, 0.5, 1, 2.5, 5, 10, 20, 45, 90, 180, 600),
 )
 PULL_BYTES = Counter(
     "spegel_gossip_pull_bytes",
-    "New bytes of the pulls in spegel_gossip_pull_duration_seconds. Divide by its sum to get their rate.",
+    "Bytes downloaded by the pulls in spegel_gossip_pull_duration_seconds. Divide by that histogram's sum "
+    "to get the download rate.",
     ["source", "size"],
 )
 TIME_RATIO = Gauge(
     "spegel_gossip_peer_pull_time_ratio",
-    "Time of pulls from peers, divided by that of the same images from the registry. One node exports it.",
+    "Duration of pulls from peers, divided by the duration for the same images from the registry. Only one "
+    "node exports this metric.",
     ["size"],
 )
 

@@ -1,1 +1,10 @@
-"""The `doctor` command's checks of the host, an image and its registry, and the support bundle."""
+"""The `doctor` command's checks of the host, an image and its registry, and the support bundle.
+
+machine       checks that need no running node: directories, ports and containerd
+docker        checks for Docker
+image         the output of `doctor IMAGE`
+upstream      tests an anonymous pull from the registry, for `doctor IMAGE`
+certificates  explains a registry certificate whose CA is unknown
+settings      the running node's settings, as typed values
+bundle        builds the support bundle
+"""

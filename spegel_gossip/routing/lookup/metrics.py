@@ -55,7 +55,7 @@ REFUSED = Counter(
 )
 FACTS_EVICTED = Counter(
     "spegel_gossip_facts_evicted",
-    "Facts that this node forgot to make room. They were about images that it no longer holds.",
+    "Metadata entries about removed images that this node dropped because a table was full.",
 )
 BATCHES = Counter(
     "spegel_gossip_directory_streams",
