@@ -56,7 +56,10 @@ def _reserved() -> list[str]:
 def how_to_reserve(ports: Iterable[int]) -> str:
     """Return the remedy for ephemeral ports. Its value keeps those that are reserved already."""
     value = ",".join([*_reserved(), *map(str, ports)])
-    return f"run `sysctl -w net.ipv4.ip_local_reserved_ports={value}` on the node, and add that to sysctl.d"
+    return (
+        f"run `sysctl -w net.ipv4.ip_local_reserved_ports={value}` on the node, "
+        "and save that setting in /etc/sysctl.d/zz-spegel-gossip.conf"
+    )
 
 
 def explain_taken(port: int) -> Explanation | None:

@@ -13,6 +13,6 @@ def code_block(page: str, containing: str, *, language: str = "sh") -> str:
 
 
 def command(page: str, containing: str) -> str:
-    """The one line of that block that contains the text, without its comment."""
-    lines = (line.partition("#")[0] for line in code_block(page, containing).splitlines())
+    """The one line of that block that contains the text, as a command of its own."""
+    lines = (line.removesuffix("&&").strip() for line in code_block(page, containing).splitlines())
     return next(line for line in lines if containing in line)

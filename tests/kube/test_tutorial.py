@@ -10,13 +10,12 @@ from kubelab.archives import program_image
 from kubelab.cluster import ROOT
 from kubelab.programs import program
 from lab.images import MIB
+from lab.manual import EXAMPLE
 from lab.process import run
 from lab.registry import HOST
 
 PAGE = "docs/tutorial.md"
 EXAMPLE_HOST = "registry.example.com"
-COMMAND = re.compile(r"^\$ (.*)\n(?:(?!\$ |```).*\n)*", re.MULTILINE)
-"""A command in a `console` block, and the output that follows it."""
 
 
 class Reader:
@@ -27,24 +26,30 @@ class Reader:
         self._page = (ROOT / PAGE).read_text()
         self._plugin = cluster.directory / "plugin"
         self._printed = {}
-        self.remaining = COMMAND.findall(self._page)
+        self.remaining = [found["command"] for found in EXAMPLE.finditer(self._page)]
 
     def install_plugin(self):
         """Stand in for `pipx install ./plugin`, without a download."""
         options = ("--no-deps", "--no-build-isolation", f"--target={self._plugin}")
         run(sys.executable, "-m", "pip", "install", *options, str(ROOT / "plugin"))
 
-    def run(self, containing):
-        """Run the next command, which must contain this text, and return its output."""
+    def type(self, command):
+        environment = f"export PATH=$PATH:{self._plugin}/bin PYTHONPATH={self._plugin}"
+        return self._cluster.shell(f"{environment}; exec 2>&1; {command.replace(EXAMPLE_HOST, HOST)}")
+
+    def run(self, containing, *, shown=".*"):
+        """Run the next command, which must contain this text, and return its output.
+
+        The page gets the part of the output that matches `shown`.
+        """
         command = self.remaining.pop(0)
         assert containing in command
-        environment = f"export PATH=$PATH:{self._plugin}/bin PYTHONPATH={self._plugin}"
-        output = self._cluster.shell(f"{environment}; {command.replace(EXAMPLE_HOST, HOST)} 2>&1")
-        self._printed[command] = output.replace(HOST, EXAMPLE_HOST).replace(str(ROOT), "~/spegel-gossip")
+        output = self.type(command)
+        self._printed[command] = re.search(shown, output, re.DOTALL)[0].replace(HOST, EXAMPLE_HOST)
         return output
 
     def update_page(self):
-        page = COMMAND.sub(lambda found: f"$ {found[1]}\n{self._printed[found[1]]}", self._page)
+        page = EXAMPLE.sub(lambda found: found["head"] + self._printed[found["command"]], self._page)
         (ROOT / PAGE).write_text(page)
 
 
@@ -56,15 +61,17 @@ def test_the_tutorial_works_as_written(cluster, request):
     image = program_image(program("pause"), layers={830: 32 * MIB})
     cluster.push(image, "shop/web", "v1")
 
-    assert "3 of 3 members checked" in reader.run("scripts/install")
+    assert "3 of 3 members checked" in reader.run(
+        "scripts/install", shown=r"[^\n]*\n==> spegel-gossip is installed\n"
+    )
     reader.install_plugin()
-    assert reader.run("members").count(" alive ") >= 3
+    assert reader.type("kubectl spegel-gossip members").count(" alive ") >= 3
 
     # A registry on the same machine can be faster than a peer, and a pull then rightly leaves the peer.
     cluster.registry.namespace.limit_bandwidth(100)
     cluster.shell(code_block(PAGE, "kubectl apply"))
     assert re.search(r"shop/web:v1 .* linux/amd64 +2\b", reader.run("images"))
-    sources = reader.run("why web-0") + reader.run("why web-1")
+    sources = reader.run("why web-0")
     assert "from the registry" in sources
     assert re.search(r"from n\d", sources)
     release.assert_sent_once(image)
@@ -73,11 +80,10 @@ def test_the_tutorial_works_as_written(cluster, request):
     cluster.registry.stop()
     cluster.shell(code_block(PAGE, "kubectl scale"))
     assert re.search(r"source: .* from n\d", reader.run("why web-2"))
-    assert re.search(rf"{HOST} .*down", reader.run("doctor"))
+    assert re.search(rf"{HOST} .*down", reader.type("kubectl spegel-gossip doctor"))
 
     cluster.registry.start()
-    reader.run("kubectl delete")
-    reader.run("helm uninstall")
+    cluster.shell(code_block(PAGE, "helm uninstall"))
     assert "3 nodes are cleaned" in cluster.shell(command("docs/tasks/uninstall.md", "kubectl events"))
     release.wait_gone()
     assert release.changed_nodes() == []

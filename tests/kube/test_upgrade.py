@@ -27,7 +27,9 @@ _seeds = count(700)
 def from_manual(cluster, page, containing, *, tag):
     """Return the Helm commands with which a code block begins."""
     block = (
-        code_block(page, containing).partition("\nkubectl")[0].replace("kubeadm.yaml", cluster.values_file)
+        code_block(page, containing)
+        .partition(" &&\n  kubectl")[0]
+        .replace("kubeadm.yaml", cluster.values_file)
     )
     return block.replace("REGISTRY", HOST).replace("TAG", tag)
 

@@ -1,6 +1,6 @@
 # The command output in the manual.
 #
-# Runs the commands in the manual's `console` blocks on a cluster of three real containerds, and rewrites the pages whose
+# Runs the commands whose output the manual shows on a cluster of three real containerds, and rewrites the pages whose
 # output has changed. Needs root. tests/e2e/commands/test_manual_examples.py describes the cluster.
 need_lab
 ensure_venv

@@ -1,6 +1,6 @@
-"""The manual's `console` blocks show what the commands print. `scripts/make examples` rewrites them.
+"""The manual's examples show what the commands print. `scripts/make examples` rewrites them.
 
-Each `$ kubectl spegel-gossip ...` line runs, without the plugin, on node-3 of this cluster:
+Each command that is followed by its output runs, without the plugin, on node-3 of this cluster:
 
     registry.lab/shop/api:v1, :v2, :v3   pulled by node-1 from the registry, then by node-2 and node-3
     registry.lab/shop/web:v7             on node-1 and node-2
@@ -18,6 +18,7 @@ from pathlib import Path
 from lab import images, kubelet
 from lab.cluster import Lab
 from lab.containerd import ANY
+from lab.manual import EXAMPLE
 from lab.node import PROGRAM, Node
 from lab.process import WAIT_TIMEOUT
 
@@ -25,8 +26,6 @@ CONTAINERD_VERSIONS = ANY
 
 ROOT = Path(__file__).parents[3]
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.name != "tutorial.md"]
-BLOCK = re.compile(r"(?<=^```console\n).*?(?=^```$)", re.DOTALL | re.MULTILINE)
-COMMAND = re.compile(r"^(\$ kubectl spegel-gossip (.*)\n)(?:(?!\$ ).*\n)*", re.MULTILINE)
 
 ZONES = ("zone-a", "zone-a", "zone-b")
 IMAGES = [("api", "v1", 3), ("api", "v2", 3), ("api", "v3", 3), ("web", "v7", 2), ("cron", "v1", 1)]
@@ -66,7 +65,7 @@ def output_of(node: Node, arguments: str) -> str:
     """Return what a terminal shows: both output streams, whatever the exit code."""
     settings = {"SPEGEL_GOSSIP_STATE_DIR": str(node.directory / "state"), "PYTHONUNBUFFERED": "1"}
     printed = subprocess.run(
-        node.namespace.argv(str(PROGRAM), *shlex.split(arguments, comments=True)),
+        node.namespace.argv(str(PROGRAM), *shlex.split(arguments)),
         env=os.environ | settings,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -87,15 +86,17 @@ def in_the_pod(arguments: str) -> str:
 
 
 def with_real_output(page: str, node: Node) -> str:
-    def run(command: re.Match[str]) -> str:
-        return command[1] + output_of(node, in_the_pod(command[2]))
+    def run(example: re.Match[str]) -> str:
+        arguments = example["command"].removeprefix("kubectl spegel-gossip ")
+        return example["head"] + output_of(node, in_the_pod(arguments))
 
-    return BLOCK.sub(lambda block: COMMAND.sub(run, block[0]), page)
+    return EXAMPLE.sub(run, page)
 
 
 def wording(page: str) -> list[str]:
     """Return the lines of a page's examples without what differs between runs: quantities and node names."""
-    text = re.sub(r"(?m)^  from node-\d:", "from ONE NODE:", "".join(BLOCK.findall(page)))
+    text = "".join(example["output"] for example in EXAMPLE.finditer(page))
+    text = re.sub(r"(?m)^  from node-\d:", "from ONE NODE:", text)
     text = re.sub(r"node-\d(?:(?:, ?| and )node-\d)*", "NODES", text)
     text = re.sub(r"\d[\d.,]*(?: ?(?:[kMG]?B|ms|s|min)\b)?", "#", text)
     return [" ".join(line.split()) for line in text.splitlines()]

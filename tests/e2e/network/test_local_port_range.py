@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from kube.documents import command
 from lab.network import Network
 from lab.node import PROGRAM
 from lab.process import WAIT_TIMEOUT, Process, wait_until
@@ -65,6 +66,7 @@ def test_an_outgoing_connection_is_named_as_the_cause(node, tmp_path, port, kind
     for text in (error, f"{failure.summary} {failure.remedy}"):
         assert "an outgoing connection holds the port" in text
         assert f"ip_local_reserved_ports=8000-8010,{port}`" in text
+        assert command("docs/tasks/network.md", "sysctl -p").split()[-1] in text
     assert "affects only new connections" in after_reserving
 
 
