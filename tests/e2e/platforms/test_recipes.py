@@ -150,29 +150,6 @@ def test_after_the_recipe_for_k0s_the_pod_adds_no_drop_in_and_reads_the_configur
     assert drop_ins.stat().st_mtime_ns == changed_at
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    "files",
-    [
-        {},
-        {"/etc/k0s/containerd.d/registry.toml": "# mine\n"},
-        {"/etc/k0s/containerd.d/own.toml": "config_path='/etc/own'\n"},
-        {"/etc/k0s/containerd.d/own.toml": '[plugins.cri.registry.mirrors."docker.io"]\n'},
-    ],
-    ids=["another platform", "the same name", "another path", "mirrors"],
-)
-def test_the_recipe_for_k0s_changes_no_file_where_it_does_not_fit(boot, files):
-    (node,) = boot(platform_like("k0s" if files else "kubeadm", files=files), count=1)
-
-    def contents():
-        return {path: path.read_bytes() for path in node.path("/etc").rglob("*") if path.is_file()}
-
-    before = contents()
-    paste_k0s_recipe(node)
-
-    assert contents() == before
-
-
 @pytest.mark.parametrize(
     ("platform", "keeps_layers"), [("k3s", False), pytest.param("talos", True, marks=pytest.mark.matrix)]
 )

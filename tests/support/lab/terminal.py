@@ -10,8 +10,14 @@ from lab.rights import UNSHARE
 
 _PROGRAMS = (
     "base64 basename bash cat cp dd dirname find grep install ln mkdir mktemp mv openssl rm rmdir sed sh "
-    "sort tar tee touch truncate xargs"
+    "sort tar tee touch truncate xargs zsh"
 )
+SHELLS = {
+    "bash": ("--norc", "--noediting"),
+    "zsh": ("--no-rcs", "--no-zle", "--no-prompt-sp", "--no-prompt-cr"),
+}
+"""The options with which each shell keeps its defaults, and reads from a pipe."""
+
 _DATA_DIRECTORIES = ("etc", "opt", "root", "tmp", "var")
 
 
@@ -43,11 +49,11 @@ class Terminal:
         paths = [path for name in _DATA_DIRECTORIES for path in self.path(name).rglob("*")]
         return {f"/{path.relative_to(self.root)}": path.read_text() for path in paths if path.is_file()}
 
-    def paste(self, text: str) -> str:
+    def paste(self, text: str, shell: str) -> str:
         """Return the output. The shell starts in /root, and goes on after a line that fails."""
         isolated = [*UNSHARE, "--net", "--pid", "--kill-child", "chroot"]
         result = subprocess.run(
-            [*isolated, self.root, "bash", "--norc", "--noediting", "-i"],
+            [*isolated, self.root, shell, *SHELLS[shell], "-i"],
             input=f"trap 'echo ended' EXIT; cd\n{text}\n",
             env={
                 "PATH": "/usr/bin:/bin:/usr/sbin",
